@@ -1,6 +1,8 @@
 """Fixtures and settings for all tests: no test uses the clusters or the settings of the user who runs it."""
 
+import asyncio
 import gc
+import inspect
 import os
 import signal
 from collections.abc import Iterator
@@ -65,6 +67,27 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker(pytest.mark.timeout(E2E_TIMEOUT_S))
     order = {name: place for place, name in enumerate(LONG_FILES)}
     items.sort(key=lambda item: order.get(item.path.stem, len(order)))
+
+
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run each ``async def`` test on a new event loop. Fixtures run outside of this loop.
+
+    A test that hangs is cancelled shortly before its timeout. It then cleans up, and the report shows the line at which
+    it has waited; pytest's own report would show only the event loop.
+    """
+    if not inspect.iscoroutinefunction(pyfuncitem.obj):
+        return None
+    names = inspect.signature(pyfuncitem.obj).parameters
+    arguments = {name: pyfuncitem.funcargs[name] for name in names}
+    mark = pyfuncitem.get_closest_marker("timeout")
+    timeout_s = float(mark.args[0] if mark else pyfuncitem.config.getini("timeout"))
+
+    async def bounded() -> None:
+        async with asyncio.timeout(0.95 * timeout_s):
+            await pyfuncitem.obj(**arguments)
+
+    asyncio.run(bounded())
+    return True
 
 
 def pytest_collection_finish() -> None:

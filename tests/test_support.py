@@ -1,6 +1,5 @@
 """The wait functions of all tests: they return the value, or an error that says what did not happen."""
 
-import asyncio
 import socket
 
 import pytest
@@ -18,21 +17,20 @@ def test_the_error_of_wait_until_names_the_condition() -> None:
         wait_until(lambda: False, 0, "a leader")
 
 
-def test_eventually_accepts_functions_and_coroutine_functions() -> None:
+async def test_eventually_accepts_functions_and_coroutine_functions() -> None:
     answers = iter([0, 7, 0, 8])
 
     async def ask() -> int:
         return next(answers)
 
-    async def scenario() -> tuple[int, int]:
-        return await eventually(lambda: next(answers), 5, "seven"), await eventually(ask, 5, "eight")
+    assert await eventually(lambda: next(answers), 5, "seven") == 7
+    answer: int = await eventually(ask, 5, "eight")
+    assert answer == 8
 
-    assert asyncio.run(scenario()) == (7, 8)
 
-
-def test_the_error_of_eventually_names_the_condition() -> None:
+async def test_the_error_of_eventually_names_the_condition() -> None:
     with pytest.raises(AssertionError, match="a leader"):
-        asyncio.run(eventually(lambda: None, 0, "a leader"))
+        await eventually(lambda: None, 0, "a leader")
 
 
 def test_free_ports_are_distinct_and_can_be_bound() -> None:

@@ -337,6 +337,33 @@ def test_tests_wait_for_conditions() -> None:
     assert_none(lines_matching(sleeping, tests), "a test waits with tests.support.wait_until or eventually")
 
 
+def types_commands(definition: ast.AST) -> bool:
+    """Return whether a test has one of the fixtures that run commands of raftctl in its own process."""
+    return any(
+        isinstance(node, ast.arg) and node.arg in ("shell", "raftctl") for node in ast.walk(definition)
+    )
+
+
+def test_asynchronous_tests_do_not_start_their_own_loop() -> None:
+    """A command starts its own event loop, so a test that types commands cannot be a coroutine itself."""
+    may_start_loops = (
+        "tests/conftest.py",
+        "tests/e2e/",  # types commands
+        "tests/raftctl/test_hostile_input.py",  # types commands
+        "tests/backup/test_restore.py",  # forks, and has a fixture that awaits
+    )
+    found = [
+        f"{name_of(path)}:{node.lineno} {definition.name}"
+        for path in python_files()
+        if name_of(path).startswith("tests/") and not name_of(path).startswith(may_start_loops)
+        for definition in tree_of(path).body
+        if isinstance(definition, ast.FunctionDef | ast.ClassDef) and not types_commands(definition)
+        for node in ast.walk(definition)
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "asyncio.run"
+    ]
+    assert_none(found, "write `async def test_...` instead of calling asyncio.run")
+
+
 def test_every_test_runs() -> None:
     tests = [path for path in python_files() if not is_product(path) and path.name != "test_tidy.py"]
     assert_none(lines_matching(NOT_RUN, tests), "no test is skipped")

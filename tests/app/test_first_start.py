@@ -90,7 +90,7 @@ def machines(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Machines:
     return Machines(tmp_path)
 
 
-def test_all_members_start_when_the_last_one_is_up(
+async def test_all_members_start_when_the_last_one_is_up(
     machines: Machines, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def begin(number: int, all_ready: asyncio.Barrier) -> None:
@@ -98,59 +98,43 @@ def test_all_members_start_when_the_last_one_is_up(
         async with serving(machines.member(number)):  # a member that has started still answers the others
             await all_ready.wait()
 
-    async def scenario() -> None:
-        all_ready = asyncio.Barrier(PORTS)
-        async with asyncio.TaskGroup() as starting, asyncio.timeout(30):
-            early = [starting.create_task(begin(number, all_ready)) for number in (1, 2)]
-            await eventually(lambda: caplog.text.count("members are up: n3: ") == 2, 30, "both wait for n3")
-            assert all_ready.n_waiting == 0
-            assert not any(task.done() for task in early)
-            starting.create_task(begin(3, all_ready))
-
-    asyncio.run(scenario())
+    all_ready = asyncio.Barrier(PORTS)
+    async with asyncio.TaskGroup() as starting, asyncio.timeout(30):
+        early = [starting.create_task(begin(number, all_ready)) for number in (1, 2)]
+        await eventually(lambda: caplog.text.count("members are up: n3: ") == 2, 30, "both wait for n3")
+        assert all_ready.n_waiting == 0
+        assert not any(task.done() for task in early)
+        starting.create_task(begin(3, all_ready))
 
 
-def test_a_store_that_another_member_remembers_is_not_created_again(machines: Machines) -> None:
-    async def scenario() -> None:
-        async with serving(machines.member(2), machines.member(3, knows={1: Start(4)})):
-            with pytest.raises(LostStore, match="n3 knows start 4 of this node") as caught:
-                await asyncio.wait_for(machines.start(1), 30)
-            assert "raftctl node replace n1" in caught.value.try_
-
-    asyncio.run(scenario())
+async def test_a_store_that_another_member_remembers_is_not_created_again(machines: Machines) -> None:
+    async with serving(machines.member(2), machines.member(3, knows={1: Start(4)})):
+        with pytest.raises(LostStore, match="n3 knows start 4 of this node") as caught:
+            await asyncio.wait_for(machines.start(1), 30)
+        assert "raftctl node replace n1" in caught.value.try_
 
 
-def test_a_member_that_never_started_does_not_join_a_changed_cluster(machines: Machines) -> None:
-    async def scenario() -> None:
-        async with serving(machines.member(2, stores=(1, 2, 4))):
-            with pytest.raises(LostStore, match="the cluster has replaced n3"):
-                await asyncio.wait_for(machines.start(1), 30)
-
-    asyncio.run(scenario())
+async def test_a_member_that_never_started_does_not_join_a_changed_cluster(machines: Machines) -> None:
+    async with serving(machines.member(2, stores=(1, 2, 4))):
+        with pytest.raises(LostStore, match="the cluster has replaced n3"):
+            await asyncio.wait_for(machines.start(1), 30)
 
 
-def test_only_the_machine_at_the_address_of_the_member_can_start(
+async def test_only_the_machine_at_the_address_of_the_member_can_start(
     machines: Machines, caplog: pytest.LogCaptureFixture
 ) -> None:
     """If a join file was copied to two machines, both would vote with the same store."""
-
-    async def scenario() -> None:
-        async with serving(*(machines.member(number) for number in (1, 2, 3))):
-            copy = machines.start(1, f"127.0.0.1:{free_port()}")
-            await eventually(lambda: "leads to another process" in caplog.text, 30, "it has noticed that")
-            assert not copy.done()
-            copy.cancel()
-            await asyncio.gather(copy, return_exceptions=True)
-
-    asyncio.run(scenario())
+    async with serving(*(machines.member(number) for number in (1, 2, 3))):
+        copy = machines.start(1, f"127.0.0.1:{free_port()}")
+        await eventually(lambda: "leads to another process" in caplog.text, 30, "it has noticed that")
+        assert not copy.done()
+        copy.cancel()
+        await asyncio.gather(copy, return_exceptions=True)
 
 
-def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        caller = Caller(member_node(CLUSTER, 1, "n1"), FaultTable("n1", None))
-        async with serving(machines.member(2)):
-            with pytest.raises(PeerUnreachable, match="n3 is a worker, or another node than expected"):
-                await ask_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
-        await caller.close()
-
-    asyncio.run(scenario())
+async def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp_path: Path) -> None:
+    caller = Caller(member_node(CLUSTER, 1, "n1"), FaultTable("n1", None))
+    async with serving(machines.member(2)):
+        with pytest.raises(PeerUnreachable, match="n3 is a worker, or another node than expected"):
+            await ask_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
+    await caller.close()

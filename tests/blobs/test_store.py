@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from itertools import combinations
 from pathlib import Path
 
@@ -43,64 +42,48 @@ class Scene:
         return holders
 
 
-def run(scene: Scene, scenario: Callable[[Scene], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with asyncio.timeout(30):
-            await scenario(scene)
-
-    asyncio.run(main())
+@any_size
+async def test_the_loss_of_any_minority_loses_no_stored_blob(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    for lost in combinations(NAMES, 2):
+        scene.network.cut = set()
+        blob = data + "".join(lost).encode()
+        holders = await scene.store(blob, by=lost[0])
+        assert len(holders) == 3
+        assert lost[0] in holders
+        assert set(holders) == scene.network.holders(blob)
+        scene.network.cut = set(lost)
+        assert (await scene.blobs["w1"].fetch(ref_of(blob).digest)).read_bytes() == blob
 
 
 @any_size
-def test_the_loss_of_any_minority_loses_no_stored_blob(tmp_path: Path, data: bytes) -> None:
-    async def scenario(scene: Scene) -> None:
-        for lost in combinations(NAMES, 2):
-            scene.network.cut = set()
-            blob = data + "".join(lost).encode()
-            holders = await scene.store(blob, by=lost[0])
-            assert len(holders) == 3
-            assert lost[0] in holders
-            assert set(holders) == scene.network.holders(blob)
-            scene.network.cut = set(lost)
-            assert (await scene.blobs["w1"].fetch(ref_of(blob).digest)).read_bytes() == blob
-
-    run(Scene(tmp_path), scenario)
+async def test_the_copy_on_a_worker_does_not_count_and_can_be_evicted(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    ref = await scene.blobs["w1"].put(data, 1)
+    record = scene.directory.record(ref.digest)
+    assert record is not None
+    assert len(record.holders) == 3
+    assert set(record.holders) == scene.network.holders(data)
 
 
-@any_size
-def test_the_copy_on_a_worker_does_not_count_and_can_be_evicted(tmp_path: Path, data: bytes) -> None:
-    async def scenario(scene: Scene) -> None:
-        ref = await scene.blobs["w1"].put(data, 1)
-        record = scene.directory.record(ref.digest)
-        assert record is not None
-        assert len(record.holders) == 3
-        assert set(record.holders) == scene.network.holders(data)
-
-    run(Scene(tmp_path), scenario)
-
-
-def test_small_and_large_blobs_can_be_stored_together(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
-        blobs = (b"", bytes(SMALL_BYTES + 1), bytes(SMALL_BYTES), bytes(SMALL_BYTES + 2))
-        holders = await scene.store(*blobs)
-        assert all(scene.network.holders(blob) == set(holders) for blob in blobs)
-
-    run(Scene(tmp_path), scenario)
+async def test_small_and_large_blobs_can_be_stored_together(tmp_path: Path) -> None:
+    scene = Scene(tmp_path)
+    blobs = (b"", bytes(SMALL_BYTES + 1), bytes(SMALL_BYTES), bytes(SMALL_BYTES + 2))
+    holders = await scene.store(*blobs)
+    assert all(scene.network.holders(blob) == set(holders) for blob in blobs)
 
 
 @pytest.mark.parametrize(("voter_count", "majority"), [(2, 2), (4, 3)])
-def test_half_of_the_voters_are_not_enough(tmp_path: Path, voter_count: int, majority: int) -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.directory.elect(*NAMES[:voter_count])
-        assert len(await scene.store(b"one")) == majority
-        scene.network.cut = set(NAMES[voter_count // 2 :])
-        with pytest.raises(NotEnoughReplicas):
-            await scene.store(b"two")
-
-    run(Scene(tmp_path), scenario)
+async def test_half_of_the_voters_are_not_enough(tmp_path: Path, voter_count: int, majority: int) -> None:
+    scene = Scene(tmp_path)
+    scene.directory.elect(*NAMES[:voter_count])
+    assert len(await scene.store(b"one")) == majority
+    scene.network.cut = set(NAMES[voter_count // 2 :])
+    with pytest.raises(NotEnoughReplicas):
+        await scene.store(b"two")
 
 
-def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
+async def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[RealFile] = []
@@ -109,166 +92,133 @@ def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
         synced.append(file)
 
     monkeypatch.setattr(RealFile, "sync", sync)
-
-    async def scenario(scene: Scene) -> None:
-        await asyncio.gather(*(scene.store(blob) for blob in BLOBS))
-        assert len(scene.network.pushes) == 2, "one call to each of two other nodes"
-        assert len(synced) == 3, "one fsync on each holder"
-        assert all(len(scene.network.holders(blob)) == 3 for blob in BLOBS)
-        found = await scene.blobs["w1"].read([ref_of(blob).digest for blob in BLOBS])
-        assert sorted(found.values()) == sorted(BLOBS)
-        assert len(scene.network.pulls) == 1
-
-    run(Scene(tmp_path), scenario)
+    scene = Scene(tmp_path)
+    await asyncio.gather(*(scene.store(blob) for blob in BLOBS))
+    assert len(scene.network.pushes) == 2, "one call to each of two other nodes"
+    assert len(synced) == 3, "one fsync on each holder"
+    assert all(len(scene.network.holders(blob)) == 3 for blob in BLOBS)
+    found = await scene.blobs["w1"].read([ref_of(blob).digest for blob in BLOBS])
+    assert sorted(found.values()) == sorted(BLOBS)
+    assert len(scene.network.pulls) == 1
 
 
-def test_large_blobs_do_not_delay_small_ones(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.network.paused = set(NAMES[1:])
-        large = [asyncio.create_task(scene.store(bytes(SMALL_BYTES + more))) for more in (1, 2, 3)]
-        await eventually(lambda: len(scene.network.pushes) == 6, 20, "the transfers")
-        scene.network.paused = set()
-        assert len(await scene.store(b"small")) == 3
-        for one in large:
-            one.cancel()
-
-    run(Scene(tmp_path), scenario)
+async def test_large_blobs_do_not_delay_small_ones(tmp_path: Path) -> None:
+    scene = Scene(tmp_path)
+    scene.network.paused = set(NAMES[1:])
+    large = [asyncio.create_task(scene.store(bytes(SMALL_BYTES + more))) for more in (1, 2, 3)]
+    await eventually(lambda: len(scene.network.pushes) == 6, 20, "the transfers")
+    scene.network.paused = set()
+    assert len(await scene.store(b"small")) == 3
+    for one in large:
+        one.cancel()
 
 
-def test_blobs_collect_while_others_are_stored(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.network.paused = set(NAMES[1:])
-        storing = []
-        for blob in BLOBS:
-            storing.append(asyncio.create_task(scene.store(blob)))
-            for _ in range(5):
-                await asyncio.sleep(0)
-        assert len(scene.network.pushes) == 4, "two groups are on their way, each to two other nodes"
-        for one in storing:
-            one.cancel()
-
-    run(Scene(tmp_path), scenario)
+async def test_blobs_collect_while_others_are_stored(tmp_path: Path) -> None:
+    scene = Scene(tmp_path)
+    scene.network.paused = set(NAMES[1:])
+    storing = []
+    for blob in BLOBS:
+        storing.append(asyncio.create_task(scene.store(blob)))
+        for _ in range(5):
+            await asyncio.sleep(0)
+    assert len(scene.network.pushes) == 4, "two groups are on their way, each to two other nodes"
+    for one in storing:
+        one.cancel()
 
 
-def test_a_large_group_is_split(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
-        blobs = [bytes([number]) * (GROUP_BYTES // 4) for number in range(12)]
-        await asyncio.gather(*(scene.store(blob) for blob in blobs))
-        assert len(scene.network.pushes) == 6
-
-    run(Scene(tmp_path), scenario)
+async def test_a_large_group_is_split(tmp_path: Path) -> None:
+    scene = Scene(tmp_path)
+    blobs = [bytes([number]) * (GROUP_BYTES // 4) for number in range(12)]
+    await asyncio.gather(*(scene.store(blob) for blob in blobs))
+    assert len(scene.network.pushes) == 6
 
 
 @any_size
-def test_a_node_that_does_not_answer_is_replaced_and_avoided(tmp_path: Path, data: bytes) -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.network.paused = {"n2", "n3"}
-        for number in range(10):
-            assert await scene.store(data + bytes(number)) == ("n1", "n4", "n5")
-        assert scene.network.pushes.count("n2") + scene.network.pushes.count("n3") <= 4
-
-    run(Scene(tmp_path, hedge_s=0.2), scenario)
+async def test_a_node_that_does_not_answer_is_replaced_and_avoided(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path, hedge_s=0.2)
+    scene.network.paused = {"n2", "n3"}
+    for number in range(10):
+        assert await scene.store(data + bytes(number)) == ("n1", "n4", "n5")
+    assert scene.network.pushes.count("n2") + scene.network.pushes.count("n3") <= 4
 
 
 @any_size
-def test_nodes_that_are_up_are_tried_first_and_share_the_blobs(tmp_path: Path, data: bytes) -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.directory.down = {"n2"}
-        for number in range(5):
-            await scene.store(data + bytes(number))
-        assert set(scene.network.pushes) == {"n3", "n4", "n5"}
-
-    run(Scene(tmp_path), scenario)
+async def test_nodes_that_are_up_are_tried_first_and_share_the_blobs(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    scene.directory.down = {"n2"}
+    for number in range(5):
+        await scene.store(data + bytes(number))
+    assert set(scene.network.pushes) == {"n3", "n4", "n5"}
 
 
 @any_size
-def test_other_nodes_store_what_a_full_disk_cannot(tmp_path: Path, data: bytes) -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.network.full = {"n2", "n3"}
-        assert await scene.store(data) == ("n1", "n4", "n5")
-        scene.network.full.add("n4")
-        with pytest.raises(DiskFull, match="too many disks are full: n2, n3, n4"):
-            await scene.store(data + b"more")
-
-    run(Scene(tmp_path), scenario)
+async def test_other_nodes_store_what_a_full_disk_cannot(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    scene.network.full = {"n2", "n3"}
+    assert await scene.store(data) == ("n1", "n4", "n5")
+    scene.network.full.add("n4")
+    with pytest.raises(DiskFull, match="too many disks are full: n2, n3, n4"):
+        await scene.store(data + b"more")
 
 
-def test_a_node_with_a_full_disk_can_store_small_blobs_elsewhere(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.network.full = {"n1", "n2"}
-        assert await scene.store(b"data") == ("n3", "n4", "n5")
-
-    run(Scene(tmp_path), scenario)
+async def test_a_node_with_a_full_disk_can_store_small_blobs_elsewhere(tmp_path: Path) -> None:
+    scene = Scene(tmp_path)
+    scene.network.full = {"n1", "n2"}
+    assert await scene.store(b"data") == ("n3", "n4", "n5")
 
 
 @any_size
-def test_without_a_majority_the_error_names_each_failure(tmp_path: Path, data: bytes) -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.network.cut = {"n2", "n3", "n4"}
-        with pytest.raises(NotEnoughReplicas, match="n2: n2 cannot be reached") as raised:
-            await scene.store(data)
-        assert raised.value.holders == ("n1", "n5")
-        assert set(raised.value.failures) == {"n2", "n3", "n4"}
-        assert raised.value.retryable
-
-    run(Scene(tmp_path), scenario)
+async def test_without_a_majority_the_error_names_each_failure(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    scene.network.cut = {"n2", "n3", "n4"}
+    with pytest.raises(NotEnoughReplicas, match="n2: n2 cannot be reached") as raised:
+        await scene.store(data)
+    assert raised.value.holders == ("n1", "n5")
+    assert set(raised.value.failures) == {"n2", "n3", "n4"}
+    assert raised.value.retryable
 
 
 @any_size
-def test_a_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.network.paused = {"n2", "n3", "n4"}
-        with pytest.raises(NotEnoughReplicas, match="no answer within"):
-            await scene.store(data)
-        assert len(asyncio.all_tasks()) == 1, "only this test may still run"
-
-    run(Scene(tmp_path, timeout_s=0.1), scenario)
+async def test_a_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path, timeout_s=0.1)
+    scene.network.paused = {"n2", "n3", "n4"}
+    with pytest.raises(NotEnoughReplicas, match="no answer within"):
+        await scene.store(data)
+    assert len(asyncio.all_tasks()) == 1, "only this test may still run"
 
 
-def test_a_larger_blob_gets_more_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_larger_blob_gets_more_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # At this speed, even four bytes need a long time.
     monkeypatch.setattr("raftd.blobs.cluster.SLOWEST_BYTES_PER_S", 1e-3)
-
-    async def scenario(scene: Scene) -> None:
-        assert len(await scene.store(b"data")) == 3
-
-    run(Scene(tmp_path, timeout_s=0), scenario)
+    scene = Scene(tmp_path, timeout_s=0)
+    assert len(await scene.store(b"data")) == 3
 
 
-def test_a_damaged_file_does_not_count(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
-        blobs = scene.blobs["n1"]
-        blob = await blobs.local.take(bytes(SMALL_BYTES + 1))
-        (await blobs.local.path(blob.ref.digest)).write_bytes(b"rot")
-        with pytest.raises(NotEnoughReplicas) as raised:
-            await blobs.replicate([blob])
-        assert raised.value.holders == ()
-
-    run(Scene(tmp_path), scenario)
+async def test_a_damaged_file_does_not_count(tmp_path: Path) -> None:
+    scene = Scene(tmp_path)
+    blobs = scene.blobs["n1"]
+    blob = await blobs.local.take(bytes(SMALL_BYTES + 1))
+    (await blobs.local.path(blob.ref.digest)).write_bytes(b"rot")
+    with pytest.raises(NotEnoughReplicas) as raised:
+        await blobs.replicate([blob])
+    assert raised.value.holders == ()
 
 
-def test_a_node_that_sends_wrong_bytes_is_replaced_by_another_one(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
-        holders = await scene.store(b"data", by="n2")
-        reader = next(name for name in NAMES if name not in holders)
-        for liar in holders:
-            scene.network.lying = {liar}
-            assert await scene.blobs[reader].read([ref_of(b"data").digest]) == {
-                ref_of(b"data").digest: b"data"
-            }
-        scene.network.lying = set(holders)
-        assert await scene.blobs[reader].read([ref_of(b"data").digest]) == {}
-
-    run(Scene(tmp_path), scenario)
+async def test_a_node_that_sends_wrong_bytes_is_replaced_by_another_one(tmp_path: Path) -> None:
+    scene = Scene(tmp_path)
+    holders = await scene.store(b"data", by="n2")
+    reader = next(name for name in NAMES if name not in holders)
+    for liar in holders:
+        scene.network.lying = {liar}
+        assert await scene.blobs[reader].read([ref_of(b"data").digest]) == {ref_of(b"data").digest: b"data"}
+    scene.network.lying = set(holders)
+    assert await scene.blobs[reader].read([ref_of(b"data").digest]) == {}
 
 
-def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:
+async def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:
     """A node keeps a cached copy in a file, and earlier versions did so with replicas."""
-
-    async def scenario(scene: Scene) -> None:
-        ref = scene.network.nodes["n2"].disk.put(b"old")
-        scene.directory.note(ref, "n2")
-        for reader in ("n1", "n2"):
-            assert await scene.blobs[reader].read([ref.digest]) == {ref.digest: b"old"}
-
-    run(Scene(tmp_path), scenario)
+    scene = Scene(tmp_path)
+    ref = scene.network.nodes["n2"].disk.put(b"old")
+    scene.directory.note(ref, "n2")
+    for reader in ("n1", "n2"):
+        assert await scene.blobs[reader].read([ref.digest]) == {ref.digest: b"old"}

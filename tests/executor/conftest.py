@@ -1,7 +1,5 @@
 """Fixtures of the executor's tests. They fail a test that leaves processes running."""
 
-import asyncio
-import inspect
 import os
 import signal
 from collections.abc import Iterator
@@ -13,23 +11,6 @@ import pytest
 
 from raftd.slot.kernel import process_table, send_signal
 from tests.support import wait_until
-
-TEST_S = 90.0
-
-
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run each coroutine test of this folder on its own event loop, with a timeout."""
-    if not inspect.iscoroutinefunction(pyfuncitem.obj):
-        return None
-    names = inspect.signature(pyfuncitem.obj).parameters
-    arguments = {name: pyfuncitem.funcargs[name] for name in names}
-
-    async def bounded() -> None:
-        async with asyncio.timeout(TEST_S):
-            await pyfuncitem.obj(**arguments)
-
-    asyncio.run(bounded())
-    return True
 
 
 class Family:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -68,45 +68,39 @@ def _size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(Scene, "padding_bytes", request.param)
 
 
-def run(path: Path, scenario: Callable[[Scene], Awaitable[None]], *, lost_after_s: float = 3600) -> None:
-    async def main() -> None:
-        scene = Scene(path, lost_after_s)
-        running = asyncio.create_task(scene.upkeep.run())
-        try:
-            await asyncio.wait_for(scenario(scene), 30)
-        finally:
-            running.cancel()
-            with suppress(asyncio.CancelledError):
-                await running
-
-    asyncio.run(main())
+@asynccontextmanager
+async def running_upkeep(path: Path, *, lost_after_s: float = 3600) -> AsyncIterator[Scene]:
+    scene = Scene(path, lost_after_s)
+    running = asyncio.create_task(scene.upkeep.run())
+    try:
+        yield scene
+    finally:
+        running.cancel()
+        with suppress(asyncio.CancelledError):
+            await running
 
 
 def test_replicas_survive_the_loss_of_a_minority() -> None:
     assert [replicas_for(voters) for voters in range(1, 8)] == [1, 1, 2, 2, 3, 3, 4]
 
 
-def test_a_larger_cluster_gets_more_replicas(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_a_larger_cluster_gets_more_replicas(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.directory.elect("n1")
         refs = [await scene.put(b"tile %d" % number, "n1") for number in range(10)]
         scene.directory.elect(*NAMES)
         await eventually(lambda: all(len(scene.holders(ref)) == 3 for ref in refs), 20, "three of each")
 
-    run(tmp_path, scenario)
 
-
-def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path, lost_after_s=0) as scene:
         ref = await scene.put(b"tile", "n3", "n4", "n5")
         scene.directory.down = {"n4", "n5"}
         await eventually(lambda: len(scene.holders(ref) - {"n4", "n5"}) == 2, 10, "another beside n3")
 
-    run(tmp_path, scenario, lost_after_s=0)
 
-
-def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads = False
         ref = await scene.put(b"tile", "n2")
         for _ in range(100):
@@ -115,11 +109,9 @@ def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
         scene.member.leads = True
         await eventually(lambda: len(scene.holders(ref)) == 3, 20, "three of it")
 
-    run(tmp_path, scenario)
 
-
-def test_the_blobs_of_a_leaving_member_are_copied_first(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_the_blobs_of_a_leaving_member_are_copied_first(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads = False
         only = await scene.put(b"only there", "n2")
         enough = await scene.put(b"on enough others", "n2", "n3", "n4")
@@ -127,11 +119,9 @@ def test_the_blobs_of_a_leaving_member_are_copied_first(tmp_path: Path) -> None:
         assert len(scene.holders(only) - {"n2"}) == replicas_for(4)
         assert scene.holders(enough) == {"n2", "n3", "n4"}
 
-    run(tmp_path, scenario)
 
-
-def test_a_blob_that_the_leaving_member_gets_meanwhile_is_copied_too(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_a_blob_that_the_leaving_member_gets_meanwhile_is_copied_too(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads = False
         await scene.put(b"early", "n2")
         scene.network.pull_gate.clear()
@@ -142,54 +132,44 @@ def test_a_blob_that_the_leaving_member_gets_meanwhile_is_copied_too(tmp_path: P
         await copying
         assert scene.holders(late) - {"n2"}
 
-    run(tmp_path, scenario)
 
-
-def test_many_small_blobs_share_the_calls_and_the_entry(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_many_small_blobs_share_the_calls_and_the_entry(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads, scene.padding_bytes = False, 0
         refs = [await scene.put(b"%d" % number, "n2") for number in range(20)]
         await scene.upkeep.copy_data_elsewhere("n2", 20)
         assert all(len(scene.holders(ref)) == 3 for ref in refs)
         assert (len(scene.network.pulls), len(scene.network.pushes), scene.directory.entry_count) == (1, 1, 1)
 
-    run(tmp_path, scenario)
 
-
-def test_new_copies_are_recorded_even_if_they_are_too_few(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_new_copies_are_recorded_even_if_they_are_too_few(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads = False
         ref = await scene.put(b"tile", "n2")
         scene.network.full = {"n3", "n4", "n5"}
         await scene.upkeep.copy_data_elsewhere("n2", 20)
         assert scene.holders(ref) == {"n1", "n2"}
 
-    run(tmp_path, scenario)
 
-
-def test_the_blobs_of_a_leaving_leader_are_copied_first(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_the_blobs_of_a_leaving_leader_are_copied_first(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads = False
         ref = await scene.put(b"tile", "n1")
         await scene.upkeep.copy_data_elsewhere("n1", 20)
         assert len(scene.holders(ref) - {"n1"}) == replicas_for(4)
 
-    run(tmp_path, scenario)
 
-
-def test_a_member_with_the_only_copy_cannot_leave(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_a_member_with_the_only_copy_cannot_leave(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads = False
         await scene.put(b"only there", "n2")
         scene.network.cut = {"n2"}
         with pytest.raises(InvalidChange, match=r"only n2 has blob .* cannot be copied"):
             await scene.upkeep.copy_data_elsewhere("n2", 20)
 
-    run(tmp_path, scenario)
 
-
-def test_a_node_that_is_down_can_leave_if_others_have_its_blobs(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_a_node_that_is_down_can_leave_if_others_have_its_blobs(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads = False
         scene.directory.elect("n1", "n2", "n3")
         ref = await scene.put(b"tile", "n2", "n3")
@@ -198,11 +178,9 @@ def test_a_node_that_is_down_can_leave_if_others_have_its_blobs(tmp_path: Path) 
         await scene.upkeep.copy_data_elsewhere("n2", 20)
         assert scene.holders(ref) - {"n2"}
 
-    run(tmp_path, scenario)
 
-
-def test_a_copy_on_a_voter_that_is_down_does_not_count_when_a_member_leaves(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_a_copy_on_a_voter_that_is_down_does_not_count_when_a_member_leaves(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads = False
         scene.directory.elect("n1", "n2", "n3")
         ref = await scene.put(b"tile", "n2", "n3")
@@ -210,22 +188,18 @@ def test_a_copy_on_a_voter_that_is_down_does_not_count_when_a_member_leaves(tmp_
         await scene.upkeep.copy_data_elsewhere("n2", 20)
         assert "n1" in scene.holders(ref)
 
-    run(tmp_path, scenario)
 
-
-def test_a_timeout_reports_how_many_blobs_were_copied(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_a_timeout_reports_how_many_blobs_were_copied(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         scene.member.leads = False
         await scene.put(b"only there", "n2")
         scene.network.pull_gate.clear()
         with pytest.raises(DeadlinePassed, match="0 blobs were copied"):
             await scene.upkeep.copy_data_elsewhere("n2", 0.05)
 
-    run(tmp_path, scenario)
 
-
-def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Path) -> None:
-    async def scenario(scene: Scene) -> None:
+async def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
         result, large = (
             await scene.put(b"result", *NAMES[:3]),
             await scene.put(bytes(SMALL_BYTES + 1), *NAMES[:3]),
@@ -236,5 +210,3 @@ def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Pat
         scene.directory.world.accept(submission("request", spec))
         await eventually(lambda: scene.holders(environment) == set(NAMES), 10, "a copy on each voter")
         assert scene.holders(result) == scene.holders(large) == set(NAMES[:3])
-
-    run(tmp_path, scenario)

@@ -22,7 +22,6 @@ from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKin
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.replicated import State
 from tests.node.cluster import NothingToCopy
-from tests.node.test_node import run
 from tests.support import eventually
 
 LEARNER = ProgressStatus(4, "replicate", 50, 51, 0, 0, True, True)
@@ -65,27 +64,23 @@ class ToldNode:
         return 99
 
 
-def promoted_after(*answers: Status) -> int:
+async def promoted_after(*answers: Status) -> int:
     """Return the number of checks until the learner was promoted."""
     state = State()
     state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
     node = ToldNode(*answers)
     member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
     membership = MemberChanges(cast("Member", member), cast("Upkeep", NothingToCopy()))
-
-    async def scenario() -> None:
-        assert await membership.promote("n4", timeout=30) == 99
-
-    run(scenario())
+    assert await membership.promote("n4", timeout=30) == 99
     (change,) = node.changes
     assert (change.kind, change.store_id) == (MembershipChangeKind.ADD_VOTER, 4)
     return len(answers) - len(node.answers)
 
 
-def test_a_learner_is_promoted_when_it_has_what_was_committed_before() -> None:
+async def test_a_learner_is_promoted_when_it_has_what_was_committed_before() -> None:
     behind = [status(100 + 20 * look, replace(LEARNER, match_index=50 + 10 * look)) for look in range(3)]
     level = status(160, replace(LEARNER, match_index=140))
-    assert promoted_after(*behind, level) == 4
+    assert await promoted_after(*behind, level) == 4
 
 
 @pytest.mark.parametrize(
@@ -98,12 +93,14 @@ def test_a_learner_is_promoted_when_it_has_what_was_committed_before() -> None:
     ],
     ids=["silent", "probed", "sent a snapshot", "another"],
 )
-def test_a_learner_that_does_not_get_the_log_is_not_promoted(learner: ProgressStatus) -> None:
+async def test_a_learner_that_does_not_get_the_log_is_not_promoted(learner: ProgressStatus) -> None:
     level = replace(LEARNER, match_index=100)
-    assert promoted_after(status(100, learner), status(100, learner), status(100, level)) == 3
+    assert await promoted_after(status(100, learner), status(100, learner), status(100, level)) == 3
 
 
-def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(member_changes, "CHECK_S", 0)
     monkeypatch.setattr(member_changes, "COPY_AGAIN_S", 0)
     state = State()
@@ -115,13 +112,9 @@ def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(monkeypatch
     monkeypatch.setattr(node, "status", lambda: status(50, LEARNER))
     upkeep.with_only_copy.add("n2")
     member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
-
-    async def scenario() -> None:
-        promoting = asyncio.create_task(MemberChanges(cast("Member", member), cast("Upkeep", upkeep)).run())
-        await eventually(lambda: node.changes or upkeep.refused_count > 1, 10, "two tries")
-        assert not node.changes
-        upkeep.with_only_copy.clear()
-        await eventually(lambda: node.changes, 10, "the promotion")
-        promoting.cancel()
-
-    run(scenario())
+    promoting = asyncio.create_task(MemberChanges(cast("Member", member), cast("Upkeep", upkeep)).run())
+    await eventually(lambda: node.changes or upkeep.refused_count > 1, 10, "two tries")
+    assert not node.changes
+    upkeep.with_only_copy.clear()
+    await eventually(lambda: node.changes, 10, "the promotion")
+    promoting.cancel()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 import pytest
@@ -55,7 +55,7 @@ from raftd.scheduler.state.replies import Accepted
 from tests.codec.formats import previous_format
 from tests.node.cluster import Cluster, Member
 from tests.node.executors import FakeExecutor
-from tests.node.test_node import a_submit, run
+from tests.node.test_node import a_submit
 from tests.support import eventually
 
 HELLO = Hello(1, "n1", 1, "voter", 1, {}, ("noop",), "127.0.0.1:1", (), 1)
@@ -109,16 +109,13 @@ async def running(member: Member, executor: FakeExecutor, count: int = 1, **spec
     ],
     ids=lambda changes: next(iter(changes)),
 )
-def test_an_invalid_hello_is_refused_before_it_is_in_the_log(changes: dict[str, Any]) -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            before = leader.node.status().last_index
-            assert isinstance(await refusal(leader, replace(HELLO, **changes)), InvalidRequest)
-            assert leader.node.status().last_index == before
-            assert leader.sessions.session(replace(HELLO, **changes).name) is None
-
-    run(scenario())
+async def test_an_invalid_hello_is_refused_before_it_is_in_the_log(changes: dict[str, Any]) -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        before = leader.node.status().last_index
+        assert isinstance(await refusal(leader, replace(HELLO, **changes)), InvalidRequest)
+        assert leader.node.status().last_index == before
+        assert leader.sessions.session(replace(HELLO, **changes).name) is None
 
 
 @pytest.mark.parametrize("role", ["voter", "learner", "worker"])
@@ -126,199 +123,171 @@ def test_every_role_can_attach(role: str) -> None:
     assert registration(replace(HELLO, role=role)).role is NodeRole[role.upper()]
 
 
-def test_the_state_machine_accepts_every_checked_hello() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            widest = replace(
-                HELLO,
-                slots=1024,
-                labels={f"l{number}": "x" * 256 for number in range(64)},
-                kinds=tuple(f"{number:064}" for number in range(256)),
-                address=".".join(["h" * 62] * 4) + ":1",
-            )
-            assert await refusal(leader, widest) is None
-
-    run(scenario())
+async def test_the_state_machine_accepts_every_checked_hello() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        widest = replace(
+            HELLO,
+            slots=1024,
+            labels={f"l{number}": "x" * 256 for number in range(64)},
+            kinds=tuple(f"{number:064}" for number in range(256)),
+            address=".".join(["h" * 62] * 4) + ":1",
+        )
+        assert await refusal(leader, widest) is None
 
 
-def test_an_executor_with_a_wrong_identity_does_not_replace_the_real_one() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            member = await attached(leader, "n1", 1)
-            worker = await attached(leader, "w1", 101)
-            assert isinstance(await refusal(leader, replace(HELLO, store_id=77)), WrongIdentity)
-            assert isinstance(await refusal(leader, replace(HELLO, name="n9")), WrongIdentity)
-            stranger = replace(HELLO, name="w1", store_id=102, role="worker")
-            assert isinstance(await refusal(leader, stranger), NameTaken)
-            assert (member.error, worker.error) == (None, None)
-            member.beat(2)
-            worker.beat(2)
-            await eventually(
-                lambda: 2 in member.renewals and 2 in worker.renewals, 10, "both streams continue"
-            )
-            await member.detach()
-            await worker.detach()
-
-    run(scenario())
+async def test_an_executor_with_a_wrong_identity_does_not_replace_the_real_one() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        member = await attached(leader, "n1", 1)
+        worker = await attached(leader, "w1", 101)
+        assert isinstance(await refusal(leader, replace(HELLO, store_id=77)), WrongIdentity)
+        assert isinstance(await refusal(leader, replace(HELLO, name="n9")), WrongIdentity)
+        stranger = replace(HELLO, name="w1", store_id=102, role="worker")
+        assert isinstance(await refusal(leader, stranger), NameTaken)
+        assert (member.error, worker.error) == (None, None)
+        member.beat(2)
+        worker.beat(2)
+        await eventually(lambda: 2 in member.renewals and 2 in worker.renewals, 10, "both streams continue")
+        await member.detach()
+        await worker.detach()
 
 
 # --- attached nodes -----------------------------------------------------------------------------------------------
 
 
-def test_an_executor_is_attached_only_after_its_own_answer() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            known = await attached(leader, "n1", 1)
-            await known.detach()
-            silent = FakeExecutor("n1", 1).attach(leader, silent=True)
-            await eventually(lambda: silent.welcomed, 10, "the welcome")
-            other = FakeExecutor("w1", 101, slots=0).attach(leader)
-            await eventually(lambda: other.renewals, 10, "a renewal")
-            (reply,) = await leader.node.propose([a_submit("a")], timeout=10)
-            assert isinstance(reply, Accepted)
-            # If the leader considered n1 attached, it would assign the task before it renews the lease of w1.
-            other.beat(2)
-            await eventually(lambda: 2 in other.renewals, 10, "a renewal")
-            assert leader.state.tasks[reply.first_task_id].state is TaskState.PENDING
-            silent.beat(1)
-            await eventually(lambda: silent.started, 10, "the assignment")
-            await silent.detach()
-            await other.detach()
-
-    run(scenario())
+async def test_an_executor_is_attached_only_after_its_own_answer() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        known = await attached(leader, "n1", 1)
+        await known.detach()
+        silent = FakeExecutor("n1", 1).attach(leader, silent=True)
+        await eventually(lambda: silent.welcomed, 10, "the welcome")
+        other = FakeExecutor("w1", 101, slots=0).attach(leader)
+        await eventually(lambda: other.renewals, 10, "a renewal")
+        (reply,) = await leader.node.propose([a_submit("a")], timeout=10)
+        assert isinstance(reply, Accepted)
+        # If the leader considered n1 attached, it would assign the task before it renews the lease of w1.
+        other.beat(2)
+        await eventually(lambda: 2 in other.renewals, 10, "a renewal")
+        assert leader.state.tasks[reply.first_task_id].state is TaskState.PENDING
+        silent.beat(1)
+        await eventually(lambda: silent.started, 10, "the assignment")
+        await silent.detach()
+        await other.detach()
 
 
-def test_a_leaving_executor_gets_no_tasks_but_can_report_ends() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            leaving = await attached(leader, "n1", 1)
-            [ran] = await running(leader, leaving)
-            leaving.leave()
-            # The leaving executor has cancelled the attempt. This does not end the task: it is pending again.
-            leaving.end(ran, AttemptOutcome.CANCELLED)
-            await eventually(lambda: ran.token in leaving.recorded, 10, "the end to be recorded")
-            # If the leader still gave tasks to this executor, it would assign the task before it renews the lease.
-            leaving.beat(2)
-            await eventually(lambda: 2 in leaving.renewals, 10, "a renewal")
-            assert leader.state.tasks[ran.task_id].state is TaskState.PENDING
-            staying = FakeExecutor("w1", 101).attach(leader)
-            await eventually(lambda: staying.started, 10, "the assignment to another")
-            await leaving.detach()
-            back = FakeExecutor("n1", 1, incarnation=2).attach(leader)
-            (reply,) = await leader.node.propose([a_submit("b")], timeout=10)
-            assert isinstance(reply, Accepted)
-            await eventually(lambda: back.started, 10, "the assignment to the node that has registered again")
-            assert list(leaving.started) == [ran.token]
-            await back.detach()
-            await staying.detach()
-
-    run(scenario())
+async def test_a_leaving_executor_gets_no_tasks_but_can_report_ends() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        leaving = await attached(leader, "n1", 1)
+        [ran] = await running(leader, leaving)
+        leaving.leave()
+        # The leaving executor has cancelled the attempt. This does not end the task: it is pending again.
+        leaving.end(ran, AttemptOutcome.CANCELLED)
+        await eventually(lambda: ran.token in leaving.recorded, 10, "the end to be recorded")
+        # If the leader still gave tasks to this executor, it would assign the task before it renews the lease.
+        leaving.beat(2)
+        await eventually(lambda: 2 in leaving.renewals, 10, "a renewal")
+        assert leader.state.tasks[ran.task_id].state is TaskState.PENDING
+        staying = FakeExecutor("w1", 101).attach(leader)
+        await eventually(lambda: staying.started, 10, "the assignment to another")
+        await leaving.detach()
+        back = FakeExecutor("n1", 1, incarnation=2).attach(leader)
+        (reply,) = await leader.node.propose([a_submit("b")], timeout=10)
+        assert isinstance(reply, Accepted)
+        await eventually(lambda: back.started, 10, "the assignment to the node that has registered again")
+        assert list(leaving.started) == [ran.token]
+        await back.detach()
+        await staying.detach()
 
 
-def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            assert leader.sessions.silence_ms("n1") is None, "a node without messages has no time"
-            executor = await attached(leader, "n1", 1)
-            heard_ms = leader.sessions.silence_ms("n1")
-            assert heard_ms is not None
-            assert heard_ms < 60_000
-            await executor.detach()
-            await eventually(lambda: leader.sessions.session("n1") is None, 10, "the stream's end")
-            leader.clock.shift_ms += 3_000
-            silence_ms = leader.sessions.silence_ms("n1")
-            assert silence_ms is not None
-            assert silence_ms >= 3_000
-            cluster.wire.isolate(leader.store_id)
-            await eventually(lambda: not leader.node.leads, 20, "leadership is lost")
-            assert leader.sessions.silence_ms("n1") is None, (
-                "other leaders may have received messages since then"
-            )
-
-    run(scenario())
+async def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        assert leader.sessions.silence_ms("n1") is None, "a node without messages has no time"
+        executor = await attached(leader, "n1", 1)
+        heard_ms = leader.sessions.silence_ms("n1")
+        assert heard_ms is not None
+        assert heard_ms < 60_000
+        await executor.detach()
+        await eventually(lambda: leader.sessions.session("n1") is None, 10, "the stream's end")
+        leader.clock.shift_ms += 3_000
+        silence_ms = leader.sessions.silence_ms("n1")
+        assert silence_ms is not None
+        assert silence_ms >= 3_000
+        cluster.wire.isolate(leader.store_id)
+        await eventually(lambda: not leader.node.leads, 20, "leadership is lost")
+        assert leader.sessions.silence_ms("n1") is None, "other leaders may have received messages since then"
 
 
 # --- messages from executors --------------------------------------------------------------------------------------
 
 
-def test_progress_reports_are_limited_in_number_and_size() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            executor = await attached(leader, "n1", 1, slots=4)
-            tokens = [assignment.token for assignment in await running(leader, executor, 4)]
-            strange = [FencingToken(9, number) for number in range(1000)]
-            said = [math.nan, math.inf, -math.inf, 0.5]
-            progress = [AttemptProgress(t, f, "m" * 10_000) for t, f in zip(tokens, said, strict=True)]
-            progress += [AttemptProgress(token, 0.5, "") for token in strange]
-            executor.say(AttachUp(heartbeat=Heartbeat(2, tuple(progress))))
-            await eventually(lambda: 2 in executor.renewals, 10, "a renewal")
-            session = leader.sessions.session("n1")
-            assert session is not None
-            assert [session.progress[token].fraction for token in tokens] == [-1.0, 1.0, -1.0, 0.5]
-            assert {len(kept.message) for kept in session.progress.values()} == {MAX_PROGRESS_CHARS}
-            assert len(session.progress) == 4
-            executor.say(AttachUp(heartbeat=Heartbeat(3)))
-            await eventually(lambda: 3 in executor.renewals, 10, "a renewal")
-            assert not session.progress, "progress that is not repeated is deleted"
-            await executor.detach()
-
-    run(scenario())
+async def test_progress_reports_are_limited_in_number_and_size() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        executor = await attached(leader, "n1", 1, slots=4)
+        tokens = [assignment.token for assignment in await running(leader, executor, 4)]
+        strange = [FencingToken(9, number) for number in range(1000)]
+        said = [math.nan, math.inf, -math.inf, 0.5]
+        progress = [AttemptProgress(t, f, "m" * 10_000) for t, f in zip(tokens, said, strict=True)]
+        progress += [AttemptProgress(token, 0.5, "") for token in strange]
+        executor.say(AttachUp(heartbeat=Heartbeat(2, tuple(progress))))
+        await eventually(lambda: 2 in executor.renewals, 10, "a renewal")
+        session = leader.sessions.session("n1")
+        assert session is not None
+        assert [session.progress[token].fraction for token in tokens] == [-1.0, 1.0, -1.0, 0.5]
+        assert {len(kept.message) for kept in session.progress.values()} == {MAX_PROGRESS_CHARS}
+        assert len(session.progress) == 4
+        executor.say(AttachUp(heartbeat=Heartbeat(3)))
+        await eventually(lambda: 3 in executor.renewals, 10, "a renewal")
+        assert not session.progress, "progress that is not repeated is deleted"
+        await executor.detach()
 
 
-def test_ends_of_any_size_are_answered() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            executor = await attached(leader, "n1", 1, slots=3)
-            first, second, third = await running(leader, executor, 3)
-            strangers = tuple(
-                an_end(FencingToken(7, number), reason="r" * 20_000, holders=("h" * 9_000,) * 200)
-                for number in range(600)
-            )
-            huge = an_end(first.token, result=b"x" * (5 << 20), task_id=first.task_id)
-            blob = BlobRef("z" * 100_000, 1 << 63)
-            odd = an_end(second.token, result=blob, task_id=second.task_id, holders=("n1",))
-            failed = an_end(
-                third.token, outcome=AttemptOutcome.FAILED, result=b"x" * 9_000, task_id=third.task_id
-            )
-            executor.say(AttachUp(ended=(*strangers, huge, odd, failed)))
-            await eventually(lambda: len(executor.recorded) == 603, 20, "all are answered")
-            tasks = [leader.state.tasks[a.task_id] for a in (first, second, third)]
-            assert [task.state for task in tasks] == [TaskState.FAILED] * 3
-            assert "inline result" in tasks[0].reason
-            assert executor.error is None
-            await executor.detach()
-
-    run(scenario())
+async def test_ends_of_any_size_are_answered() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        executor = await attached(leader, "n1", 1, slots=3)
+        first, second, third = await running(leader, executor, 3)
+        strangers = tuple(
+            an_end(FencingToken(7, number), reason="r" * 20_000, holders=("h" * 9_000,) * 200)
+            for number in range(600)
+        )
+        huge = an_end(first.token, result=b"x" * (5 << 20), task_id=first.task_id)
+        blob = BlobRef("z" * 100_000, 1 << 63)
+        odd = an_end(second.token, result=blob, task_id=second.task_id, holders=("n1",))
+        failed = an_end(
+            third.token, outcome=AttemptOutcome.FAILED, result=b"x" * 9_000, task_id=third.task_id
+        )
+        executor.say(AttachUp(ended=(*strangers, huge, odd, failed)))
+        await eventually(lambda: len(executor.recorded) == 603, 20, "all are answered")
+        tasks = [leader.state.tasks[a.task_id] for a in (first, second, third)]
+        assert [task.state for task in tasks] == [TaskState.FAILED] * 3
+        assert "inline result" in tasks[0].reason
+        assert executor.error is None
+        await executor.detach()
 
 
-def test_only_the_node_of_an_attempt_can_report_its_end() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            honest = await attached(leader, "n1", 1)
-            forger = await attached(leader, "w1", 101, slots=0)
-            [ran] = await running(leader, honest)
-            before = leader.node.status().last_index
-            # The next attempt could be applied between the check of this report and its command.
-            later = an_end(replace(ran.token, counter=ran.token.counter + 1), task_id=ran.task_id + 1)
-            forger.say(AttachUp(ended=(later,)))
-            forger.end(ran, AttemptOutcome.SUCCEEDED, b"forged")
-            await eventually(lambda: len(forger.recorded) == 2, 10, "both answers")
-            assert leader.node.status().last_index == before
-            honest.end(ran, AttemptOutcome.SUCCEEDED, b"true")
-            await eventually(lambda: honest.recorded, 10, "the record")
-            assert leader.state.tasks[ran.task_id].result == b"true"
-            await honest.detach()
-            await forger.detach()
-
-    run(scenario())
+async def test_only_the_node_of_an_attempt_can_report_its_end() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        honest = await attached(leader, "n1", 1)
+        forger = await attached(leader, "w1", 101, slots=0)
+        [ran] = await running(leader, honest)
+        before = leader.node.status().last_index
+        # The next attempt could be applied between the check of this report and its command.
+        later = an_end(replace(ran.token, counter=ran.token.counter + 1), task_id=ran.task_id + 1)
+        forger.say(AttachUp(ended=(later,)))
+        forger.end(ran, AttemptOutcome.SUCCEEDED, b"forged")
+        await eventually(lambda: len(forger.recorded) == 2, 10, "both answers")
+        assert leader.node.status().last_index == before
+        honest.end(ran, AttemptOutcome.SUCCEEDED, b"true")
+        await eventually(lambda: honest.recorded, 10, "the record")
+        assert leader.state.tasks[ran.task_id].result == b"true"
+        await honest.detach()
+        await forger.detach()
 
 
 def an_end(
@@ -335,259 +304,228 @@ def an_end(
     )
 
 
-def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            executor = await attached(leader, "w1", 101)
-            session = leader.sessions.session("w1")
-            assert session is not None
-            cluster.wire.isolate(leader.store_id)
-            for sequence in range(1000):
-                executor.beat(sequence + 2)
-            most = 0
-            while executor.error is None:
-                most = max(most, len(session.work))
-                await asyncio.sleep(0)
-            assert MAX_WORK <= most <= MAX_WORK + 1
-            assert isinstance(executor.error, NoLeader)
-
-    run(scenario())
+async def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        executor = await attached(leader, "w1", 101)
+        session = leader.sessions.session("w1")
+        assert session is not None
+        cluster.wire.isolate(leader.store_id)
+        for sequence in range(1000):
+            executor.beat(sequence + 2)
+        most = 0
+        while executor.error is None:
+            most = max(most, len(session.work))
+            await asyncio.sleep(0)
+        assert MAX_WORK <= most <= MAX_WORK + 1
+        assert isinstance(executor.error, NoLeader)
 
 
 @pytest.mark.parametrize("error", [ZeroDivisionError("a bug"), OSError("gone")])
-def test_an_unexpected_error_ends_only_its_stream_and_is_logged(
+async def test_an_unexpected_error_ends_only_its_stream_and_is_logged(
     error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
 
-            async def incoming() -> AsyncIterator[AttachUp]:
-                yield AttachUp(hello=HELLO)
-                raise error
+        async def incoming() -> AsyncIterator[AttachUp]:
+            yield AttachUp(hello=HELLO)
+            raise error
 
-            async def ignore(_: AttachDown) -> None:
-                return
+        async def ignore(_: AttachDown) -> None:
+            return
 
-            with pytest.raises(Unavailable):
-                await asyncio.wait_for(leader.sessions.serve(incoming(), ignore), 10)
-            assert leader.sessions.session("n1") is None
-            assert not leader.fatal
-        assert str(error) in caplog.text
-
-    run(scenario())
+        with pytest.raises(Unavailable):
+            await asyncio.wait_for(leader.sessions.serve(incoming(), ignore), 10)
+        assert leader.sessions.session("n1") is None
+        assert not leader.fatal
+    assert str(error) in caplog.text
 
 
 # --- messages to executors ----------------------------------------------------------------------------------------
 
 
-def test_a_stream_ends_although_the_executor_reads_nothing() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            never = asyncio.Event()
+async def test_a_stream_ends_although_the_executor_reads_nothing() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        never = asyncio.Event()
 
-            async def incoming() -> AsyncIterator[AttachUp]:
-                yield AttachUp(hello=HELLO)
-                await never.wait()
+        async def incoming() -> AsyncIterator[AttachUp]:
+            yield AttachUp(hello=HELLO)
+            await never.wait()
 
-            async def deaf(_: AttachDown) -> None:
-                await never.wait()
+        async def deaf(_: AttachDown) -> None:
+            await never.wait()
 
-            serving = asyncio.create_task(leader.sessions.serve(incoming(), deaf))
-            await eventually(lambda: leader.sessions.session("n1"), 10, "the session")
-            leader.sessions.end_all(NoLeader("this node does not lead any more"))
-            with pytest.raises(NoLeader):
-                await asyncio.wait_for(serving, 5)
-
-    run(scenario())
+        serving = asyncio.create_task(leader.sessions.serve(incoming(), deaf))
+        await eventually(lambda: leader.sessions.session("n1"), 10, "the session")
+        leader.sessions.end_all(NoLeader("this node does not lead any more"))
+        with pytest.raises(NoLeader):
+            await asyncio.wait_for(serving, 5)
 
 
-def test_the_queue_for_an_executor_that_does_not_read_is_limited() -> None:
-    async def scenario() -> None:
-        session = Session(HELLO)
-        for sequence in range(MAX_QUEUED_MESSAGES):
-            session.push(AttachDown(renewal=Renewal(sequence)))
-        assert session.error is None
-        session.push(AttachDown(renewal=Renewal(0)))
-        assert isinstance(await session.ended(), Unavailable)
-
-    run(scenario())
+async def test_the_queue_for_an_executor_that_does_not_read_is_limited() -> None:
+    session = Session(HELLO)
+    for sequence in range(MAX_QUEUED_MESSAGES):
+        session.push(AttachDown(renewal=Renewal(sequence)))
+    assert session.error is None
+    session.push(AttachDown(renewal=Renewal(0)))
+    assert isinstance(await session.ended(), Unavailable)
 
 
 @pytest.mark.parametrize(
     "large", [{"payload": b"p" * 200_000}, {"program": "p" * 60_000}], ids=["payload", "other field"]
 )
-def test_large_assignments_are_split_into_valid_messages(large: dict[str, Any]) -> None:
+async def test_large_assignments_are_split_into_valid_messages(large: dict[str, Any]) -> None:
     """40 large tasks are assigned at once. Together, they do not fit into one message."""
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        first = await attached(leader, "n1", 1, slots=40)
+        sizes: list[int] = []
+        for number in range(40):
+            await leader.node.propose([a_submit(f"t{number}", **large)], timeout=10)
+        await eventually(lambda: len(first.started) == 40, 10, "the assignments")
+        await first.detach()
 
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            first = await attached(leader, "n1", 1, slots=40)
-            sizes: list[int] = []
-            for number in range(40):
-                await leader.node.propose([a_submit(f"t{number}", **large)], timeout=10)
-            await eventually(lambda: len(first.started) == 40, 10, "the assignments")
-            await first.detach()
-
-            again = FakeExecutor("n1", 1, slots=40)
-            tokens = sorted(first.started)
-            again.hello = replace(again.hello, running=tuple(tokens[:20]))
-            again.on_told = lambda message: sizes.append(DOWN.to_message(message).ByteSize())
-            again.attach(leader)
-            await eventually(lambda: len(again.started) == 40, 10, "all assignments")
-            assert {assignment.token for assignment in again.desired} >= set(tokens[:20]), (
-                "the executor kills none of them"
-            )
-            assert all(again.started[token] == first.started[token] for token in tokens[20:])
-            assert max(sizes) <= MESSAGE_BYTES
-            await again.detach()
-
-    run(scenario())
+        again = FakeExecutor("n1", 1, slots=40)
+        tokens = sorted(first.started)
+        again.hello = replace(again.hello, running=tuple(tokens[:20]))
+        again.on_told = lambda message: sizes.append(DOWN.to_message(message).ByteSize())
+        again.attach(leader)
+        await eventually(lambda: len(again.started) == 40, 10, "all assignments")
+        assert {assignment.token for assignment in again.desired} >= set(tokens[:20]), (
+            "the executor kills none of them"
+        )
+        assert all(again.started[token] == first.started[token] for token in tokens[20:])
+        assert max(sizes) <= MESSAGE_BYTES
+        await again.detach()
 
 
-def test_messages_are_merged_without_changing_their_meaning() -> None:
-    async def scenario() -> None:
-        def task(number: int, size: int = 0) -> Assignment:
-            return Assignment(number, 1, FencingToken(1, number), 0, "noop", (), b"p" * size)
+async def test_messages_are_merged_without_changing_their_meaning() -> None:
+    def task(number: int, size: int = 0) -> Assignment:
+        return Assignment(number, 1, FencingToken(1, number), 0, "noop", (), b"p" * size)
 
-        session = Session(HELLO)
-        welcome = AttachDown(welcome=Welcome(6000, 2000, (), "n1"))
-        stop = AttachDown(stop=(Stop(FencingToken(1, 1), StopReason.CANCELLED),))
-        for message in (
-            welcome,
-            AttachDown(renewal=Renewal(1)),
-            AttachDown(start=(task(1),)),
-            stop,
-            stop,
-            AttachDown(start=(task(2),)),
-            AttachDown(renewal=Renewal(2)),
-            AttachDown(renewal=Renewal(3)),
-            AttachDown(start=(task(3, 600_000),)),
-            AttachDown(start=(task(4, 600_000),)),
-            AttachDown(start=(task(5, 2 * MESSAGE_BYTES),)),
-            AttachDown(recorded=(FencingToken(1, 9),)),
-        ):
-            session.push(message)
-        told = [down for _ in range(6) if (down := await session.next()) is not None]
-        shape = [
-            (
-                m.welcome is not None,
-                m.renewal and m.renewal.sequence,
-                [a.task_id for a in m.start],
-                len(m.stop),
-            )
-            for m in told
-        ]
-        assert shape == [
-            (True, 1, [1], 2),  # a start that follows a stop must not overtake it
-            (False, 2, [2], 0),
-            (False, 3, [3], 0),
-            (False, None, [4], 0),
-            (False, None, [5], 0),
-            (False, None, [], 0),
-        ]
-        assert told[-1].recorded == (FencingToken(1, 9),)
-
-    run(scenario())
+    session = Session(HELLO)
+    welcome = AttachDown(welcome=Welcome(6000, 2000, (), "n1"))
+    stop = AttachDown(stop=(Stop(FencingToken(1, 1), StopReason.CANCELLED),))
+    for message in (
+        welcome,
+        AttachDown(renewal=Renewal(1)),
+        AttachDown(start=(task(1),)),
+        stop,
+        stop,
+        AttachDown(start=(task(2),)),
+        AttachDown(renewal=Renewal(2)),
+        AttachDown(renewal=Renewal(3)),
+        AttachDown(start=(task(3, 600_000),)),
+        AttachDown(start=(task(4, 600_000),)),
+        AttachDown(start=(task(5, 2 * MESSAGE_BYTES),)),
+        AttachDown(recorded=(FencingToken(1, 9),)),
+    ):
+        session.push(message)
+    told = [down for _ in range(6) if (down := await session.next()) is not None]
+    shape = [
+        (
+            m.welcome is not None,
+            m.renewal and m.renewal.sequence,
+            [a.task_id for a in m.start],
+            len(m.stop),
+        )
+        for m in told
+    ]
+    assert shape == [
+        (True, 1, [1], 2),  # a start that follows a stop must not overtake it
+        (False, 2, [2], 0),
+        (False, 3, [3], 0),
+        (False, None, [4], 0),
+        (False, None, [5], 0),
+        (False, None, [], 0),
+    ]
+    assert told[-1].recorded == (FencingToken(1, 9),)
 
 
-def test_a_second_worker_with_the_same_data_directory_is_refused() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            member = await cluster.leader()
-            first = replace(HELLO, store_id=9, name="w1", role="worker", start=77)
-            assert await refusal(member, first) is None
-            assert await refusal(member, first) is None, "the same worker may open a new stream"
-            copy = replace(first, address="127.0.0.1:2", start=78)
-            refused = await refusal(member, copy)
-            assert isinstance(refused, StoreTwice)
-            assert "raftctl node replace" in refused.try_, (
-                "raftctl suggests this command, with the node's name"
-            )
-            assert await refusal(member, replace(copy, incarnation=2)) is None
-
-    run(scenario())
+async def test_a_second_worker_with_the_same_data_directory_is_refused() -> None:
+    async with Cluster(1) as cluster:
+        member = await cluster.leader()
+        first = replace(HELLO, store_id=9, name="w1", role="worker", start=77)
+        assert await refusal(member, first) is None
+        assert await refusal(member, first) is None, "the same worker may open a new stream"
+        copy = replace(first, address="127.0.0.1:2", start=78)
+        refused = await refusal(member, copy)
+        assert isinstance(refused, StoreTwice)
+        assert "raftctl node replace" in refused.try_, "raftctl suggests this command, with the node's name"
+        assert await refusal(member, replace(copy, incarnation=2)) is None
 
 
-def test_the_log_records_a_lack_of_memory_before_the_node_is_lost() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            executor = await attached(leader, "n1", 1)
-            for sequence in (2, 3):
-                executor.say(AttachUp(heartbeat=Heartbeat(sequence, out_of_memory=True)))
-            await eventually(lambda: executor.renewals[-1] == 3, 10, "both to be renewed")
-            await eventually(
-                lambda: leader.state.nodes["n1"].out_of_memory_at_ms, 10, "the note in the record"
-            )
-
-    run(scenario())
+async def test_the_log_records_a_lack_of_memory_before_the_node_is_lost() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        executor = await attached(leader, "n1", 1)
+        for sequence in (2, 3):
+            executor.say(AttachUp(heartbeat=Heartbeat(sequence, out_of_memory=True)))
+        await eventually(lambda: executor.renewals[-1] == 3, 10, "both to be renewed")
+        await eventually(lambda: leader.state.nodes["n1"].out_of_memory_at_ms, 10, "the note in the record")
 
 
 # --- versions -----------------------------------------------------------------------------------------------------
 
 
-@previous_format()
-def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            for member in cluster.members:
-                member.state.format = FORMAT - 1
-            executors = [FakeExecutor(f"n{number}", number) for number in (1, 2, 3)]
-            executors[2].hello = replace(executors[2].hello, version="0.0.7", format=FORMAT - 1)
-            for executor in executors[:2]:
-                executor.attach(leader)
-            old = executors[2].attach(leader)
-            await eventually(lambda: all(executor.renewals for executor in executors), 10, "all are attached")
-            assert leader.sessions.newest_format() == FORMAT - 1
-            await leader.node.propose([a_submit("a", delay_ms=60_000)], timeout=10)
-            assert leader.state.format == FORMAT - 1
-
-            await old.detach()
-            assert leader.sessions.newest_format() == 0, (
-                "a member that is down may still have the old version"
-            )
-            executors[2] = new = FakeExecutor("n3", 3, incarnation=2)
-            new.attach(leader)
-            await eventually(
-                lambda: all(member.state.format == FORMAT for member in cluster.members),
-                10,
-                "all members use the new format",
-            )
-            await new.detach()
-            error = await refusal(leader, replace(old.hello, incarnation=3))
-            assert isinstance(error, VersionTooOld)
-            assert error.message.startswith("n3 has raftd 0.0.7")
-            assert error.message.endswith(f"the cluster uses format {FORMAT} of raftd {__version__}")
-            for executor in executors[:2]:
-                await executor.detach()
-
-    run(scenario())
+@pytest.fixture
+def two_formats() -> Iterator[None]:
+    with previous_format():
+        yield
 
 
-@previous_format()
-def test_a_new_format_waits_for_workers_that_are_not_connected_at_the_moment() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            worker = await attached(leader, "w1", 101)
-            await running(leader, worker)
-            await worker.detach()
-            leader.state.format = FORMAT - 1
-            worker.hello = replace(worker.hello, role="worker", format=FORMAT - 1)
-            member = FakeExecutor("n1", 1)
-            member.attach(leader)
-            await eventually(lambda: member.renewals, 10, "a renewal")
-            assert leader.sessions.newest_format() == 0, "the worker runs a task, and would be refused"
-            worker.renewals.clear()
-            worker.attach(leader)
-            await eventually(lambda: worker.renewals, 10, "a renewal")
-            assert leader.sessions.newest_format() == FORMAT - 1
-            for executor in (worker, member):
-                await executor.detach()
+@pytest.mark.usefixtures("two_formats")
+async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        for member in cluster.members:
+            member.state.format = FORMAT - 1
+        executors = [FakeExecutor(f"n{number}", number) for number in (1, 2, 3)]
+        executors[2].hello = replace(executors[2].hello, version="0.0.7", format=FORMAT - 1)
+        for executor in executors[:2]:
+            executor.attach(leader)
+        old = executors[2].attach(leader)
+        await eventually(lambda: all(executor.renewals for executor in executors), 10, "all are attached")
+        assert leader.sessions.newest_format() == FORMAT - 1
+        await leader.node.propose([a_submit("a", delay_ms=60_000)], timeout=10)
+        assert leader.state.format == FORMAT - 1
 
-    run(scenario())
+        await old.detach()
+        assert leader.sessions.newest_format() == 0, "a member that is down may still have the old version"
+        executors[2] = new = FakeExecutor("n3", 3, incarnation=2)
+        new.attach(leader)
+        await eventually(
+            lambda: all(member.state.format == FORMAT for member in cluster.members),
+            10,
+            "all members use the new format",
+        )
+        await new.detach()
+        error = await refusal(leader, replace(old.hello, incarnation=3))
+        assert isinstance(error, VersionTooOld)
+        assert error.message.startswith("n3 has raftd 0.0.7")
+        assert error.message.endswith(f"the cluster uses format {FORMAT} of raftd {__version__}")
+        for executor in executors[:2]:
+            await executor.detach()
+
+
+@pytest.mark.usefixtures("two_formats")
+async def test_a_new_format_waits_for_workers_that_are_not_connected_at_the_moment() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        worker = await attached(leader, "w1", 101)
+        await running(leader, worker)
+        await worker.detach()
+        leader.state.format = FORMAT - 1
+        worker.hello = replace(worker.hello, role="worker", format=FORMAT - 1)
+        member = FakeExecutor("n1", 1)
+        member.attach(leader)
+        await eventually(lambda: member.renewals, 10, "a renewal")
+        assert leader.sessions.newest_format() == 0, "the worker runs a task, and would be refused"
+        worker.renewals.clear()
+        worker.attach(leader)
+        await eventually(lambda: worker.renewals, 10, "a renewal")
+        assert leader.sessions.newest_format() == FORMAT - 1
+        for executor in (worker, member):
+            await executor.detach()

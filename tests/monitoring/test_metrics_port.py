@@ -45,76 +45,62 @@ async def scrape(address: str) -> str:
     return await asyncio.to_thread(read)
 
 
-def test_each_request_reads_the_current_values() -> None:
-    async def scenario() -> None:
-        value = 1
-        measured = Histogram([0.5, 2])
-        async with serving(
-            lambda: [gauge("a", "First.", value)],
-            lambda: [histograms("b", "Second.", "node", {"n1": measured})],
-        ) as address:
-            assert "\na 1.0\n" in await scrape(address)
-            value = 2
-            for one in (0.1, 1, 9):
-                measured.add(one)
-            text = await scrape(address)
-        assert "\na 2.0\n" in text
-        assert [line for line in text.splitlines() if line.startswith("b")] == [
-            'b_bucket{le="0.5",node="n1"} 1.0',
-            'b_bucket{le="2",node="n1"} 2.0',
-            'b_bucket{le="+Inf",node="n1"} 3.0',
-            'b_count{node="n1"} 3.0',
-            'b_sum{node="n1"} 10.1',
-        ]
-
-    asyncio.run(scenario())
+async def test_each_request_reads_the_current_values() -> None:
+    value = 1
+    measured = Histogram([0.5, 2])
+    async with serving(
+        lambda: [gauge("a", "First.", value)],
+        lambda: [histograms("b", "Second.", "node", {"n1": measured})],
+    ) as address:
+        assert "\na 1.0\n" in await scrape(address)
+        value = 2
+        for one in (0.1, 1, 9):
+            measured.add(one)
+        text = await scrape(address)
+    assert "\na 2.0\n" in text
+    assert [line for line in text.splitlines() if line.startswith("b")] == [
+        'b_bucket{le="0.5",node="n1"} 1.0',
+        'b_bucket{le="2",node="n1"} 2.0',
+        'b_bucket{le="+Inf",node="n1"} 3.0',
+        'b_count{node="n1"} 3.0',
+        'b_sum{node="n1"} 10.1',
+    ]
 
 
 @pytest.mark.parametrize(
     "sent", [b"", b"GET /metr", b"x" * (metrics_port.REQUEST_BYTES + 1)], ids=["nothing", "half", "long"]
 )
-def test_a_client_without_a_whole_request_blocks_others_only_for_a_while(
+async def test_a_client_without_a_whole_request_blocks_others_only_for_a_while(
     monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
-    async def scenario() -> None:
-        async with serving(lambda: [gauge("a", "First.", 1)]) as address:
-            monkeypatch.setattr(metrics_port, "REQUEST_S", 0.1)
-            reader, writer = await asyncio.open_connection(*address.split(":"))
-            writer.write(sent)
-            assert await asyncio.wait_for(reader.read(), 30) == b""
-            writer.close()
-            monkeypatch.undo()
-            assert "\na 1.0\n" in await scrape(address)
-
-    asyncio.run(scenario())
+    async with serving(lambda: [gauge("a", "First.", 1)]) as address:
+        monkeypatch.setattr(metrics_port, "REQUEST_S", 0.1)
+        reader, writer = await asyncio.open_connection(*address.split(":"))
+        writer.write(sent)
+        assert await asyncio.wait_for(reader.read(), 30) == b""
+        writer.close()
+        monkeypatch.undo()
+        assert "\na 1.0\n" in await scrape(address)
 
 
-def test_an_error_is_logged_and_the_next_request_works(
+async def test_an_error_is_logged_and_the_next_request_works(
     caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    async def scenario() -> None:
-        values = iter([{}, {"a": 1}])
-        async with serving(lambda: [gauge("a", "First.", next(values)["a"])]) as address:
-            with pytest.raises(urllib.error.HTTPError, match="503") as caught:
-                await scrape(address)
-            caught.value.close()
-            assert "\na 1.0\n" in await scrape(address)
-
-    asyncio.run(scenario())
+    values = iter([{}, {"a": 1}])
+    async with serving(lambda: [gauge("a", "First.", next(values)["a"])]) as address:
+        with pytest.raises(urllib.error.HTTPError, match="503") as caught:
+            await scrape(address)
+        caught.value.close()
+        assert "\na 1.0\n" in await scrape(address)
     assert "cannot collect the metrics" in caplog.text
     assert "KeyError" in caplog.text
     assert capfd.readouterr().err == ""
 
 
-def test_a_port_in_use_is_reported() -> None:
-    async def scenario() -> None:
-        async with serving() as address:
-            with pytest.raises(
-                ConfigError, match=f"cannot serve metrics on {address}: Address already in use"
-            ):
-                MetricsServer(address, lambda: (), lambda: ())
-
-    asyncio.run(scenario())
+async def test_a_port_in_use_is_reported() -> None:
+    async with serving() as address:
+        with pytest.raises(ConfigError, match=f"cannot serve metrics on {address}: Address already in use"):
+            MetricsServer(address, lambda: (), lambda: ())
 
 
 def test_the_number_of_kinds_is_limited() -> None:

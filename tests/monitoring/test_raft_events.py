@@ -188,14 +188,11 @@ def test_only_the_latest_events_are_kept() -> None:
     assert again.since_us == 1, "the events of earlier starts are lost"
 
 
-def test_a_waiting_client_is_woken() -> None:
-    async def scenario() -> None:
-        events = recorder()
-        waiting = asyncio.create_task(events.changed())
-        await asyncio.sleep(0)
-        assert not waiting.done()
-        events.on_new_term(1, 1)
-        async with asyncio.timeout(20):
-            await waiting
-
-    asyncio.run(scenario())
+async def test_a_waiting_client_is_woken() -> None:
+    events = recorder()
+    waiting = asyncio.create_task(events.changed())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    events.on_new_term(1, 1)
+    async with asyncio.timeout(20):
+        await waiting

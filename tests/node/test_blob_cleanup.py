@@ -60,134 +60,107 @@ class Scene:
 
 
 @any_size
-def test_an_unused_blob_is_deleted_everywhere_also_on_a_node_that_was_down(
+async def test_an_unused_blob_is_deleted_everywhere_also_on_a_node_that_was_down(
     tmp_path: Path, data: bytes
 ) -> None:
-    async def scenario() -> None:
-        scene = Scene(tmp_path)
-        await scene.put(data)
-        await scene.clean("n1")
-        scene.end_retention()
-        await scene.clean("n2")
-        assert scene.network.holders(data) == {"n1", "n2"}, "only the leader decides"
-        await scene.clean("n1")
-        assert scene.directory.record(ref_of(data).digest) is None
-        assert scene.network.holders(data) == {"n2"}
-        await scene.clean("n2")
-        assert not scene.network.holders(data)
-
-    asyncio.run(scenario())
+    scene = Scene(tmp_path)
+    await scene.put(data)
+    await scene.clean("n1")
+    scene.end_retention()
+    await scene.clean("n2")
+    assert scene.network.holders(data) == {"n1", "n2"}, "only the leader decides"
+    await scene.clean("n1")
+    assert scene.directory.record(ref_of(data).digest) is None
+    assert scene.network.holders(data) == {"n2"}
+    await scene.clean("n2")
+    assert not scene.network.holders(data)
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
 @any_size
-def test_a_replica_that_the_directory_does_not_count_is_deleted(tmp_path: Path, data: bytes) -> None:
-    async def scenario() -> None:
-        scene = Scene(tmp_path)
-        await scene.put(data)
-        scene.directory.note(ref_of(data), "n2")
-        await scene.clean("n1")
-        assert scene.network.holders(data) == {"n2"}
-
-    asyncio.run(scenario())
+async def test_a_replica_that_the_directory_does_not_count_is_deleted(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data)
+    scene.directory.note(ref_of(data), "n2")
+    await scene.clean("n1")
+    assert scene.network.holders(data) == {"n2"}
 
 
 @any_size
-def test_a_new_copy_is_kept_until_the_directory_can_list_it(tmp_path: Path, data: bytes) -> None:
-    async def scenario() -> None:
-        scene = Scene(tmp_path, grace_s=3600)
+async def test_a_new_copy_is_kept_until_the_directory_can_list_it(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path, grace_s=3600)
+    await hold(scene.network.nodes["n2"], data)
+    await scene.clean("n2", 3)
+    assert scene.network.holders(data) == {"n2"}
+
+
+@any_size
+async def test_the_grace_begins_again_when_a_blob_is_stored_again(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    for _ in range(3):
+        scene.now_ms += 1
         await hold(scene.network.nodes["n2"], data)
-        await scene.clean("n2", 3)
-        assert scene.network.holders(data) == {"n2"}
-
-    asyncio.run(scenario())
-
-
-@any_size
-def test_the_grace_begins_again_when_a_blob_is_stored_again(tmp_path: Path, data: bytes) -> None:
-    async def scenario() -> None:
-        scene = Scene(tmp_path)
-        for _ in range(3):
-            scene.now_ms += 1
-            await hold(scene.network.nodes["n2"], data)
-            await scene.clean("n2", 1)
-            assert scene.network.holders(data) == {"n2"}
-        await scene.clean("n2")
-        assert not scene.network.holders(data)
-
-    asyncio.run(scenario())
-
-
-def test_a_file_is_kept_longer_but_a_check_for_damage_is_no_use(tmp_path: Path) -> None:
-    """A node with little data checks each copy more often than once in the time for which it keeps unused ones."""
-
-    async def scenario() -> None:
-        scene = Scene(tmp_path, idle_ms=IDLE_MS)
-        await hold(scene.network.nodes["n2"], LARGE)
-        for _ in range(IDLE_MS // INTERVAL_MS + 2):
-            assert scene.network.holders(LARGE) == {"n2"}
-            await scene.clean("n2", 1)
-            scene.now_ms += INTERVAL_MS
-        assert not scene.network.holders(LARGE)
-
-    asyncio.run(scenario())
-
-
-@any_size
-def test_a_copy_that_the_leader_has_just_recorded_is_not_deleted(tmp_path: Path, data: bytes) -> None:
-    async def scenario() -> None:
-        scene = Scene(tmp_path)
-        await scene.put(data)
-        scene.members["n2"].state = State()  # n2 has not applied the entry yet
-        await scene.clean("n2")
-        assert scene.network.holders(data) == {"n1", "n2"}
-
-    asyncio.run(scenario())
-
-
-@any_size
-def test_a_copy_that_is_stored_again_during_a_cleanup_is_not_deleted(tmp_path: Path, data: bytes) -> None:
-    """The node is paused for a long time after it has decided to delete the old copy."""
-
-    async def scenario() -> None:
-        scene = Scene(tmp_path, idle_ms=IDLE_MS)
-        await hold(scene.network.nodes["n2"], data)
-        scene.now_ms += IDLE_MS
-
-        async def store_again() -> None:
-            await hold(scene.network.nodes["n2"], data)
-            scene.now_ms += 2 * IDLE_MS
-
-        scene.during_barrier = store_again
-        await scene.clean("n2")
-        assert scene.network.holders(data) == {"n2"}
-
-    asyncio.run(scenario())
-
-
-def test_damaged_and_missing_files_are_replaced(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        scene, digest = Scene(tmp_path), ref_of(LARGE).digest
-        await scene.put(LARGE)
-        (tmp_path / "n2" / "pinned" / digest).write_bytes(b"same" + LARGE[4:])
         await scene.clean("n2", 1)
-        scene.network.nodes["n1"].disk.delete(digest)
-        await scene.clean("n1", 1)
-        for name in NAMES:
-            assert (tmp_path / name / "pinned" / digest).read_bytes() == LARGE
-
-    asyncio.run(scenario())
+        assert scene.network.holders(data) == {"n2"}
+    await scene.clean("n2")
+    assert not scene.network.holders(data)
 
 
-def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        scene, blobs = Scene(tmp_path), [b"%d" % number for number in range(20)]
-        for data in blobs:
-            await scene.put(data)
-        pack = tmp_path / "n1" / "packs" / "0000000001.pack"
-        pack.write_bytes(bytes(pack.stat().st_size))
-        await scene.clean("n1", 1)
-        assert len(scene.network.nodes["n1"].packs.read(ref_of(data).digest for data in blobs)) == len(blobs)
-        assert scene.network.pulls == ["n2"]
+async def test_a_file_is_kept_longer_but_a_check_for_damage_is_no_use(tmp_path: Path) -> None:
+    """A node with little data checks each copy more often than once in the time for which it keeps unused ones."""
+    scene = Scene(tmp_path, idle_ms=IDLE_MS)
+    await hold(scene.network.nodes["n2"], LARGE)
+    for _ in range(IDLE_MS // INTERVAL_MS + 2):
+        assert scene.network.holders(LARGE) == {"n2"}
+        await scene.clean("n2", 1)
+        scene.now_ms += INTERVAL_MS
+    assert not scene.network.holders(LARGE)
 
-    asyncio.run(scenario())
+
+@any_size
+async def test_a_copy_that_the_leader_has_just_recorded_is_not_deleted(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data)
+    scene.members["n2"].state = State()  # n2 has not applied the entry yet
+    await scene.clean("n2")
+    assert scene.network.holders(data) == {"n1", "n2"}
+
+
+@any_size
+async def test_a_copy_that_is_stored_again_during_a_cleanup_is_not_deleted(
+    tmp_path: Path, data: bytes
+) -> None:
+    """The node is paused for a long time after it has decided to delete the old copy."""
+    scene = Scene(tmp_path, idle_ms=IDLE_MS)
+    await hold(scene.network.nodes["n2"], data)
+    scene.now_ms += IDLE_MS
+
+    async def store_again() -> None:
+        await hold(scene.network.nodes["n2"], data)
+        scene.now_ms += 2 * IDLE_MS
+
+    scene.during_barrier = store_again
+    await scene.clean("n2")
+    assert scene.network.holders(data) == {"n2"}
+
+
+async def test_damaged_and_missing_files_are_replaced(tmp_path: Path) -> None:
+    scene, digest = Scene(tmp_path), ref_of(LARGE).digest
+    await scene.put(LARGE)
+    (tmp_path / "n2" / "pinned" / digest).write_bytes(b"same" + LARGE[4:])
+    await scene.clean("n2", 1)
+    scene.network.nodes["n1"].disk.delete(digest)
+    await scene.clean("n1", 1)
+    for name in NAMES:
+        assert (tmp_path / name / "pinned" / digest).read_bytes() == LARGE
+
+
+async def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) -> None:
+    scene, blobs = Scene(tmp_path), [b"%d" % number for number in range(20)]
+    for data in blobs:
+        await scene.put(data)
+    pack = tmp_path / "n1" / "packs" / "0000000001.pack"
+    pack.write_bytes(bytes(pack.stat().st_size))
+    await scene.clean("n1", 1)
+    assert len(scene.network.nodes["n1"].packs.read(ref_of(data).digest for data in blobs)) == len(blobs)
+    assert scene.network.pulls == ["n2"]

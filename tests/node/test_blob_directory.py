@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable
 
 import pytest
@@ -17,30 +16,27 @@ from tests.support import eventually
 REF = BlobRef("ab" * 32, 200_000)
 
 
-def test_a_follower_finds_a_blob_whose_entry_it_has_not_applied_yet() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            await cluster.agree()
-            follower = next(member for member in cluster.members if member is not leader)
-            directory = AppliedDirectory(follower.machine, follower.parts.members, follower.node)
-            cluster.wire.isolate(follower.store_id)
-            await leader.node.propose([RecordBlob(REF, ("n1", "n2"))], timeout=10)
-            assert directory.record(REF.digest) is None
-            with pytest.raises(Unavailable):
-                await directory.latest_record(REF.digest)
-            cluster.wire.heal()
+async def test_a_follower_finds_a_blob_whose_entry_it_has_not_applied_yet() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        await cluster.agree()
+        follower = next(member for member in cluster.members if member is not leader)
+        directory = AppliedDirectory(follower.machine, follower.parts.members, follower.node)
+        cluster.wire.isolate(follower.store_id)
+        await leader.node.propose([RecordBlob(REF, ("n1", "n2"))], timeout=10)
+        assert directory.record(REF.digest) is None
+        with pytest.raises(Unavailable):
+            await directory.latest_record(REF.digest)
+        cluster.wire.heal()
 
-            async def latest() -> bool:
-                try:
-                    found = await directory.latest_record(REF.digest)
-                except Unavailable:
-                    return False  # this member does not know the leader yet
-                return found is not None and found.holders == ("n1", "n2")
+        async def latest() -> bool:
+            try:
+                found = await directory.latest_record(REF.digest)
+            except Unavailable:
+                return False  # this member does not know the leader yet
+            return found is not None and found.holders == ("n1", "n2")
 
-            def asked() -> bool | Awaitable[bool]:
-                return latest()
+        def asked() -> bool | Awaitable[bool]:
+            return latest()
 
-            await eventually(asked, 20, "the record")
-
-    asyncio.run(asyncio.wait_for(scenario(), 60))
+        await eventually(asked, 20, "the record")

@@ -52,7 +52,6 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
 )
 from tests.node.cluster import Cluster
-from tests.node.test_node import run
 from tests.scheduler.test_merging import numbered
 from tests.support import eventually
 
@@ -137,162 +136,134 @@ def an_end(*, commands: int = 1) -> Proposal:
     return replace(proposal, commands=(vacate,) * commands)
 
 
-def test_batches_are_limited_in_bytes_and_commands_but_never_empty() -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        for size in (MAX_BATCH_BYTES * 2, MAX_BATCH_BYTES - 10, 10, 1):
-            book.add(a_proposal(size_bytes=size))
-        assert [len(book.take(0)) for _ in range(4)] == [1, 2, 1, 0]
-        for commands in (MAX_CLIENT_COMMANDS - 1, 1, 1, MAX_CLIENT_COMMANDS + 1, 1):
-            book.add(a_proposal(commands=commands))
-        assert [len(book.take(0)) for _ in range(5)] == [2, 1, 1, 1, 0]
-        for commands in (MAX_UPKEEP_COMMANDS - 1, 1, 1):
-            book.add(an_end(commands=commands))
-        assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
-
-    run(scenario())
+async def test_batches_are_limited_in_bytes_and_commands_but_never_empty() -> None:
+    book = Proposals()
+    for size in (MAX_BATCH_BYTES * 2, MAX_BATCH_BYTES - 10, 10, 1):
+        book.add(a_proposal(size_bytes=size))
+    assert [len(book.take(0)) for _ in range(4)] == [1, 2, 1, 0]
+    for commands in (MAX_CLIENT_COMMANDS - 1, 1, 1, MAX_CLIENT_COMMANDS + 1, 1):
+        book.add(a_proposal(commands=commands))
+    assert [len(book.take(0)) for _ in range(5)] == [2, 1, 1, 1, 0]
+    for commands in (MAX_UPKEEP_COMMANDS - 1, 1, 1):
+        book.add(an_end(commands=commands))
+    assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
 
 
-def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        for _ in range(3):
-            proposal = a_proposal()
-            proposal.commands = tuple(merge(numbered(MAX_CLIENT_COMMANDS // 2)))
-            book.add(proposal)
-        assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
-
-    run(scenario())
+async def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> None:
+    book = Proposals()
+    for _ in range(3):
+        proposal = a_proposal()
+        proposal.commands = tuple(merge(numbered(MAX_CLIENT_COMMANDS // 2)))
+        book.add(proposal)
+    assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
 
 
-def test_each_entry_takes_some_ends_and_some_commands_of_clients() -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        flood = [a_proposal(commands=MAX_CLIENT_COMMANDS) for _ in range(100)]
-        ends = [an_end(commands=MAX_UPKEEP_COMMANDS) for _ in range(100)]
-        for proposal in flood + ends:
-            book.add(proposal)
-        assert [book.take(0) for _ in flood] == [list(pair) for pair in zip(ends, flood, strict=True)]
-
-    run(scenario())
+async def test_each_entry_takes_some_ends_and_some_commands_of_clients() -> None:
+    book = Proposals()
+    flood = [a_proposal(commands=MAX_CLIENT_COMMANDS) for _ in range(100)]
+    ends = [an_end(commands=MAX_UPKEEP_COMMANDS) for _ in range(100)]
+    for proposal in flood + ends:
+        book.add(proposal)
+    assert [book.take(0) for _ in flood] == [list(pair) for pair in zip(ends, flood, strict=True)]
 
 
 @pytest.mark.parametrize("clients_flood", [False, True])
-def test_a_backlog_stays_in_its_queue_so_that_the_other_queue_can_overtake_it(clients_flood: bool) -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        many, other = (a_proposal, an_end()) if clients_flood else (an_end, a_proposal())
-        flood = [many(commands=100) for _ in range(100)]
-        for proposal in flood:
-            book.add(proposal)
-        index = 0
-        while book.is_due(0):
-            book.appended(index := index + 1, 1, book.take(0))
-        assert 1 < index < 5
-        book.add(other)
-        assert book.is_due(0)
-        assert book.take(0) == [other]
-        book.applied(1, 1, ())
-        assert book.take(0)[0] is next(one for one in flood if not one.appended)
-        book.appended(index + 1, 1, flood[50:])
-        assert not book.is_due(0)
-        book.fail_appended(OutcomeUnknown("lost"))
-        assert book.is_due(0), "the entries of an earlier term do not count"
-
-    run(scenario())
-
-
-def test_a_plan_never_overtakes_an_end_whatever_commands_it_has() -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        queued = [an_end(commands=MAX_UPKEEP_COMMANDS), an_end(), replace(a_proposal(), upkeep=True)]
-        for proposal in queued:
-            book.add(proposal)
-        assert book.take(0) + book.take(0) == queued
-
-    run(scenario())
+async def test_a_backlog_stays_in_its_queue_so_that_the_other_queue_can_overtake_it(
+    clients_flood: bool,
+) -> None:
+    book = Proposals()
+    many, other = (a_proposal, an_end()) if clients_flood else (an_end, a_proposal())
+    flood = [many(commands=100) for _ in range(100)]
+    for proposal in flood:
+        book.add(proposal)
+    index = 0
+    while book.is_due(0):
+        book.appended(index := index + 1, 1, book.take(0))
+    assert 1 < index < 5
+    book.add(other)
+    assert book.is_due(0)
+    assert book.take(0) == [other]
+    book.applied(1, 1, ())
+    assert book.take(0)[0] is next(one for one in flood if not one.appended)
+    book.appended(index + 1, 1, flood[50:])
+    assert not book.is_due(0)
+    book.fail_appended(OutcomeUnknown("lost"))
+    assert book.is_due(0), "the entries of an earlier term do not count"
 
 
-def test_the_queue_for_client_proposals_is_limited_and_the_error_names_the_limit() -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        part = MAX_QUEUED_BYTES // 4
-        queued = [a_proposal(size_bytes=part) for _ in range(4)]
-        for proposal in queued:
-            book.add(proposal)
-        with pytest.raises(TooManyUncommitted, match=str(MAX_QUEUED_BYTES)) as refused:
-            book.add(a_proposal(size_bytes=part))
-        assert refused.value.retryable
-        end = an_end()
-        book.add(end)
-        assert book.take(0) == [end]
-        assert book.take(0) == queued[:1]
+async def test_a_plan_never_overtakes_an_end_whatever_commands_it_has() -> None:
+    book = Proposals()
+    queued = [an_end(commands=MAX_UPKEEP_COMMANDS), an_end(), replace(a_proposal(), upkeep=True)]
+    for proposal in queued:
+        book.add(proposal)
+    assert book.take(0) + book.take(0) == queued
+
+
+async def test_the_queue_for_client_proposals_is_limited_and_the_error_names_the_limit() -> None:
+    book = Proposals()
+    part = MAX_QUEUED_BYTES // 4
+    queued = [a_proposal(size_bytes=part) for _ in range(4)]
+    for proposal in queued:
+        book.add(proposal)
+    with pytest.raises(TooManyUncommitted, match=str(MAX_QUEUED_BYTES)) as refused:
         book.add(a_proposal(size_bytes=part))
-        book.refuse_clients(TooManyUncommitted("full"))
-        assert isinstance(queued[1].done.exception(), TooManyUncommitted)
-        for proposal in [a_proposal(size_bytes=part) for _ in range(4)]:
-            book.add(proposal)
-
-    run(scenario())
-
-
-def test_expired_and_cancelled_proposals_are_skipped() -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        late, gone, kept = a_proposal(expires_at=1), a_proposal(), a_proposal()
-        for proposal in (late, gone, kept):
-            book.add(proposal)
-        gone.done.cancel()
-        assert book.take(now=2) == [kept]
-        assert isinstance(late.done.exception(), DeadlinePassed)
-        assert not len(book)
-
-    run(scenario())
+    assert refused.value.retryable
+    end = an_end()
+    book.add(end)
+    assert book.take(0) == [end]
+    assert book.take(0) == queued[:1]
+    book.add(a_proposal(size_bytes=part))
+    book.refuse_clients(TooManyUncommitted("full"))
+    assert isinstance(queued[1].done.exception(), TooManyUncommitted)
+    for proposal in [a_proposal(size_bytes=part) for _ in range(4)]:
+        book.add(proposal)
 
 
-def test_each_caller_gets_its_own_replies_from_a_shared_entry() -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        first, gone, last = a_proposal(commands=2), a_proposal(), a_proposal()
-        book.appended(7, 3, [first, gone, last])
-        gone.done.cancel()
-        replies = tuple(Affected(number, None) for number in range(4))
-        book.applied(7, 3, replies)
-        assert first.done.result() == replies[:2]
-        assert last.done.result() == replies[3:]
-        book.applied(7, 3, replies)  # a second call for the same index has no effect
-
-    run(scenario())
+async def test_expired_and_cancelled_proposals_are_skipped() -> None:
+    book = Proposals()
+    late, gone, kept = a_proposal(expires_at=1), a_proposal(), a_proposal()
+    for proposal in (late, gone, kept):
+        book.add(proposal)
+    gone.done.cancel()
+    assert book.take(now=2) == [kept]
+    assert isinstance(late.done.exception(), DeadlinePassed)
+    assert not len(book)
 
 
-def test_a_proposal_fails_if_another_leaders_entry_replaced_it() -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        proposal = a_proposal()
-        book.appended(7, 3, [proposal])
-        book.applied(6, 3, ())
-        assert not proposal.done.done()
-        book.applied(7, 4, ())
-        assert isinstance(proposal.done.exception(), NotLeader)
+async def test_each_caller_gets_its_own_replies_from_a_shared_entry() -> None:
+    book = Proposals()
+    first, gone, last = a_proposal(commands=2), a_proposal(), a_proposal()
+    book.appended(7, 3, [first, gone, last])
+    gone.done.cancel()
+    replies = tuple(Affected(number, None) for number in range(4))
+    book.applied(7, 3, replies)
+    assert first.done.result() == replies[:2]
+    assert last.done.result() == replies[3:]
+    book.applied(7, 3, replies)  # a second call for the same index has no effect
 
-    run(scenario())
+
+async def test_a_proposal_fails_if_another_leaders_entry_replaced_it() -> None:
+    book = Proposals()
+    proposal = a_proposal()
+    book.appended(7, 3, [proposal])
+    book.applied(6, 3, ())
+    assert not proposal.done.done()
+    book.applied(7, 4, ())
+    assert isinstance(proposal.done.exception(), NotLeader)
 
 
-def test_appended_and_queued_proposals_fail_with_different_errors() -> None:
-    async def scenario() -> None:
-        book = Proposals()
-        queued, appended = a_proposal(), a_proposal()
-        book.add(queued)
-        book.appended(7, 3, [appended])
-        book.fail_appended(OutcomeUnknown("lost"))
-        book.fail_queued(NotLeader("lost"))
-        assert appended.appended
-        assert not queued.appended
-        assert isinstance(appended.done.exception(), OutcomeUnknown)
-        assert isinstance(queued.done.exception(), NotLeader)
-        book.applied(7, 3, (Affected(1, None),))
-
-    run(scenario())
+async def test_appended_and_queued_proposals_fail_with_different_errors() -> None:
+    book = Proposals()
+    queued, appended = a_proposal(), a_proposal()
+    book.add(queued)
+    book.appended(7, 3, [appended])
+    book.fail_appended(OutcomeUnknown("lost"))
+    book.fail_queued(NotLeader("lost"))
+    assert appended.appended
+    assert not queued.appended
+    assert isinstance(appended.done.exception(), OutcomeUnknown)
+    assert isinstance(queued.done.exception(), NotLeader)
+    book.applied(7, 3, (Affected(1, None),))
 
 
 # --- reads --------------------------------------------------------------------------------------------------------
@@ -302,73 +273,61 @@ def a_waiter() -> Waiter:
     return asyncio.get_running_loop().create_future()
 
 
-def test_queued_reads_share_a_round_and_wait_for_their_index() -> None:
-    async def scenario() -> None:
-        book = Reads()
-        first, second, later = a_waiter(), a_waiter(), a_waiter()
-        book.add(first)
-        book.add(second)
-        one = book.start_round()
-        assert not book.queued
-        book.add(later)
-        two = book.start_round()
-        assert one != two
-        book.confirmed([ReadState(two, 9), ReadState(one, 5)])
-        book.applied(4)
-        assert not first.done()
-        book.applied(5)
-        assert first.done()
-        assert second.done()
-        assert not later.done()
-        book.applied(12)
-        assert later.done()
-
-    run(scenario())
+async def test_queued_reads_share_a_round_and_wait_for_their_index() -> None:
+    book = Reads()
+    first, second, later = a_waiter(), a_waiter(), a_waiter()
+    book.add(first)
+    book.add(second)
+    one = book.start_round()
+    assert not book.queued
+    book.add(later)
+    two = book.start_round()
+    assert one != two
+    book.confirmed([ReadState(two, 9), ReadState(one, 5)])
+    book.applied(4)
+    assert not first.done()
+    book.applied(5)
+    assert first.done()
+    assert second.done()
+    assert not later.done()
+    book.applied(12)
+    assert later.done()
 
 
-def test_a_read_that_the_leader_confirmed_waits_only_for_its_index() -> None:
-    async def scenario() -> None:
-        book = Reads()
-        waiter = a_waiter()
-        book.add_confirmed(7, waiter)
-        assert not book.queued
-        book.applied(6)
-        assert not waiter.done()
-        book.applied(7)
-        assert waiter.done()
-
-    run(scenario())
+async def test_a_read_that_the_leader_confirmed_waits_only_for_its_index() -> None:
+    book = Reads()
+    waiter = a_waiter()
+    book.add_confirmed(7, waiter)
+    assert not book.queued
+    book.applied(6)
+    assert not waiter.done()
+    book.applied(7)
+    assert waiter.done()
 
 
-def test_reads_of_a_dropped_round_fail_and_unknown_rounds_are_ignored() -> None:
-    async def scenario() -> None:
-        book = Reads()
-        dropped, gone = a_waiter(), a_waiter()
-        book.add(dropped)
-        book.add(gone)
-        gone.cancel()
-        context = book.start_round()
-        book.dropped([context, 99], NotLeader("lost"))
-        assert isinstance(dropped.exception(), NotLeader)
-        book.confirmed([ReadState(context, 1)])
-        book.applied(1)
-
-    run(scenario())
+async def test_reads_of_a_dropped_round_fail_and_unknown_rounds_are_ignored() -> None:
+    book = Reads()
+    dropped, gone = a_waiter(), a_waiter()
+    book.add(dropped)
+    book.add(gone)
+    gone.cancel()
+    context = book.start_round()
+    book.dropped([context, 99], NotLeader("lost"))
+    assert isinstance(dropped.exception(), NotLeader)
+    book.confirmed([ReadState(context, 1)])
+    book.applied(1)
 
 
-def test_all_reads_fail_at_shutdown() -> None:
-    async def scenario() -> None:
-        book = Reads()
-        waiters = [a_waiter() for _ in range(3)]
-        book.add(waiters[0])
-        book.confirmed([ReadState(book.start_round(), 100)])
-        book.add(waiters[1])
-        book.start_round()
-        book.add(waiters[2])
-        book.fail_all(ShuttingDown("over"))
-        assert all(isinstance(waiter.exception(), ShuttingDown) for waiter in waiters)
-
-    run(scenario())
+async def test_all_reads_fail_at_shutdown() -> None:
+    book = Reads()
+    waiters = [a_waiter() for _ in range(3)]
+    book.add(waiters[0])
+    book.confirmed([ReadState(book.start_round(), 100)])
+    book.add(waiters[1])
+    book.start_round()
+    book.add(waiters[2])
+    book.fail_all(ShuttingDown("over"))
+    assert all(isinstance(waiter.exception(), ShuttingDown) for waiter in waiters)
 
 
 # --- members and leaders ------------------------------------------------------------------------------------------
@@ -450,26 +409,23 @@ def test_a_member_has_the_address_with_which_it_last_registered() -> None:
     assert [m.name for m in members.all() if m.voter] == ["n1"]
 
 
-def test_the_leader_watch_reports_the_next_leader() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            follower = next(member for member in cluster.members if member is not leader)
-            local = structs.replace(follower.parts.local, address="elsewhere:1")
-            leaders = MemberLeaderWatch(replace(follower.parts, local=local))
-            expected = (leader.name, f"127.0.0.1:{7000 + leader.store_id}")
-            await eventually(lambda: leaders.leader() == expected, 10, "the leader is known")
-            assert await leaders.changed(None) == expected
-            waiting = asyncio.create_task(leaders.changed(expected))
-            cluster.wire.isolate(leader.store_id)
-            assert await asyncio.wait_for(waiting, 20) != expected
-            new = await cluster.leader(but=leader.store_id)
-            await eventually(lambda: leaders.leader() not in (None, expected), 10, "the new leader is known")
-            found = leaders.leader()
-            assert found is not None
-            assert found[0] == new.name
-
-    run(scenario())
+async def test_the_leader_watch_reports_the_next_leader() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        follower = next(member for member in cluster.members if member is not leader)
+        local = structs.replace(follower.parts.local, address="elsewhere:1")
+        leaders = MemberLeaderWatch(replace(follower.parts, local=local))
+        expected = (leader.name, f"127.0.0.1:{7000 + leader.store_id}")
+        await eventually(lambda: leaders.leader() == expected, 10, "the leader is known")
+        assert await leaders.changed(None) == expected
+        waiting = asyncio.create_task(leaders.changed(expected))
+        cluster.wire.isolate(leader.store_id)
+        assert await asyncio.wait_for(waiting, 20) != expected
+        new = await cluster.leader(but=leader.store_id)
+        await eventually(lambda: leaders.leader() not in (None, expected), 10, "the new leader is known")
+        found = leaders.leader()
+        assert found is not None
+        assert found[0] == new.name
 
 
 # --- history ------------------------------------------------------------------------------------------------------
@@ -526,22 +482,19 @@ def test_the_changes_do_not_keep_large_tasks_in_memory(monkeypatch: pytest.Monke
     assert indices(history, 1) == [5, 6]
 
 
-def test_a_follower_wakes_only_for_its_subjects() -> None:
-    async def scenario() -> None:
-        history = History()
-        with history.follow((task_subject(1), task_subject(2))) as follower:
-            waiting = asyncio.create_task(follower.changed())
-            await asyncio.sleep(0)
-            history.on_effects(3, [a_change(3)])
-            history.on_effects(4, [a_task_change(4, 7)])
-            await asyncio.sleep(0)
-            assert not waiting.done()
-            history.on_effects(6, [a_task_change(6, 2)])
-            history.on_effects(7, [a_task_change(7, 1)])
-            assert await asyncio.wait_for(waiting, 5) == 6, "the changes are read from the first one on"
-            waiting = asyncio.create_task(follower.changed())
-            await asyncio.sleep(0)
-            history.restart(20)
-            assert history.page(await asyncio.wait_for(waiting, 5), 5).gap
-
-    run(scenario())
+async def test_a_follower_wakes_only_for_its_subjects() -> None:
+    history = History()
+    with history.follow((task_subject(1), task_subject(2))) as follower:
+        waiting = asyncio.create_task(follower.changed())
+        await asyncio.sleep(0)
+        history.on_effects(3, [a_change(3)])
+        history.on_effects(4, [a_task_change(4, 7)])
+        await asyncio.sleep(0)
+        assert not waiting.done()
+        history.on_effects(6, [a_task_change(6, 2)])
+        history.on_effects(7, [a_task_change(7, 1)])
+        assert await asyncio.wait_for(waiting, 5) == 6, "the changes are read from the first one on"
+        waiting = asyncio.create_task(follower.changed())
+        await asyncio.sleep(0)
+        history.restart(20)
+        assert history.page(await asyncio.wait_for(waiting, 5), 5).gap

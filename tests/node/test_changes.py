@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -39,11 +38,6 @@ from tests.support import eventually
 EAGER = Config(Path(), snapshot_entries=10, snapshot_log_bytes=1 << 40, kept_entries=3)
 
 
-def run(test: Coroutine[Any, Any, None]) -> None:
-    """Run one test on a new event loop, with a timeout."""
-    asyncio.run(asyncio.wait_for(test, 60))
-
-
 async def submit_many(cluster: Cluster, prefix: str, count: int) -> list[int]:
     """Submit this many tasks, each in its own log entry; return their ids."""
     ids = []
@@ -66,157 +60,133 @@ def hashes(cluster: Cluster) -> set[str]:
 # --- snapshots ----------------------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_compacts_the_log_except_for_its_last_entries() -> None:
-    async def scenario() -> None:
-        async with Cluster(3, snapshot_config=EAGER) as cluster:
-            await submit_many(cluster, "r", 25)
-            await cluster.agree()
+async def test_a_snapshot_compacts_the_log_except_for_its_last_entries() -> None:
+    async with Cluster(3, snapshot_config=EAGER) as cluster:
+        await submit_many(cluster, "r", 25)
+        await cluster.agree()
 
-            def compacted() -> bool:
-                return all(
-                    (newest := member.files.newest) is not None
-                    and member.view.first_index == newest.index - EAGER.kept_entries + 1
-                    for member in cluster.members
-                )
+        def compacted() -> bool:
+            return all(
+                (newest := member.files.newest) is not None
+                and member.view.first_index == newest.index - EAGER.kept_entries + 1
+                for member in cluster.members
+            )
 
-            await eventually(compacted, 20, "every log is compacted")
-            assert len(hashes(cluster)) == 1
-
-    run(scenario())
+        await eventually(compacted, 20, "every log is compacted")
+        assert len(hashes(cluster)) == 1
 
 
-def test_a_node_restarts_from_its_snapshot_and_the_rest_of_its_log() -> None:
-    async def scenario() -> None:
-        async with Cluster(3, snapshot_config=EAGER) as cluster:
-            ids = await submit_many(cluster, "r", 25)
-            follower = next(member for member in cluster.members if not member.node.leads)
-            await eventually(lambda: follower.view.first_index > 5, 20, "a compacted log")
-            await follower.stop()
-            ids += await submit_many(cluster, "s", 2)
-            again = cluster.start(follower.store_id)
-            assert again.applier.last_applied > 5, "its log begins after its snapshot"
-            await cluster.agree()
-            assert holds(again, ids)
-            assert len(hashes(cluster)) == 1
-            assert again.history.page(1, 10).gap, "a watch from before the snapshot gets a gap"
-
-    run(scenario())
+async def test_a_node_restarts_from_its_snapshot_and_the_rest_of_its_log() -> None:
+    async with Cluster(3, snapshot_config=EAGER) as cluster:
+        ids = await submit_many(cluster, "r", 25)
+        follower = next(member for member in cluster.members if not member.node.leads)
+        await eventually(lambda: follower.view.first_index > 5, 20, "a compacted log")
+        await follower.stop()
+        ids += await submit_many(cluster, "s", 2)
+        again = cluster.start(follower.store_id)
+        assert again.applier.last_applied > 5, "its log begins after its snapshot"
+        await cluster.agree()
+        assert holds(again, ids)
+        assert len(hashes(cluster)) == 1
+        assert again.history.page(1, 10).gap, "a watch from before the snapshot gets a gap"
 
 
 @pytest.mark.parametrize("break_after", [None, 0])
-def test_a_follower_that_lacks_compacted_entries_gets_a_snapshot(break_after: int | None) -> None:
-    async def scenario() -> None:
-        async with Cluster(3, snapshot_config=EAGER) as cluster:
-            await submit_many(cluster, "r", 3)
-            follower = next(member for member in cluster.members if not member.node.leads)
-            await follower.stop()
-            ids = await submit_many(cluster, "s", 40)
-            leader = await cluster.leader()
-            await eventually(lambda: leader.view.first_index > 10, 20, "a compacted log")
-            cluster.wire.streams.break_after = break_after
-            again = cluster.start(follower.store_id)
-            if break_after is not None:
-                await eventually(lambda: len(cluster.wire.streams.sent) >= 2, 20, "it is tried again")
-                cluster.wire.streams.break_after = None
-            more = await submit_many(cluster, "t", 3)
-            await cluster.agree()
-            assert cluster.wire.streams.sent
-            assert holds(again, ids + more)
-            assert len(hashes(cluster)) == 1
-            assert again.files.newest is not None
-            # The restarted member may still be writing a snapshot.
-            await eventually(
-                lambda: all(file.finished or file.aborted for file in again.files.made),
-                10,
-                "all snapshots are closed",
-            )
-
-    run(scenario())
+async def test_a_follower_that_lacks_compacted_entries_gets_a_snapshot(break_after: int | None) -> None:
+    async with Cluster(3, snapshot_config=EAGER) as cluster:
+        await submit_many(cluster, "r", 3)
+        follower = next(member for member in cluster.members if not member.node.leads)
+        await follower.stop()
+        ids = await submit_many(cluster, "s", 40)
+        leader = await cluster.leader()
+        await eventually(lambda: leader.view.first_index > 10, 20, "a compacted log")
+        cluster.wire.streams.break_after = break_after
+        again = cluster.start(follower.store_id)
+        if break_after is not None:
+            await eventually(lambda: len(cluster.wire.streams.sent) >= 2, 20, "it is tried again")
+            cluster.wire.streams.break_after = None
+        more = await submit_many(cluster, "t", 3)
+        await cluster.agree()
+        assert cluster.wire.streams.sent
+        assert holds(again, ids + more)
+        assert len(hashes(cluster)) == 1
+        assert again.files.newest is not None
+        # The restarted member may still be writing a snapshot.
+        await eventually(
+            lambda: all(file.finished or file.aborted for file in again.files.made),
+            10,
+            "all snapshots are closed",
+        )
 
 
-def test_a_node_with_a_damaged_snapshot_stops_instead_of_sending_it() -> None:
-    async def scenario() -> None:
-        async with Cluster(3, snapshot_config=EAGER) as cluster:
-            leader = await cluster.leader()
-            follower = next(member for member in cluster.members if member is not leader)
-            await follower.stop()
-            await submit_many(cluster, "s", 30)
-            await eventually(lambda: leader.view.first_index > 10, 20, "a compacted log")
+async def test_a_node_with_a_damaged_snapshot_stops_instead_of_sending_it() -> None:
+    async with Cluster(3, snapshot_config=EAGER) as cluster:
+        leader = await cluster.leader()
+        follower = next(member for member in cluster.members if member is not leader)
+        await follower.stop()
+        await submit_many(cluster, "s", 30)
+        await eventually(lambda: leader.view.first_index > 10, 20, "a compacted log")
 
-            def damaged(snapshot: Snapshot) -> BytesReader:
-                raise DamagedLog("/data/snapshots/x", 7, "a block with a bad checksum")
+        def damaged(snapshot: Snapshot) -> BytesReader:
+            raise DamagedLog("/data/snapshots/x", 7, "a block with a bad checksum")
 
-            leader.files.open = damaged  # type: ignore[method-assign]  # the disk returns damaged data from now on
-            cluster.start(follower.store_id)
-            await eventually(lambda: bool(leader.fatal), 20, "the leader stops")
-            # Otherwise the leader would read the damaged snapshot again and again, and fail each time.
-            await leader.snapshots.close()
-            assert isinstance(leader.fatal.pop(), DamagedLog)
-            leader.fatal.clear()
-
-    run(scenario())
+        leader.files.open = damaged  # type: ignore[method-assign]  # the disk returns damaged data from now on
+        cluster.start(follower.store_id)
+        await eventually(lambda: bool(leader.fatal), 20, "the leader stops")
+        # Otherwise the leader would read the damaged snapshot again and again, and fail each time.
+        await leader.snapshots.close()
+        assert isinstance(leader.fatal.pop(), DamagedLog)
+        leader.fatal.clear()
 
 
-def test_repeated_requests_return_the_same_snapshot() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            await submit_many(cluster, "r", 4)
-            leader = await cluster.leader()
-            first, same = await asyncio.gather(
-                leader.snapshots.take_snapshot(), leader.snapshots.take_snapshot()
-            )
-            assert first == same == await leader.snapshots.take_snapshot()
-            assert first.index == leader.applier.last_applied
-            assert leader.node.status().snapshot_index == first.index
-
-    run(scenario())
+async def test_repeated_requests_return_the_same_snapshot() -> None:
+    async with Cluster(1) as cluster:
+        await submit_many(cluster, "r", 4)
+        leader = await cluster.leader()
+        first, same = await asyncio.gather(leader.snapshots.take_snapshot(), leader.snapshots.take_snapshot())
+        assert first == same == await leader.snapshots.take_snapshot()
+        assert first.index == leader.applier.last_applied
+        assert leader.node.status().snapshot_index == first.index
 
 
-def test_a_snapshot_that_cannot_be_written_is_tried_again() -> None:
-    async def scenario() -> None:
-        async with Cluster(1, snapshot_config=EAGER) as cluster:
-            leader = await cluster.leader()
-            leader.files.full = True
-            await submit_many(cluster, "r", 12)
-            with pytest.raises(StorageError):
-                await leader.snapshots.take_snapshot()
-            assert leader.files.newest is None
-            assert leader.view.first_index == 1, "only entries that a snapshot contains are compacted"
-            leader.files.full = False
-            # A snapshot that was begun before there was free space may still fail.
-            await asyncio.gather(leader.snapshots.take_snapshot(), return_exceptions=True)
-            taken = await leader.snapshots.take_snapshot()
-            assert taken.index >= 12
-            assert all(file.aborted for file in leader.files.made if file.place[0] != taken.index)
-
-    run(scenario())
+async def test_a_snapshot_that_cannot_be_written_is_tried_again() -> None:
+    async with Cluster(1, snapshot_config=EAGER) as cluster:
+        leader = await cluster.leader()
+        leader.files.full = True
+        await submit_many(cluster, "r", 12)
+        with pytest.raises(StorageError):
+            await leader.snapshots.take_snapshot()
+        assert leader.files.newest is None
+        assert leader.view.first_index == 1, "only entries that a snapshot contains are compacted"
+        leader.files.full = False
+        # A snapshot that was begun before there was free space may still fail.
+        await asyncio.gather(leader.snapshots.take_snapshot(), return_exceptions=True)
+        taken = await leader.snapshots.take_snapshot()
+        assert taken.index >= 12
+        assert all(file.aborted for file in leader.files.made if file.place[0] != taken.index)
 
 
-def test_a_snapshot_that_is_due_while_a_node_stops_is_taken_after_its_restart() -> None:
+async def test_a_snapshot_that_is_due_while_a_node_stops_is_taken_after_its_restart() -> None:
     """A node that is stopping takes no snapshots, but can still apply entries that a slow disk has just written."""
-
-    async def scenario() -> None:
-        async with Cluster(1, snapshot_config=EAGER) as cluster:
-            member = await cluster.leader()
-            await member.snapshots.close()
-            submitting = asyncio.ensure_future(submit_many(cluster, "r", 25))
-            await eventually(
-                lambda: submitting.done() or bool(member.fatal),
-                20,
-                "the submissions are done, or the node has failed",
-            )
-            assert not member.fatal
-            ids = await submitting
-            assert member.files.newest is None
-            with pytest.raises(ShuttingDown):
-                await member.snapshots.take_snapshot()
-            await member.stop()
-            again = cluster.start(member.store_id)
-            await cluster.agree()
-            assert holds(again, ids)
-            await eventually(lambda: again.files.newest is not None, 20, "it takes the snapshot")
-
-    run(scenario())
+    async with Cluster(1, snapshot_config=EAGER) as cluster:
+        member = await cluster.leader()
+        await member.snapshots.close()
+        submitting = asyncio.ensure_future(submit_many(cluster, "r", 25))
+        await eventually(
+            lambda: submitting.done() or bool(member.fatal),
+            20,
+            "the submissions are done, or the node has failed",
+        )
+        assert not member.fatal
+        ids = await submitting
+        assert member.files.newest is None
+        with pytest.raises(ShuttingDown):
+            await member.snapshots.take_snapshot()
+        await member.stop()
+        again = cluster.start(member.store_id)
+        await cluster.agree()
+        assert holds(again, ids)
+        await eventually(lambda: again.files.newest is not None, 20, "it takes the snapshot")
 
 
 # --- members ------------------------------------------------------------------------------------------------------
@@ -254,182 +224,155 @@ async def votes(cluster: Cluster, *names: str) -> None:
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-def test_a_cluster_grows_from_one_to_three_and_shrinks_again(compacted: bool) -> None:
-    async def scenario() -> None:
-        async with Cluster(1, snapshot_config=EAGER if compacted else None) as cluster:
-            ids = await submit_many(cluster, "r", 30 if compacted else 3)
-            await add(cluster, 2)
-            await votes(cluster, "n1", "n2")
-            ids += await submit_many(cluster, "s", 3)
-            await add(cluster, 3)
-            await votes(cluster, "n1", "n2", "n3")
-            await cluster.agree()
-            assert len(hashes(cluster)) == 1
-            for name in ("n1", "n2"):
-                ids += await submit_many(cluster, name, 3)
-                leader = await cluster.leader()
-                await leader.membership.remove(name, timeout=10)
-            await votes(cluster, "n3")
-            last = await cluster.leader()
-            assert last.name == "n3"
-            ids += await submit_many(cluster, "t", 3)
-            assert holds(last, ids)
-            assert last.state.removed_stores == {1, 2}
-
-    run(scenario())
-
-
-def test_a_learner_stays_one_until_it_is_promoted() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
+async def test_a_cluster_grows_from_one_to_three_and_shrinks_again(compacted: bool) -> None:
+    async with Cluster(1, snapshot_config=EAGER if compacted else None) as cluster:
+        ids = await submit_many(cluster, "r", 30 if compacted else 3)
+        await add(cluster, 2)
+        await votes(cluster, "n1", "n2")
+        ids += await submit_many(cluster, "s", 3)
+        await add(cluster, 3)
+        await votes(cluster, "n1", "n2", "n3")
+        await cluster.agree()
+        assert len(hashes(cluster)) == 1
+        for name in ("n1", "n2"):
+            ids += await submit_many(cluster, name, 3)
             leader = await cluster.leader()
-            learner = await add(cluster, 2, learner=True)
-            await eventually(lambda: "n2" in standing(learner), 20, "it has the log")
-            await submit_many(cluster, "r", 3)
-            assert standing(leader)["n2"] is Standing.LEARNER
-            with pytest.raises(InvalidChange, match="n2 is a learner: it cannot lead"):
-                await leader.membership.transfer("n2", timeout=10)
+            await leader.membership.remove(name, timeout=10)
+        await votes(cluster, "n3")
+        last = await cluster.leader()
+        assert last.name == "n3"
+        ids += await submit_many(cluster, "t", 3)
+        assert holds(last, ids)
+        assert last.state.removed_stores == {1, 2}
+
+
+async def test_a_learner_stays_one_until_it_is_promoted() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        learner = await add(cluster, 2, learner=True)
+        await eventually(lambda: "n2" in standing(learner), 20, "it has the log")
+        await submit_many(cluster, "r", 3)
+        assert standing(leader)["n2"] is Standing.LEARNER
+        with pytest.raises(InvalidChange, match="n2 is a learner: it cannot lead"):
+            await leader.membership.transfer("n2", timeout=10)
+        await leader.membership.promote("n2", timeout=10)
+        await votes(cluster, "n1", "n2")
+        with pytest.raises(InvalidChange):
             await leader.membership.promote("n2", timeout=10)
-            await votes(cluster, "n1", "n2")
-            with pytest.raises(InvalidChange):
-                await leader.membership.promote("n2", timeout=10)
-            with pytest.raises(NodeNotFound):
-                await leader.membership.promote("n9", timeout=10)
-
-    run(scenario())
+        with pytest.raises(NodeNotFound):
+            await leader.membership.promote("n9", timeout=10)
 
 
-def test_a_voter_or_the_leader_is_replaced_in_one_step() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            ids = await submit_many(cluster, "r", 3)
-            old = await cluster.leader()
-            others = {f"n{store}" for store in cluster.voters} - {old.name}
-            await add(cluster, 7, replaces=old.name)
-            await votes(cluster, "n7", *others)
-            new = await cluster.leader(but=old.store_id)
-            assert old.store_id in new.state.removed_stores
-            ids += await submit_many(cluster, "s", 3)
-            assert holds(new, ids)
-
-    run(scenario())
+async def test_a_voter_or_the_leader_is_replaced_in_one_step() -> None:
+    async with Cluster(3) as cluster:
+        ids = await submit_many(cluster, "r", 3)
+        old = await cluster.leader()
+        others = {f"n{store}" for store in cluster.voters} - {old.name}
+        await add(cluster, 7, replaces=old.name)
+        await votes(cluster, "n7", *others)
+        new = await cluster.leader(but=old.store_id)
+        assert old.store_id in new.state.removed_stores
+        ids += await submit_many(cluster, "s", 3)
+        assert holds(new, ids)
 
 
-def test_a_member_is_not_replaced_while_it_has_the_only_copy_of_a_blob() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            old, other = {f"n{store}" for store in cluster.voters} - {leader.name}
-            upkeep = leader.upkeep
-            upkeep.with_only_copy.add(old)
-            with pytest.raises(InvalidChange):
-                await add(cluster, 6, replaces=old)
-            assert "n6" not in standing(leader)
+async def test_a_member_is_not_replaced_while_it_has_the_only_copy_of_a_blob() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        old, other = {f"n{store}" for store in cluster.voters} - {leader.name}
+        upkeep = leader.upkeep
+        upkeep.with_only_copy.add(old)
+        with pytest.raises(InvalidChange):
+            await add(cluster, 6, replaces=old)
+        assert "n6" not in standing(leader)
 
-            upkeep.with_only_copy.clear()
-            await add(cluster, 7, replaces=old)
-            upkeep.with_only_copy.add(old)  # the learner needs two checks to count as caught up
-            await eventually(lambda: upkeep.refused_count > 1, 20, "the leader tries to promote n7")
-            with pytest.raises(InvalidChange):
-                await leader.membership.promote("n7", timeout=10)
-            assert standing(leader)[old] is Standing.VOTER
-            upkeep.with_only_copy.clear()
-            await votes(cluster, leader.name, other, "n7")
-
-    run(scenario())
+        upkeep.with_only_copy.clear()
+        await add(cluster, 7, replaces=old)
+        upkeep.with_only_copy.add(old)  # the learner needs two checks to count as caught up
+        await eventually(lambda: upkeep.refused_count > 1, 20, "the leader tries to promote n7")
+        with pytest.raises(InvalidChange):
+            await leader.membership.promote("n7", timeout=10)
+        assert standing(leader)[old] is Standing.VOTER
+        upkeep.with_only_copy.clear()
+        await votes(cluster, leader.name, other, "n7")
 
 
-def test_removed_stores_and_invalid_changes_are_refused() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            gone = next(member for member in cluster.members if member is not leader)
+async def test_removed_stores_and_invalid_changes_are_refused() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        gone = next(member for member in cluster.members if member is not leader)
+        await leader.membership.remove(gone.name, timeout=10)
+        with pytest.raises(NodeNotFound):
             await leader.membership.remove(gone.name, timeout=10)
-            with pytest.raises(NodeNotFound):
-                await leader.membership.remove(gone.name, timeout=10)
-            with pytest.raises(StoreRemoved):
-                await leader.membership.add(
-                    gone.name, gone.store_id, "h:1", learner=False, replaces="", timeout=10
-                )
-            with pytest.raises(NameTaken):
-                await leader.membership.add(leader.name, 9, "h:1", learner=False, replaces="", timeout=10)
-            with pytest.raises(NodeNotFound):
-                await leader.membership.add("n9", 9, "h:1", learner=False, replaces="n8", timeout=10)
-            follower = next(m for m in cluster.members if m not in (leader, gone))
-            with pytest.raises(NotLeader):
-                await follower.membership.remove(leader.name, timeout=10)
-
-    run(scenario())
-
-
-def test_a_second_membership_change_waits_for_the_first() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            results = await asyncio.gather(
-                *(
-                    leader.membership.add(f"n{n}", n, f"h:{n}", learner=True, replaces="", timeout=10)
-                    for n in (6, 7, 8)
-                ),
-                return_exceptions=True,
+        with pytest.raises(StoreRemoved):
+            await leader.membership.add(
+                gone.name, gone.store_id, "h:1", learner=False, replaces="", timeout=10
             )
-            done = [result for result in results if isinstance(result, int)]
-            assert done
-            assert all(isinstance(result, int | ChangePending) for result in results)
-            assert len([name for name in standing(leader) if name in ("n6", "n7", "n8")]) == len(done)
-            repeated = await leader.membership.add("n6", 6, "h:6", learner=True, replaces="", timeout=10)
-            assert repeated >= done[0], "a repeated request gets the lost answer"
+        with pytest.raises(NameTaken):
+            await leader.membership.add(leader.name, 9, "h:1", learner=False, replaces="", timeout=10)
+        with pytest.raises(NodeNotFound):
+            await leader.membership.add("n9", 9, "h:1", learner=False, replaces="n8", timeout=10)
+        follower = next(m for m in cluster.members if m not in (leader, gone))
+        with pytest.raises(NotLeader):
+            await follower.membership.remove(leader.name, timeout=10)
 
-    run(scenario())
+
+async def test_a_second_membership_change_waits_for_the_first() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        results = await asyncio.gather(
+            *(
+                leader.membership.add(f"n{n}", n, f"h:{n}", learner=True, replaces="", timeout=10)
+                for n in (6, 7, 8)
+            ),
+            return_exceptions=True,
+        )
+        done = [result for result in results if isinstance(result, int)]
+        assert done
+        assert all(isinstance(result, int | ChangePending) for result in results)
+        assert len([name for name in standing(leader) if name in ("n6", "n7", "n8")]) == len(done)
+        repeated = await leader.membership.add("n6", 6, "h:6", learner=True, replaces="", timeout=10)
+        assert repeated >= done[0], "a repeated request gets the lost answer"
 
 
 # --- leadership transfer ------------------------------------------------------------------------------------------
 
 
-def test_the_leadership_is_transferred_to_a_given_or_any_voter() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            await submit_many(cluster, "r", 3)
-            leader = await cluster.leader()
-            target = next(member for member in cluster.members if member is not leader)
-            term = leader.node.status().term
-            assert await leader.membership.transfer(target.name, timeout=10) == (target.name, term + 1)
-            assert (await cluster.leader()).name == target.name
-            assert await target.membership.transfer(target.name, timeout=10) == (target.name, term + 1)
-            name, _ = await target.membership.transfer("", timeout=10)
-            assert name != target.name
-            with pytest.raises(NotLeader):
-                await target.membership.transfer(name, timeout=10)
-
-    run(scenario())
+async def test_the_leadership_is_transferred_to_a_given_or_any_voter() -> None:
+    async with Cluster(3) as cluster:
+        await submit_many(cluster, "r", 3)
+        leader = await cluster.leader()
+        target = next(member for member in cluster.members if member is not leader)
+        term = leader.node.status().term
+        assert await leader.membership.transfer(target.name, timeout=10) == (target.name, term + 1)
+        assert (await cluster.leader()).name == target.name
+        assert await target.membership.transfer(target.name, timeout=10) == (target.name, term + 1)
+        name, _ = await target.membership.transfer("", timeout=10)
+        assert name != target.name
+        with pytest.raises(NotLeader):
+            await target.membership.transfer(name, timeout=10)
 
 
-def test_a_transfer_to_an_isolated_node_fails_and_the_leader_continues() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            target = next(member for member in cluster.members if member is not leader)
-            cluster.wire.isolate(target.store_id)
-            with pytest.raises(TransferFailed):
-                await leader.membership.transfer(target.name, timeout=10)
-            cluster.wire.heal()
-            await submit_many(cluster, "r", 2)
-            with pytest.raises(NodeNotFound):
-                await leader.membership.transfer("n9", timeout=10)
-
-    run(scenario())
+async def test_a_transfer_to_an_isolated_node_fails_and_the_leader_continues() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        target = next(member for member in cluster.members if member is not leader)
+        cluster.wire.isolate(target.store_id)
+        with pytest.raises(TransferFailed):
+            await leader.membership.transfer(target.name, timeout=10)
+        cluster.wire.heal()
+        await submit_many(cluster, "r", 2)
+        with pytest.raises(NodeNotFound):
+            await leader.membership.transfer("n9", timeout=10)
 
 
-def test_a_single_voter_cannot_transfer_the_leadership() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            with pytest.raises(InvalidChange):
-                await leader.membership.transfer("", timeout=10)
-            await leader.membership.hand_over(1)
-            assert leader.node.leads
-
-    run(scenario())
+async def test_a_single_voter_cannot_transfer_the_leadership() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        with pytest.raises(InvalidChange):
+            await leader.membership.transfer("", timeout=10)
+        await leader.membership.hand_over(1)
+        assert leader.node.leads
 
 
 # --- a full disk --------------------------------------------------------------------------------------------------
@@ -440,71 +383,61 @@ def a_submit(request_id: str) -> Submit:
     return Submit(request_id, request_digest(spec, None), 0, spec)
 
 
-def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_submissions(
+async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_submissions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftd.node.role.RETRY_ELECTIONS", 1 << 20)
-
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            await submit_many(cluster, "r", 2)
-            full = await cluster.leader()
-            full.node.storage_full(True)
-            other = await cluster.leader(but=full.store_id)
-            await submit_many(cluster, "s", 2)
-            await other.membership.transfer(full.name, timeout=10)
-            await eventually(lambda: full.node.leads, 10, "it leads again")
-            graph = (GraphTask(TaskSpec(kind="noop")),)
-            for work in (
-                a_submit("x"),
-                SubmitGraph("g", graph_digest("", graph, 0), 0, "", graph),
-                Retry(1, "again", retry_digest(1), 0),
-            ):
-                with pytest.raises(DiskFull):
-                    await full.node.propose([work], timeout=5)
-            assert full.node.leads, "transfers between leaders with full disks would not help"
-            full.node.storage_full(False)
-            await eventually(lambda: not full.node.disk_full, 10, "there is room")
-            await full.node.propose([a_submit("x")], timeout=5)
-
-    run(scenario())
+    async with Cluster(3) as cluster:
+        await submit_many(cluster, "r", 2)
+        full = await cluster.leader()
+        full.node.storage_full(True)
+        other = await cluster.leader(but=full.store_id)
+        await submit_many(cluster, "s", 2)
+        await other.membership.transfer(full.name, timeout=10)
+        await eventually(lambda: full.node.leads, 10, "it leads again")
+        graph = (GraphTask(TaskSpec(kind="noop")),)
+        for work in (
+            a_submit("x"),
+            SubmitGraph("g", graph_digest("", graph, 0), 0, "", graph),
+            Retry(1, "again", retry_digest(1), 0),
+        ):
+            with pytest.raises(DiskFull):
+                await full.node.propose([work], timeout=5)
+        assert full.node.leads, "transfers between leaders with full disks would not help"
+        full.node.storage_full(False)
+        await eventually(lambda: not full.node.disk_full, 10, "there is room")
+        await full.node.propose([a_submit("x")], timeout=5)
 
 
-def test_a_leader_with_a_stalled_disk_loses_only_the_leadership() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            ids = await submit_many(cluster, "r", 2)
-            stuck = await cluster.leader()
-            blocked = stuck.directory.log.append
+async def test_a_leader_with_a_stalled_disk_loses_only_the_leadership() -> None:
+    async with Cluster(3) as cluster:
+        ids = await submit_many(cluster, "r", 2)
+        stuck = await cluster.leader()
+        blocked = stuck.directory.log.append
 
-            def refuse(hard_state: HardState | None, entries: Any, *, sync: bool) -> None:
-                raise StorageFull("/log")
+        def refuse(hard_state: HardState | None, entries: Any, *, sync: bool) -> None:
+            raise StorageFull("/log")
 
-            stuck.directory.log.append = refuse  # type: ignore[method-assign]  # the disk is full
-            new = await cluster.leader(but=stuck.store_id)
-            assert stuck.node.status().role is not Role.LEADER
-            ids += await submit_many(cluster, "s", 2)
-            stuck.directory.log.append = blocked  # type: ignore[method-assign]  # the disk has free space again
-            await cluster.agree()
-            assert holds(new, ids)
-            assert len(hashes(cluster)) == 1
-
-    run(scenario())
+        stuck.directory.log.append = refuse  # type: ignore[method-assign]  # the disk is full
+        new = await cluster.leader(but=stuck.store_id)
+        assert stuck.node.status().role is not Role.LEADER
+        ids += await submit_many(cluster, "s", 2)
+        stuck.directory.log.append = blocked  # type: ignore[method-assign]  # the disk has free space again
+        await cluster.agree()
+        assert holds(new, ids)
+        assert len(hashes(cluster)) == 1
 
 
-def test_proposals_are_refused_without_effect_during_a_transfer() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            await leader.node.propose([register()], timeout=10)
-            target = next(member for member in cluster.members if member is not leader)
-            cluster.wire.isolate(target.store_id)
-            leader.node.transfer_leadership(target.store_id)
-            with pytest.raises(Unavailable):
-                await leader.node.propose([a_submit("a")], timeout=10)
-            cluster.wire.heal()
-            reply = await propose_somewhere(cluster, "a")
-            assert isinstance(reply, Accepted)
-            assert not reply.duplicate
-
-    run(scenario())
+async def test_proposals_are_refused_without_effect_during_a_transfer() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        await leader.node.propose([register()], timeout=10)
+        target = next(member for member in cluster.members if member is not leader)
+        cluster.wire.isolate(target.store_id)
+        leader.node.transfer_leadership(target.store_id)
+        with pytest.raises(Unavailable):
+            await leader.node.propose([a_submit("a")], timeout=10)
+        cluster.wire.heal()
+        reply = await propose_somewhere(cluster, "a")
+        assert isinstance(reply, Accepted)
+        assert not reply.duplicate

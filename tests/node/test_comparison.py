@@ -16,7 +16,7 @@ from raftd.node.comparison import Comparison
 from raftd.scheduler.state.commands import Command, CompareStates
 from raftd.storage.refusals import WrongState
 from tests.node.cluster import Cluster, Member
-from tests.node.test_node import propose_somewhere, run
+from tests.node.test_node import propose_somewhere
 from tests.support import eventually
 
 
@@ -84,81 +84,66 @@ def change_by_hand(member: Member) -> None:
 
 
 @pytest.mark.parametrize("leads", [False, True])
-def test_a_node_with_another_state_than_the_majority_ends(leads: bool) -> None:
-    async def scenario() -> None:
-        async with compared(3) as (cluster, comparisons):
-            leader = await cluster.leader()
-            wrong = next(member for member in cluster.members if (member is leader) == leads)
-            change_by_hand(wrong)
-            await compare(cluster)
-            await eventually(lambda: wrong.fatal, 20, "the node to end")
-            assert isinstance(wrong.fatal.pop(), WrongState)
-            for member in cluster.members:
-                if member is not wrong:
-                    assert comparisons[member.store_id].others == {wrong.store_id}
-                    assert not member.fatal
-
-    run(scenario())
+async def test_a_node_with_another_state_than_the_majority_ends(leads: bool) -> None:
+    async with compared(3) as (cluster, comparisons):
+        leader = await cluster.leader()
+        wrong = next(member for member in cluster.members if (member is leader) == leads)
+        change_by_hand(wrong)
+        await compare(cluster)
+        await eventually(lambda: wrong.fatal, 20, "the node to end")
+        assert isinstance(wrong.fatal.pop(), WrongState)
+        for member in cluster.members:
+            if member is not wrong:
+                assert comparisons[member.store_id].others == {wrong.store_id}
+                assert not member.fatal
 
 
-def test_nodes_go_on_if_no_majority_agrees() -> None:
-    async def scenario() -> None:
-        async with compared(2) as (cluster, comparisons):
-            change_by_hand(cluster.members[0])
-            await compare(cluster)
-            await eventually(lambda: comparisons[1].others and comparisons[2].others, 20, "a difference")
-            assert (comparisons[1].others, comparisons[2].others) == ({2}, {1})
-            (task,) = cluster.members[0].state.tasks.values()
-            cluster.members[1].state.tasks.put(task.id, task)
-            await compare(cluster)
-            await eventually(lambda: not (comparisons[1].others or comparisons[2].others), 20, "equal states")
-
-    run(scenario())
+async def test_nodes_go_on_if_no_majority_agrees() -> None:
+    async with compared(2) as (cluster, comparisons):
+        change_by_hand(cluster.members[0])
+        await compare(cluster)
+        await eventually(lambda: comparisons[1].others and comparisons[2].others, 20, "a difference")
+        assert (comparisons[1].others, comparisons[2].others) == ({2}, {1})
+        (task,) = cluster.members[0].state.tasks.values()
+        cluster.members[1].state.tasks.put(task.id, task)
+        await compare(cluster)
+        await eventually(lambda: not (comparisons[1].others or comparisons[2].others), 20, "equal states")
 
 
-def test_a_node_that_was_down_compares_its_state_later() -> None:
-    async def scenario() -> None:
-        async with compared(3, but=[3]) as (cluster, comparisons):
-            await cluster.wire.members[3].stop()
-            await compare(cluster)
-            await eventually(lambda: comparisons.digest(1) and comparisons.digest(2), 20, "digests")
-            late = cluster.start(3)
-            late.applier.on_effects(lambda _index, _effects: late.state.kinds.setdefault("another kind"))
-            comparisons.start(late)
-            await eventually(lambda: late.fatal, 20, "the node to end")
-            assert isinstance(late.fatal.pop(), WrongState)
-
-    run(scenario())
+async def test_a_node_that_was_down_compares_its_state_later() -> None:
+    async with compared(3, but=[3]) as (cluster, comparisons):
+        await cluster.wire.members[3].stop()
+        await compare(cluster)
+        await eventually(lambda: comparisons.digest(1) and comparisons.digest(2), 20, "digests")
+        late = cluster.start(3)
+        late.applier.on_effects(lambda _index, _effects: late.state.kinds.setdefault("another kind"))
+        comparisons.start(late)
+        await eventually(lambda: late.fatal, 20, "the node to end")
+        assert isinstance(late.fatal.pop(), WrongState)
 
 
-def test_only_states_of_the_same_version_are_compared() -> None:
-    async def scenario() -> None:
-        async with compared(3, but=[2, 3]) as (cluster, comparisons):
-            await compare(cluster)
-            own = await eventually(lambda: comparisons.digest(1), 20, "a digest")
-            assert own is not None
-            for version, others in (("another version", set()), (own.version, {2, 3})):
-                for store_id in (2, 3):
-                    comparisons[1].receive(store_id, StateDigest(own.index, version, b"another digest"))
-                assert comparisons[1].others == others
-            (member,) = [member for member in cluster.members if member.store_id == 1]
-            await eventually(lambda: member.fatal, 20, "the node to end")
-            member.fatal.clear()
-
-    run(scenario())
+async def test_only_states_of_the_same_version_are_compared() -> None:
+    async with compared(3, but=[2, 3]) as (cluster, comparisons):
+        await compare(cluster)
+        own = await eventually(lambda: comparisons.digest(1), 20, "a digest")
+        assert own is not None
+        for version, others in (("another version", set()), (own.version, {2, 3})):
+            for store_id in (2, 3):
+                comparisons[1].receive(store_id, StateDigest(own.index, version, b"another digest"))
+            assert comparisons[1].others == others
+        (member,) = [member for member in cluster.members if member.store_id == 1]
+        await eventually(lambda: member.fatal, 20, "the node to end")
+        member.fatal.clear()
 
 
-def test_the_leader_begins_a_comparison_from_time_to_time() -> None:
-    async def scenario() -> None:
-        async with compared(3, every_s=0.2) as (_, comparisons):
-            first = await eventually(lambda: comparisons.digest(1), 20, "a digest")
-            assert first is not None
+async def test_the_leader_begins_a_comparison_from_time_to_time() -> None:
+    async with compared(3, every_s=0.2) as (_, comparisons):
+        first = await eventually(lambda: comparisons.digest(1), 20, "a digest")
+        assert first is not None
 
-            def is_next() -> bool:
-                found = comparisons.digest(1)
-                return found is not None and found.index > first.index
+        def is_next() -> bool:
+            found = comparisons.digest(1)
+            return found is not None and found.index > first.index
 
-            await eventually(is_next, 20, "another digest")
-            assert not any(comparison.others for comparison in comparisons.values())
-
-    run(scenario())
+        await eventually(is_next, 20, "another digest")
+        assert not any(comparison.others for comparison in comparisons.values())

@@ -26,7 +26,7 @@ from raftd.scheduler.state.model import Health
 from raftd.scheduler.state.replies import Accepted, Effect, Refused
 from tests.node.cluster import Cluster, Member
 from tests.node.executors import FakeExecutor
-from tests.node.test_node import a_submit, register, run, submit
+from tests.node.test_node import a_submit, register, submit
 from tests.support import eventually
 
 
@@ -37,387 +37,327 @@ def later_term(member: Member) -> AppendEntriesReply:
     return AppendEntriesReply(sender=other, receiver=member.store_id, term=term, success=False)
 
 
-def test_a_read_in_the_turn_in_which_the_leadership_is_lost_is_refused() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
+async def test_a_read_in_the_turn_in_which_the_leadership_is_lost_is_refused() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
 
-            async def ask() -> int:
-                # There is no await between the message and the read, so the main loop handles both in one iteration.
-                leader.node.deliver([later_term(leader)])
-                return await leader.node.read_barrier(timeout=5)
+        async def ask() -> int:
+            # There is no await between the message and the read, so the main loop handles both in one iteration.
+            leader.node.deliver([later_term(leader)])
+            return await leader.node.read_barrier(timeout=5)
 
-            with pytest.raises(Unavailable):
-                await ask()
-            assert not leader.fatal
-            await (await cluster.leader()).node.read_barrier(timeout=5)
-
-    run(scenario())
+        with pytest.raises(Unavailable):
+            await ask()
+        assert not leader.fatal
+        await (await cluster.leader()).node.read_barrier(timeout=5)
 
 
-def test_a_proposal_in_the_turn_in_which_the_leadership_is_lost_is_not_appended() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            before = leader.node.status().last_index
+async def test_a_proposal_in_the_turn_in_which_the_leadership_is_lost_is_not_appended() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        before = leader.node.status().last_index
 
-            async def ask() -> object:
-                leader.node.deliver([later_term(leader)])
-                return await leader.node.propose([a_submit("a")], timeout=5)
+        async def ask() -> object:
+            leader.node.deliver([later_term(leader)])
+            return await leader.node.propose([a_submit("a")], timeout=5)
 
-            with pytest.raises(Unavailable) as caught:
-                await ask()
-            assert not isinstance(caught.value, OutcomeUnknown)
-            assert leader.node.status().last_index == before
-
-    run(scenario())
+        with pytest.raises(Unavailable) as caught:
+            await ask()
+        assert not isinstance(caught.value, OutcomeUnknown)
+        assert leader.node.status().last_index == before
 
 
-def test_a_stall_within_a_turn_does_not_expire_leases() -> None:
+async def test_a_stall_within_a_turn_does_not_expire_leases() -> None:
     """The process may be paused between reading the clock and checking the leases."""
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        executor = FakeExecutor("n1", 1)
+        executor.keeps_beating = True
+        executor.attach(leader)
+        await eventually(lambda: executor.renewals, 10, "a renewal")
 
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            executor = FakeExecutor("n1", 1)
-            executor.keeps_beating = True
-            executor.attach(leader)
-            await eventually(lambda: executor.renewals, 10, "a renewal")
+        def stop_for_a_minute(_index: int, _effects: Sequence[Effect]) -> None:
+            leader.clock.shift_ms += 60_000
 
-            def stop_for_a_minute(_index: int, _effects: Sequence[Effect]) -> None:
-                leader.clock.shift_ms += 60_000
-
-            leader.applier.on_effects(stop_for_a_minute)
-            assert isinstance(await submit(leader, "a"), Accepted)
-            beaten = len(executor.renewals)
-            await eventually(lambda: len(executor.renewals) > beaten, 10, "the lease is renewed")
-            assert leader.state.nodes["n1"].health is Health.UP
-            await executor.detach()
-
-    run(scenario())
+        leader.applier.on_effects(stop_for_a_minute)
+        assert isinstance(await submit(leader, "a"), Accepted)
+        beaten = len(executor.renewals)
+        await eventually(lambda: len(executor.renewals) > beaten, 10, "the lease is renewed")
+        assert leader.state.nodes["n1"].health is Health.UP
+        await executor.detach()
 
 
-def test_a_leader_that_was_paused_for_longer_than_a_lease_follows_the_new_leader() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            old = await cluster.leader()
-            executor = FakeExecutor("w1", 101)
-            executor.keeps_beating = True
-            executor.attach(old)
-            await eventually(lambda: executor.renewals, 10, "a renewal")
-            # Simulate a paused process: it is cut off, and its clock jumps.
-            cluster.wire.isolate(old.store_id)
-            new = await cluster.leader(but=old.store_id)
-            proposed = old.node.status().last_index
-            old.clock.shift_ms += 60_000
-            cluster.wire.heal()
-            await eventually(lambda: not old.node.leads, 10, "it steps down")
-            await eventually(lambda: old.node.leader == new.store_id, 10, "it follows")
-            assert old.node.status().last_index >= proposed
-            await cluster.agree()
-            assert new.state.nodes["w1"].health is Health.UP
-            await executor.detach()
-
-    run(scenario())
+async def test_a_leader_that_was_paused_for_longer_than_a_lease_follows_the_new_leader() -> None:
+    async with Cluster(3) as cluster:
+        old = await cluster.leader()
+        executor = FakeExecutor("w1", 101)
+        executor.keeps_beating = True
+        executor.attach(old)
+        await eventually(lambda: executor.renewals, 10, "a renewal")
+        # Simulate a paused process: it is cut off, and its clock jumps.
+        cluster.wire.isolate(old.store_id)
+        new = await cluster.leader(but=old.store_id)
+        proposed = old.node.status().last_index
+        old.clock.shift_ms += 60_000
+        cluster.wire.heal()
+        await eventually(lambda: not old.node.leads, 10, "it steps down")
+        await eventually(lambda: old.node.leader == new.store_id, 10, "it follows")
+        assert old.node.status().last_index >= proposed
+        await cluster.agree()
+        assert new.state.nodes["w1"].health is Health.UP
+        await executor.detach()
 
 
-def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
-    async def scenario() -> None:
-        async with Cluster(3, tick_ms=200) as cluster:
-            leader = await cluster.leader()
-            cluster.wire.isolate(leader.store_id)
-            waiting = [
-                asyncio.create_task(leader.node.propose([a_submit("a")], timeout=50)),
-                asyncio.create_task(leader.node.read_barrier(timeout=50)),
-            ]
-            await eventually(lambda: leader.node.status().pending_reads, 10, "both calls are waiting")
-            stopping = asyncio.create_task(leader.stop())
-            write, read = await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), 5)
-            await stopping
-            assert isinstance(write, OutcomeUnknown)
-            assert isinstance(read, ShuttingDown)
-            with pytest.raises(ShuttingDown):
-                await leader.node.propose([a_submit("b")], timeout=1)
-
-    run(scenario())
+async def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
+    async with Cluster(3, tick_ms=200) as cluster:
+        leader = await cluster.leader()
+        cluster.wire.isolate(leader.store_id)
+        waiting = [
+            asyncio.create_task(leader.node.propose([a_submit("a")], timeout=50)),
+            asyncio.create_task(leader.node.read_barrier(timeout=50)),
+        ]
+        await eventually(lambda: leader.node.status().pending_reads, 10, "both calls are waiting")
+        stopping = asyncio.create_task(leader.stop())
+        write, read = await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), 5)
+        await stopping
+        assert isinstance(write, OutcomeUnknown)
+        assert isinstance(read, ShuttingDown)
+        with pytest.raises(ShuttingDown):
+            await leader.node.propose([a_submit("b")], timeout=1)
 
 
-def test_a_cancelled_caller_does_not_affect_others_in_the_same_entry() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            await leader.node.propose([register()], timeout=10)
-            gone = asyncio.create_task(submit(leader, "gone"))
-            stays = asyncio.create_task(submit(leader, "stays"))
-            log_end = leader.node.status().last_index
-            await eventually(lambda: leader.node.status().last_index > log_end, 10, "they are appended")
-            gone.cancel()
-            reply = await stays
-            assert isinstance(reply, Accepted)
-            assert reply.first_task_id in leader.state.tasks
-            assert isinstance(await submit(leader, "next"), Accepted)
-
-    run(scenario())
+async def test_a_cancelled_caller_does_not_affect_others_in_the_same_entry() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        await leader.node.propose([register()], timeout=10)
+        gone = asyncio.create_task(submit(leader, "gone"))
+        stays = asyncio.create_task(submit(leader, "stays"))
+        log_end = leader.node.status().last_index
+        await eventually(lambda: leader.node.status().last_index > log_end, 10, "they are appended")
+        gone.cancel()
+        reply = await stays
+        assert isinstance(reply, Accepted)
+        assert reply.first_task_id in leader.state.tasks
+        assert isinstance(await submit(leader, "next"), Accepted)
 
 
-def test_a_proposal_that_was_not_appended_has_a_known_outcome() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            with pytest.raises(DeadlinePassed):
-                await leader.node.propose([a_submit("late")], timeout=0)
-            await leader.node.read_barrier(timeout=5)
-            assert leader.state.requests.get("late") is None
-
-    run(scenario())
+async def test_a_proposal_that_was_not_appended_has_a_known_outcome() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        with pytest.raises(DeadlinePassed):
+            await leader.node.propose([a_submit("late")], timeout=0)
+        await leader.node.read_barrier(timeout=5)
+        assert leader.state.requests.get("late") is None
 
 
-def test_only_the_proposal_that_is_too_large_is_refused() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            await leader.node.propose([register()], timeout=10)
-            # The size is wrong on purpose, so that both commands would be put into one entry.
-            large = leader.node.propose([Cancel(task_id=1, reason="x" * (5 << 20))], timeout=10, size_bytes=1)
-            wrong, good = await asyncio.gather(large, submit(leader, "good"), return_exceptions=True)
-            assert isinstance(wrong, PayloadTooLarge)
-            assert isinstance(good, Accepted)
-
-    run(scenario())
+async def test_only_the_proposal_that_is_too_large_is_refused() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        await leader.node.propose([register()], timeout=10)
+        # The size is wrong on purpose, so that both commands would be put into one entry.
+        large = leader.node.propose([Cancel(task_id=1, reason="x" * (5 << 20))], timeout=10, size_bytes=1)
+        wrong, good = await asyncio.gather(large, submit(leader, "good"), return_exceptions=True)
+        assert isinstance(wrong, PayloadTooLarge)
+        assert isinstance(good, Accepted)
 
 
-def test_reads_of_an_earlier_term_of_leadership_fail() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            cluster.wire.isolate(leader.store_id)
-            reading = asyncio.create_task(leader.node.read_barrier(timeout=30))
-            await eventually(lambda: not leader.node.leads, 20, "leadership is lost")
-            (answer,) = await asyncio.gather(reading, return_exceptions=True)
-            assert isinstance(answer, RaftdError)
-            cluster.wire.heal()
-            await cluster.agree()
-
-    run(scenario())
+async def test_reads_of_an_earlier_term_of_leadership_fail() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        cluster.wire.isolate(leader.store_id)
+        reading = asyncio.create_task(leader.node.read_barrier(timeout=30))
+        await eventually(lambda: not leader.node.leads, 20, "leadership is lost")
+        (answer,) = await asyncio.gather(reading, return_exceptions=True)
+        assert isinstance(answer, RaftdError)
+        cluster.wire.heal()
+        await cluster.agree()
 
 
-def test_a_restarted_leader_reads_only_what_it_has_applied() -> None:
+async def test_a_restarted_leader_reads_only_what_it_has_applied() -> None:
     """A single node leads at once, before it has applied its log. So a read must wait until the log is applied."""
-
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            first = await cluster.leader()
-            await first.node.propose([register()], timeout=10)
-            replies = [await submit(first, f"r{number}") for number in range(50)]
-            await first.stop()
-            again = cluster.start(1)
-            await eventually(lambda: again.node.leads, 20, "it leads again")
-            await again.node.read_barrier(timeout=10)
-            for reply in replies:
-                assert isinstance(reply, Accepted)
-                assert reply.first_task_id in again.state.tasks
-
-    run(scenario())
+    async with Cluster(1) as cluster:
+        first = await cluster.leader()
+        await first.node.propose([register()], timeout=10)
+        replies = [await submit(first, f"r{number}") for number in range(50)]
+        await first.stop()
+        again = cluster.start(1)
+        await eventually(lambda: again.node.leads, 20, "it leads again")
+        await again.node.read_barrier(timeout=10)
+        for reply in replies:
+            assert isinstance(reply, Accepted)
+            assert reply.first_task_id in again.state.tasks
 
 
-def test_long_applies_are_interrupted_for_other_work() -> None:
+async def test_long_applies_are_interrupted_for_other_work() -> None:
     """A small entry can contain an array of 10,000 tasks. Applying twenty of them must not cause an election."""
+    async with Cluster(1) as cluster:
+        first = await cluster.leader()
+        await first.node.propose([register()], timeout=10)
+        for number in range(10):
+            await submit(first, f"r{number}")
+        await first.stop()
+        again = cluster.start(1)
+        ran = 0
+        seen: list[int] = []
 
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            first = await cluster.leader()
-            await first.node.propose([register()], timeout=10)
-            for number in range(10):
-                await submit(first, f"r{number}")
-            await first.stop()
-            again = cluster.start(1)
-            ran = 0
-            seen: list[int] = []
+        def takes_long(_index: int, _effects: Sequence[Effect]) -> None:
+            again.clock.shift_ms += 100
+            seen.append(ran)
 
-            def takes_long(_index: int, _effects: Sequence[Effect]) -> None:
-                again.clock.shift_ms += 100
-                seen.append(ran)
+        async def others() -> None:
+            nonlocal ran
+            while True:
+                ran += 1
+                await asyncio.sleep(0)
 
-            async def others() -> None:
-                nonlocal ran
-                while True:
-                    ran += 1
-                    await asyncio.sleep(0)
-
-            again.applier.on_effects(takes_long)
-            running = asyncio.create_task(others())
-            await eventually(lambda: again.node.leads, 20, "it leads again")
-            running.cancel()
-            assert len(seen) >= 11
-            assert len(set(seen)) == len(seen)
-
-    run(scenario())
+        again.applier.on_effects(takes_long)
+        running = asyncio.create_task(others())
+        await eventually(lambda: again.node.leads, 20, "it leads again")
+        running.cancel()
+        assert len(seen) >= 11
+        assert len(set(seen)) == len(seen)
 
 
-def test_a_refused_plan_is_not_repeated_in_every_turn() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            executor = FakeExecutor("n1", 1).attach(leader)
-            await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
-            assert isinstance(await submit(leader, "a"), Accepted)
-            await eventually(lambda: executor.started, 10, "the assignment")
-            leader.leadership.plan(leader.clock.monotonic_ms())
-            leader.leadership.planned((), Unavailable("refused"))
-            assert not leader.leadership.plan(leader.clock.monotonic_ms())
-            await executor.detach()
-
-    run(scenario())
+async def test_a_refused_plan_is_not_repeated_in_every_turn() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        executor = FakeExecutor("n1", 1).attach(leader)
+        await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
+        assert isinstance(await submit(leader, "a"), Accepted)
+        await eventually(lambda: executor.started, 10, "the assignment")
+        leader.leadership.plan(leader.clock.monotonic_ms())
+        leader.leadership.planned((), Unavailable("refused"))
+        assert not leader.leadership.plan(leader.clock.monotonic_ms())
+        await executor.detach()
 
 
 # --- a flood -------------------------------------------------------------------------------------------------------
 
 
-def test_the_end_of_an_attempt_does_not_wait_for_earlier_submissions() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            term = leader.node.status().term
-            flood = [
-                asyncio.create_task(
-                    leader.node.propose([a_submit(f"f{call}-{n}") for n in range(500)], timeout=120)
-                )
-                for call in range(60)
-            ]
-            await asyncio.sleep(0)  # now all these calls are in the queue
-            await leader.node.propose([NodeLost("nobody", 1)], timeout=60)
-            answered = sum(call.done() for call in flood)
-            assert answered < len(flood) // 2, f"{answered} of {len(flood)} calls were answered before it"
-            await asyncio.gather(*flood)
-            assert leader.node.status().term == term, "no election"
-
-    run(scenario())
+async def test_the_end_of_an_attempt_does_not_wait_for_earlier_submissions() -> None:
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        term = leader.node.status().term
+        flood = [
+            asyncio.create_task(
+                leader.node.propose([a_submit(f"f{call}-{n}") for n in range(500)], timeout=120)
+            )
+            for call in range(60)
+        ]
+        await asyncio.sleep(0)  # now all these calls are in the queue
+        await leader.node.propose([NodeLost("nobody", 1)], timeout=60)
+        answered = sum(call.done() for call in flood)
+        assert answered < len(flood) // 2, f"{answered} of {len(flood)} calls were answered before it"
+        await asyncio.gather(*flood)
+        assert leader.node.status().term == term, "no election"
 
 
-def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """The disk has finished the write, but the event loop was busy and has not processed the notification yet."""
+    async with Cluster(3) as cluster:
+        leader = await cluster.leader()
+        note_durable, submit_write = leader.node.durable, leader.storage.submit
+        written = threading.Event()
 
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            leader = await cluster.leader()
-            note_durable, submit_write = leader.node.durable, leader.storage.submit
-            written = threading.Event()
+        def durable(number: int) -> None:
+            note_durable(number)
+            written.set()
 
-            def durable(number: int) -> None:
-                note_durable(number)
-                written.set()
+        def block_until_written(*write: Any, **options: Any) -> None:
+            written.clear()
+            submit_write(*write, **options)
+            leader.node.wake()  # begin the next iteration before the disk has finished
+            assert written.wait(20), "the disk is slow"
+            leader.clock.shift_ms += 2 * STALL_MS
 
-            def block_until_written(*write: Any, **options: Any) -> None:
-                written.clear()
-                submit_write(*write, **options)
-                leader.node.wake()  # begin the next iteration before the disk has finished
-                assert written.wait(20), "the disk is slow"
-                leader.clock.shift_ms += 2 * STALL_MS
-
-            monkeypatch.setattr(leader.node, "durable", durable)
-            monkeypatch.setattr(leader.storage, "submit", block_until_written)
-            await leader.node.propose([a_submit("x")], timeout=60)
-            assert not leader.raw.status().transfer_target
-            assert leader.node.leads
-
-    run(scenario())
+        monkeypatch.setattr(leader.node, "durable", durable)
+        monkeypatch.setattr(leader.storage, "submit", block_until_written)
+        await leader.node.propose([a_submit("x")], timeout=60)
+        assert not leader.raw.status().transfer_target
+        assert leader.node.leads
 
 
-def test_submissions_are_refused_before_upkeep_if_much_data_is_uncommitted() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            leader = await cluster.leader()
-            quota = leader.raw.state.quota
-            used = quota.limit_bytes * 4 // 5
-            quota.bytes += used
-            with pytest.raises(TooManyUncommitted, match=str(quota.limit_bytes * 3 // 4)) as refused:
-                await leader.node.propose([a_submit("one")], timeout=10)
-            assert refused.value.retryable
-            (reply,) = await leader.node.propose([NodeLost("nobody", 1)], timeout=10)
-            assert isinstance(reply, Refused)
-            quota.bytes -= used
+async def test_submissions_are_refused_before_upkeep_if_much_data_is_uncommitted() -> None:
+    async with Cluster(1) as cluster:
+        leader = await cluster.leader()
+        quota = leader.raw.state.quota
+        used = quota.limit_bytes * 4 // 5
+        quota.bytes += used
+        with pytest.raises(TooManyUncommitted, match=str(quota.limit_bytes * 3 // 4)) as refused:
             await leader.node.propose([a_submit("one")], timeout=10)
-
-    run(scenario())
-
-
-def test_a_node_that_lost_acknowledged_entries_informs_the_leader_and_ends() -> None:
-    async def scenario() -> None:
-        async with Cluster(3) as cluster:
-            for member in cluster.members[1:]:
-                await member.stop()
-            (victim,) = cluster.members
-            sent: list[Message] = []
-
-            def keep(messages: Sequence[Message]) -> None:
-                sent.extend(messages)
-
-            cluster.wire.send = keep  # type: ignore[method-assign]  # the other members are stopped
-            # According to this heartbeat, the node has acknowledged entry 7. But its log does not contain that entry.
-            victim.node.deliver([AppendEntries(2, 1, 99, 7, 5, (), 7, heartbeat=True)])
-            await eventually(lambda: victim.fatal, 10, "the node to end")
-            assert isinstance(victim.fatal.pop(), LostEntries)
-            [told] = [message for message in sent if isinstance(message, AppendEntriesReply)]
-            assert (told.receiver, told.lost_entries) == (2, True)
-
-    run(scenario())
+        assert refused.value.retryable
+        (reply,) = await leader.node.propose([NodeLost("nobody", 1)], timeout=10)
+        assert isinstance(reply, Refused)
+        quota.bytes -= used
+        await leader.node.propose([a_submit("one")], timeout=10)
 
 
-def test_a_leader_sends_heartbeats_at_once_after_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_that_lost_acknowledged_entries_informs_the_leader_and_ends() -> None:
+    async with Cluster(3) as cluster:
+        for member in cluster.members[1:]:
+            await member.stop()
+        (victim,) = cluster.members
+        sent: list[Message] = []
+
+        def keep(messages: Sequence[Message]) -> None:
+            sent.extend(messages)
+
+        cluster.wire.send = keep  # type: ignore[method-assign]  # the other members are stopped
+        # According to this heartbeat, the node has acknowledged entry 7. But its log does not contain that entry.
+        victim.node.deliver([AppendEntries(2, 1, 99, 7, 5, (), 7, heartbeat=True)])
+        await eventually(lambda: victim.fatal, 10, "the node to end")
+        assert isinstance(victim.fatal.pop(), LostEntries)
+        [told] = [message for message in sent if isinstance(message, AppendEntriesReply)]
+        assert (told.receiver, told.lost_entries) == (2, True)
+
+
+async def test_a_leader_sends_heartbeats_at_once_after_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     """The stall does not count as time. But the followers have heard nothing meanwhile, and may soon campaign."""
+    async with Cluster(3, tick_ms=100) as cluster:
+        leader = await cluster.leader()
+        sent: list[Message] = []
+        send = cluster.wire.send
 
-    async def scenario() -> None:
-        async with Cluster(3, tick_ms=100) as cluster:
-            leader = await cluster.leader()
-            sent: list[Message] = []
-            send = cluster.wire.send
+        def record(messages: Sequence[Message]) -> None:
+            sent.extend(messages)
+            send(messages)
 
-            def record(messages: Sequence[Message]) -> None:
-                sent.extend(messages)
-                send(messages)
-
-            leader.raw.state.heartbeat_elapsed = -1_000  # no heartbeat is due for a long time
-            leader.clock.shift_ms += 10_000
-            monkeypatch.setattr(cluster.wire, "send", record)
-            leader.node.wake()
-            await asyncio.sleep(0)
-            await asyncio.sleep(0)
-            beats = [one for one in sent if isinstance(one, AppendEntries) and one.heartbeat]
-            assert {one.receiver for one in beats} == {1, 2, 3} - {leader.store_id}
-
-    run(scenario())
+        leader.raw.state.heartbeat_elapsed = -1_000  # no heartbeat is due for a long time
+        leader.clock.shift_ms += 10_000
+        monkeypatch.setattr(cluster.wire, "send", record)
+        leader.node.wake()
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        beats = [one for one in sent if isinstance(one, AppendEntries) and one.heartbeat]
+        assert {one.receiver for one in beats} == {1, 2, 3} - {leader.store_id}
 
 
-def test_time_that_passed_before_a_message_arrived_does_not_count_after_it() -> None:
+async def test_time_that_passed_before_a_message_arrived_does_not_count_after_it() -> None:
     """A follower sleeps for some ticks, and a message of the leader wakes it.
 
     If it counted these ticks after the message, it would campaign too early, although the leader is alive.
     """
     tick_ms = 1_000_000  # no tick passes unless the test moves the clock
+    async with Cluster(3, tick_ms=tick_ms) as cluster:
 
-    async def scenario() -> None:
-        async with Cluster(3, tick_ms=tick_ms) as cluster:
+        def leading_after_a_tick() -> Member | None:
+            for member in cluster.members:
+                member.clock.shift_ms += tick_ms
+                member.node.wake()
+            return next((member for member in cluster.members if member.node.leads), None)
 
-            def leading_after_a_tick() -> Member | None:
-                for member in cluster.members:
-                    member.clock.shift_ms += tick_ms
-                    member.node.wake()
-                return next((member for member in cluster.members if member.node.leads), None)
+        leader = await eventually(leading_after_a_tick, 20, "a leader")
+        assert leader is not None
+        follower = next(member for member in cluster.members if member is not leader)
 
-            leader = await eventually(leading_after_a_tick, 20, "a leader")
-            assert leader is not None
-            follower = next(member for member in cluster.members if member is not leader)
+        async def hear(request_id: str) -> None:
+            await leader.node.propose([register(), a_submit(request_id)], timeout=10)
+            last_index = leader.node.status().last_index
+            await eventually(lambda: follower.node.status().last_index == last_index, 10, "the entry")
 
-            async def hear(request_id: str) -> None:
-                await leader.node.propose([register(), a_submit(request_id)], timeout=10)
-                last_index = leader.node.status().last_index
-                await eventually(lambda: follower.node.status().last_index == last_index, 10, "the entry")
-
-            await hear("a")
-            slept = follower.raw.quiet_ticks()
-            assert slept > 0
-            follower.clock.shift_ms += slept * tick_ms
-            await hear("b")
-            assert follower.raw.state.election_elapsed == 0
-
-    run(scenario())
+        await hear("a")
+        slept = follower.raw.quiet_ticks()
+        assert slept > 0
+        follower.clock.shift_ms += slept * tick_ms
+        await hear("b")
+        assert follower.raw.state.election_elapsed == 0

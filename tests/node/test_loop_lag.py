@@ -1,6 +1,5 @@
 """The maximum delay of the event loop in the last seconds."""
 
-import asyncio
 import time
 
 from raftd.node.clock import LoopLag, SystemClock, Ticks
@@ -21,27 +20,21 @@ def test_the_maximum_delay_is_reported_for_two_windows() -> None:
     assert lag.largest_ms == 0
 
 
-def test_a_node_reports_that_its_loop_is_late() -> None:
-    async def scenario() -> None:
-        async with Cluster(1) as cluster:
-            node = (await cluster.leader()).node
-            until_s = time.monotonic() + 0.6  # an idle loop wakes up every 450 ms
-            wait_until(lambda: time.monotonic() > until_s, 10, "the whole process to be blocked for 600 ms")
-            await eventually(lambda: node.late_ms >= 100, 10, "the loop to notice the delay")
-
-    asyncio.run(asyncio.wait_for(scenario(), 60))
+async def test_a_node_reports_that_its_loop_is_late() -> None:
+    async with Cluster(1) as cluster:
+        node = (await cluster.leader()).node
+        until_s = time.monotonic() + 0.6  # an idle loop wakes up every 450 ms
+        wait_until(lambda: time.monotonic() > until_s, 10, "the whole process to be blocked for 600 ms")
+        await eventually(lambda: node.late_ms >= 100, 10, "the loop to notice the delay")
 
 
-def test_a_delay_is_noticed_if_another_event_runs_the_loop_first() -> None:
-    async def scenario() -> None:
-        clock = SystemClock()
-        ticks = Ticks(clock, 10, lambda: None)
-        ticks.sleep(0)
-        until_s = time.monotonic() + 0.2
-        wait_until(lambda: time.monotonic() > until_s, 10, "the process to be blocked for 200 ms")
-        ticks.take()
-        ticks.sleep(0)
-        ticks.stop()
-        assert ticks.lag.largest_ms >= 100
-
-    asyncio.run(scenario())
+async def test_a_delay_is_noticed_if_another_event_runs_the_loop_first() -> None:
+    clock = SystemClock()
+    ticks = Ticks(clock, 10, lambda: None)
+    ticks.sleep(0)
+    until_s = time.monotonic() + 0.2
+    wait_until(lambda: time.monotonic() > until_s, 10, "the process to be blocked for 200 ms")
+    ticks.take()
+    ticks.sleep(0)
+    ticks.stop()
+    assert ticks.lag.largest_ms >= 100

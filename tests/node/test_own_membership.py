@@ -22,7 +22,6 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged
 from raftd.transport.channels import RemoteNode
 from tests.certificates import simulated_node
-from tests.node.test_node import run
 from tests.support import eventually
 
 
@@ -80,46 +79,37 @@ class Watched:
         self.own_membership.on_restored()
 
 
-def test_only_a_node_that_was_removed_before_its_start_ends_with_an_error() -> None:
-    async def scenario() -> None:
-        for known, refused in ((0, False), (1, True)):
-            watched = Watched()
-            watched.apply("n2", removed=frozenset({1}))
-            watched.refuse(2)
-            if refused:
-                with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-                    await watched.own_membership.removed(known)
-            else:
-                await watched.own_membership.removed(known)
-
-    run(scenario())
-
-
-def test_a_node_removed_while_it_was_down_learns_it_only_from_that_refusal() -> None:
-    async def scenario() -> None:
+async def test_only_a_node_that_was_removed_before_its_start_ends_with_an_error() -> None:
+    for known, refused in ((0, False), (1, True)):
         watched = Watched()
-        watched.own_membership.refused(2, WrongIdentity("n1 is of cluster 00000000000000c1, n2 of another"))
-        removed = asyncio.ensure_future(watched.own_membership.removed(99))
-        await asyncio.sleep(0)
-        assert not removed.done()
-        watched.refuse(2)
-        with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-            await asyncio.wait_for(removed, 10)
-
-    run(scenario())
-
-
-def test_a_node_that_is_refused_during_its_removal_ends_without_an_error() -> None:
-    async def scenario() -> None:
-        watched = Watched()
-        removed = asyncio.ensure_future(watched.own_membership.removed())
-        watched.refuse(2)
-        await asyncio.sleep(0)
-        assert not removed.done()
         watched.apply("n2", removed=frozenset({1}))
+        watched.refuse(2)
+        if refused:
+            with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
+                await watched.own_membership.removed(known)
+        else:
+            await watched.own_membership.removed(known)
+
+
+async def test_a_node_removed_while_it_was_down_learns_it_only_from_that_refusal() -> None:
+    watched = Watched()
+    watched.own_membership.refused(2, WrongIdentity("n1 is of cluster 00000000000000c1, n2 of another"))
+    removed = asyncio.ensure_future(watched.own_membership.removed(99))
+    await asyncio.sleep(0)
+    assert not removed.done()
+    watched.refuse(2)
+    with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
         await asyncio.wait_for(removed, 10)
 
-    run(scenario())
+
+async def test_a_node_that_is_refused_during_its_removal_ends_without_an_error() -> None:
+    watched = Watched()
+    removed = asyncio.ensure_future(watched.own_membership.removed())
+    watched.refuse(2)
+    await asyncio.sleep(0)
+    assert not removed.done()
+    watched.apply("n2", removed=frozenset({1}))
+    await asyncio.wait_for(removed, 10)
 
 
 def test_a_node_ends_if_its_store_is_used_twice() -> None:
@@ -131,89 +121,72 @@ def test_a_node_ends_if_its_store_is_used_twice() -> None:
     assert not watched.own_membership.is_removed
 
 
-def test_the_node_connects_to_the_current_members() -> None:
-    async def scenario() -> None:
-        watched = Watched()
-        running = asyncio.create_task(watched.own_membership.run())
-        expected = [["n1", "n2"], ["n1", "n2", "n3"], ["n1", "n3"]]
-        for count, names in enumerate(expected, 1):
-            watched.apply(*names)
-            await eventually(partial(watched.has_connected, count), 10, "the node connects to them")
-        assert watched.connected_to == expected
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)
-
-    run(scenario())
+async def test_the_node_connects_to_the_current_members() -> None:
+    watched = Watched()
+    running = asyncio.create_task(watched.own_membership.run())
+    expected = [["n1", "n2"], ["n1", "n2", "n3"], ["n1", "n3"]]
+    for count, names in enumerate(expected, 1):
+        watched.apply(*names)
+        await eventually(partial(watched.has_connected, count), 10, "the node connects to them")
+    assert watched.connected_to == expected
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
 
 
-def test_a_removed_node_learns_of_its_removal() -> None:
-    async def scenario() -> None:
-        watched = Watched()
-        known = []
-        for names, removed in ((("n1", "n2"), 9), (("n2",), 1)):
-            watched.apply(*names, removed=frozenset({removed}))
-            known.append(watched.own_membership.is_removed)
-        assert known == [False, True]
-        watched.refuse(2)
-        await asyncio.wait_for(watched.own_membership.removed(), 10)
-
-    run(scenario())
+async def test_a_removed_node_learns_of_its_removal() -> None:
+    watched = Watched()
+    known = []
+    for names, removed in ((("n1", "n2"), 9), (("n2",), 1)):
+        watched.apply(*names, removed=frozenset({removed}))
+        known.append(watched.own_membership.is_removed)
+    assert known == [False, True]
+    watched.refuse(2)
+    await asyncio.wait_for(watched.own_membership.removed(), 10)
 
 
-def test_a_node_removed_according_to_its_snapshot_ends_when_others_confirm_it() -> None:
-    async def scenario() -> None:
-        before = Watched()
-        before.apply("n2", removed=frozenset({1}))
-        watched = Watched(state=before.state)
-        removed = asyncio.ensure_future(watched.own_membership.removed())
-        await asyncio.sleep(0)
-        assert not removed.done()
-        watched.refuse(2)
-        with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-            await asyncio.wait_for(removed, 10)
-
-    run(scenario())
-
-
-def test_a_removed_node_runs_until_a_majority_of_the_others_knows_it() -> None:
-    """Until then, the removed node may be the only one that can tell the others about the removal."""
-
-    async def scenario() -> None:
-        watched = Watched()
-        watched.apply("n2", "n3", "n4", removed=frozenset({1}))
-        removed = asyncio.ensure_future(watched.own_membership.removed())
-        for store in (2, 2, 9):
-            watched.refuse(store)
-            await asyncio.sleep(0)
-            await asyncio.sleep(0)
-            assert not removed.done(), (
-                "only one of three has refused it; repeated refusals and unknown nodes do not count"
-            )
-        watched.refuse(3)
+async def test_a_node_removed_according_to_its_snapshot_ends_when_others_confirm_it() -> None:
+    before = Watched()
+    before.apply("n2", removed=frozenset({1}))
+    watched = Watched(state=before.state)
+    removed = asyncio.ensure_future(watched.own_membership.removed())
+    await asyncio.sleep(0)
+    assert not removed.done()
+    watched.refuse(2)
+    with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
         await asyncio.wait_for(removed, 10)
 
-    run(scenario())
 
-
-def test_a_node_removed_according_to_a_refusal_runs_until_a_majority_refuses_it() -> None:
-    """Other members may not know about the removal yet, and may need the vote of this node. So it continues to run."""
-
-    async def scenario() -> None:
-        watched = Watched()
-        watched.apply("n1", "n2", "n3", "n4")
-        removed = asyncio.ensure_future(watched.own_membership.removed())
-        watched.refuse(2)
-        await asyncio.wait_for(watched.own_membership.removal_noticed(), 10)
+async def test_a_removed_node_runs_until_a_majority_of_the_others_knows_it() -> None:
+    """Until then, the removed node may be the only one that can tell the others about the removal."""
+    watched = Watched()
+    watched.apply("n2", "n3", "n4", removed=frozenset({1}))
+    removed = asyncio.ensure_future(watched.own_membership.removed())
+    for store in (2, 2, 9):
+        watched.refuse(store)
         await asyncio.sleep(0)
-        assert not removed.done()
-        watched.refuse(4)
-        with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-            await asyncio.wait_for(removed, 10)
+        await asyncio.sleep(0)
+        assert not removed.done(), (
+            "only one of three has refused it; repeated refusals and unknown nodes do not count"
+        )
+    watched.refuse(3)
+    await asyncio.wait_for(removed, 10)
 
-    run(scenario())
+
+async def test_a_node_removed_according_to_a_refusal_runs_until_a_majority_refuses_it() -> None:
+    """Other members may not know about the removal yet, and may need the vote of this node. So it continues to run."""
+    watched = Watched()
+    watched.apply("n1", "n2", "n3", "n4")
+    removed = asyncio.ensure_future(watched.own_membership.removed())
+    watched.refuse(2)
+    await asyncio.wait_for(watched.own_membership.removal_noticed(), 10)
+    await asyncio.sleep(0)
+    assert not removed.done()
+    watched.refuse(4)
+    with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
+        await asyncio.wait_for(removed, 10)
 
 
-def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(
+async def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A removed node usually keeps running until a majority of the voters that it knows has refused its messages.
@@ -221,20 +194,16 @@ def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(
     If most of these voters were removed, too, and do not run any more, that never happens. So after a timeout, one
     refusal is enough.
     """
-
-    async def scenario() -> None:
-        monkeypatch.setattr("raftd.node.own_membership.REMOVAL_WAIT_S", 0.05)
-        watched = Watched()
-        watched.apply("n2", "n3", removed=frozenset({1}))
-        removed = asyncio.ensure_future(watched.own_membership.removed())
-        await eventually(
-            lambda: "keeps running until one of n2, n3" in caplog.text, 10, "the log names the other voters"
-        )
-        assert not removed.done()
-        watched.refuse(3)
-        await asyncio.wait_for(removed, 10)
-
-    run(scenario())
+    monkeypatch.setattr("raftd.node.own_membership.REMOVAL_WAIT_S", 0.05)
+    watched = Watched()
+    watched.apply("n2", "n3", removed=frozenset({1}))
+    removed = asyncio.ensure_future(watched.own_membership.removed())
+    await eventually(
+        lambda: "keeps running until one of n2, n3" in caplog.text, 10, "the log names the other voters"
+    )
+    assert not removed.done()
+    watched.refuse(3)
+    await asyncio.wait_for(removed, 10)
 
 
 def test_an_old_copy_of_a_directory_is_detected_by_its_incarnation() -> None:

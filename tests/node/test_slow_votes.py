@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
 from raftd.node.slow_votes import SlowVotes
@@ -20,15 +19,11 @@ class Network:
         self.sent += messages
 
 
-def test_only_the_messages_of_an_election_are_held_back() -> None:
+async def test_only_the_messages_of_an_election_are_held_back() -> None:
     append: Message = AppendEntries(1, 2, 5, 0, 0, (), 0)
     election: list[Message] = [RequestVote(1, 2, 5, 0, 0), RequestVoteReply(1, 3, 5, granted=True)]
-
-    async def scenario() -> None:
-        network = Network()
-        slow = SlowVotes(network, delay_ms=1)
-        slow.send([election[0], append, election[1]])
-        assert network.sent == [append]
-        await eventually(lambda: network.sent == [append, *election], 20, "the messages of the election")
-
-    asyncio.run(scenario())
+    network = Network()
+    slow = SlowVotes(network, delay_ms=1)
+    slow.send([election[0], append, election[1]])
+    assert network.sent == [append]
+    await eventually(lambda: network.sent == [append, *election], 20, "the messages of the election")

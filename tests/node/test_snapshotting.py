@@ -21,7 +21,6 @@ from raftd.raft.types import Configuration, NodeId, Snapshot
 from raftd.scheduler.rules.machine import StateMachine
 from raftd.scheduler.state.members import Genesis, Member
 from tests.node.snapshot_files import MemoryFiles
-from tests.node.test_node import run
 from tests.support import eventually
 
 CONFIGURATION = Configuration((1, 2, 3))
@@ -71,9 +70,6 @@ class Arrival:
             cast("SnapshotFiles", self.files), self.core, blocking, self.announcement
         )
 
-    def arrive(self, *pieces: bytes) -> None:
-        run(self.stream(*pieces))
-
     async def stream(self, *pieces: bytes) -> None:
         try:
             for piece in pieces:
@@ -83,10 +79,10 @@ class Arrival:
             await self.intake.abort()
 
 
-def test_a_complete_snapshot_is_passed_to_the_core_with_its_state() -> None:
+async def test_a_complete_snapshot_is_passed_to_the_core_with_its_state() -> None:
     arrival = Arrival()
     data = bytes_of(4)
-    arrival.arrive(data[:10], data[10:])
+    await arrival.stream(data[:10], data[10:])
     (received,) = arrival.core.received
     assert received.announcement is arrival.announcement
     assert received.state.applied_index == 4
@@ -100,36 +96,33 @@ def test_a_complete_snapshot_is_passed_to_the_core_with_its_state() -> None:
     [(bytes_of(3),), (bytes_of(5),), (bytes_of(4)[:-1],), (bytes_of(4), b"more"), (b"",), ()],
     ids=["an older state", "a newer state", "cut short", "too long", "empty", "nothing"],
 )
-def test_a_snapshot_that_differs_from_its_announcement_is_refused_and_deleted(
+async def test_a_snapshot_that_differs_from_its_announcement_is_refused_and_deleted(
     pieces: tuple[bytes, ...],
 ) -> None:
     arrival = Arrival()
     with pytest.raises(StorageError):
-        arrival.arrive(*pieces)
+        await arrival.stream(*pieces)
     assert not arrival.core.received
     assert all(file.aborted for file in arrival.files.made)
 
 
-def test_a_stream_that_breaks_while_its_file_is_created_leaves_no_file() -> None:
-    async def scenario() -> None:
-        begun, broken = asyncio.Event(), asyncio.Event()
+async def test_a_stream_that_breaks_while_its_file_is_created_leaves_no_file() -> None:
+    begun, broken = asyncio.Event(), asyncio.Event()
 
-        async def slowly(work: Callable[..., Any], *args: Any, **named: Any) -> Any:
-            begun.set()
-            await broken.wait()
-            return work(*args, **named)
+    async def slowly(work: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        begun.set()
+        await broken.wait()
+        return work(*args, **named)
 
-        arrival = Arrival(slowly)
-        stream = asyncio.create_task(arrival.stream(bytes_of(4)))
-        await begun.wait()
-        stream.cancel()
-        broken.set()
-        with pytest.raises(asyncio.CancelledError):
-            await stream
-        (file,) = arrival.files.made
-        assert file.aborted
-
-    run(scenario())
+    arrival = Arrival(slowly)
+    stream = asyncio.create_task(arrival.stream(bytes_of(4)))
+    await begun.wait()
+    stream.cancel()
+    broken.set()
+    with pytest.raises(asyncio.CancelledError):
+        await stream
+    (file,) = arrival.files.made
+    assert file.aborted
 
 
 class SlowStreams:
@@ -147,29 +140,23 @@ class SlowStreams:
             self.sending.remove(announcement)
 
 
-def test_a_new_stream_to_a_follower_ends_the_previous_one() -> None:
+async def test_a_new_stream_to_a_follower_ends_the_previous_one() -> None:
     """Otherwise the end of the old stream would be taken for that of the new one."""
-
-    async def scenario() -> None:
-        files, core, streams = MemoryFiles(), ToldCore(), SlowStreams()
-        files.newest = Snapshot(4, 1, CONFIGURATION)
-        files.published[files.newest] = b"state"
-        applier = Applier(StateMachine(), ClusterClock(SystemClock()), (0, 0))
-        snapshots = Snapshots(cast("SnapshotFiles", files), streams, applier, core, Config(Path()), at_once)
-        unneeded, other, new = (
-            InstallSnapshot(1, to, term, files.newest) for to, term in ((3, 1), (2, 1), (3, 2))
-        )
-        snapshots.send(unneeded)
-        snapshots.send(other)
-        await eventually(lambda: streams.sending == [unneeded, other], 30, "both streams to begin")
-        snapshots.send(new)
-        await eventually(
-            lambda: streams.sending == [other, new], 5, "the new stream to replace the first one"
-        )
-        assert core.reports == []
-        streams.may_end.set()
-        await eventually(lambda: len(core.reports) == 2, 30, "the other streams to be reported")
-        assert sorted(core.reports) == [(2, True), (3, True)]
-        await snapshots.close()
-
-    run(scenario())
+    files, core, streams = MemoryFiles(), ToldCore(), SlowStreams()
+    files.newest = Snapshot(4, 1, CONFIGURATION)
+    files.published[files.newest] = b"state"
+    applier = Applier(StateMachine(), ClusterClock(SystemClock()), (0, 0))
+    snapshots = Snapshots(cast("SnapshotFiles", files), streams, applier, core, Config(Path()), at_once)
+    unneeded, other, new = (
+        InstallSnapshot(1, to, term, files.newest) for to, term in ((3, 1), (2, 1), (3, 2))
+    )
+    snapshots.send(unneeded)
+    snapshots.send(other)
+    await eventually(lambda: streams.sending == [unneeded, other], 30, "both streams to begin")
+    snapshots.send(new)
+    await eventually(lambda: streams.sending == [other, new], 5, "the new stream to replace the first one")
+    assert core.reports == []
+    streams.may_end.set()
+    await eventually(lambda: len(core.reports) == 2, 30, "the other streams to be reported")
+    assert sorted(core.reports) == [(2, True), (3, True)]
+    await snapshots.close()

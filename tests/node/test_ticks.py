@@ -8,7 +8,6 @@ import pytest
 
 from raftd.node.clock import Passed, Ticks
 from tests.node.cluster import ShiftedClock
-from tests.node.test_node import run
 from tests.support import eventually
 
 TICK_MS = 1_000_000
@@ -27,29 +26,25 @@ TICK_MS = 1_000_000
     ],
     ids=["none", "late", "stalled", "woken early", "slept as planned", "stalled while asleep"],
 )
-def test_planned_sleep_counts_as_time_and_a_stall_does_not(quiet: int, ticks: int, passed: Passed) -> None:
-    async def scenario() -> None:
-        clock = ShiftedClock()
-        counted = Ticks(clock, TICK_MS, lambda: None)
-        counted.sleep(quiet)
-        clock.shift_ms += ticks * TICK_MS
-        assert counted.take() == passed
-        assert counted.take() == Passed(0, 0, 0)
-        counted.stop()
+async def test_planned_sleep_counts_as_time_and_a_stall_does_not(
+    quiet: int, ticks: int, passed: Passed
+) -> None:
+    clock = ShiftedClock()
+    counted = Ticks(clock, TICK_MS, lambda: None)
+    counted.sleep(quiet)
+    clock.shift_ms += ticks * TICK_MS
+    assert counted.take() == passed
+    assert counted.take() == Passed(0, 0, 0)
+    counted.stop()
 
-    run(scenario())
 
-
-def test_a_later_sleep_does_not_wake_the_loop_earlier() -> None:
-    async def scenario() -> None:
-        clock, woken = ShiftedClock(), asyncio.Event()
-        ticks = Ticks(clock, 10, woken.set)
-        ticks.sleep(0)
-        ticks.sleep(TICK_MS)
-        await eventually(lambda: clock.monotonic_ms() > ticks.last_ms + 30, 10, "three ticks")
-        assert not woken.is_set()
-        ticks.sleep(0)
-        await asyncio.wait_for(woken.wait(), 10)
-        ticks.stop()
-
-    run(scenario())
+async def test_a_later_sleep_does_not_wake_the_loop_earlier() -> None:
+    clock, woken = ShiftedClock(), asyncio.Event()
+    ticks = Ticks(clock, 10, woken.set)
+    ticks.sleep(0)
+    ticks.sleep(TICK_MS)
+    await eventually(lambda: clock.monotonic_ms() > ticks.last_ms + 30, 10, "three ticks")
+    assert not woken.is_set()
+    ticks.sleep(0)
+    await asyncio.wait_for(woken.wait(), 10)
+    ticks.stop()

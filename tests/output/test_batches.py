@@ -32,11 +32,11 @@ def write(logs: OutputStore, task_id: int, text: bytes, stream: str = "stdout") 
     output.end()
 
 
-def copy(outbox: Outbox, copies: CopyStore) -> list[Batch]:
+async def copy(outbox: Outbox, copies: CopyStore) -> list[Batch]:
     """Copy everything that the other node lacks, and return the batches."""
     batches = []
     for batch in outbox.batches(outbox.copied_ns(OTHER) or 0):
-        asyncio.run(copies.store(batch.read()))
+        await copies.store(batch.read())
         outbox.confirm(OTHER, batch)
         batches.append(batch)
     return batches
@@ -52,7 +52,7 @@ def content(logs: AttemptLogs) -> dict[int, bytes]:
     return found
 
 
-def test_output_is_copied_in_large_batches_and_only_once(tmp_path: Path) -> None:
+async def test_output_is_copied_in_large_batches_and_only_once(tmp_path: Path) -> None:
     logs, copies = own_logs(tmp_path), copy_store(tmp_path)
     outbox = Outbox(logs)
     assert outbox.copied_ns(OTHER) is None
@@ -62,7 +62,7 @@ def test_output_is_copied_in_large_batches_and_only_once(tmp_path: Path) -> None
     logs.begin(302, 1).end()
     assert outbox.copied_ns(OTHER) == 0
 
-    batches = copy(outbox, copies)
+    batches = await copy(outbox, copies)
     assert len(batches) == 2, "the lines are in one batch with the beginning of the long output"
     assert max(batch.size_bytes for batch in batches) <= BATCH_BYTES
     original = content(logs.open(301, 1))
@@ -75,42 +75,42 @@ def test_output_is_copied_in_large_batches_and_only_once(tmp_path: Path) -> None
     after_restart = Outbox(own_logs(tmp_path))
     assert after_restart.copied_ns(OTHER) is None
     assert after_restart.copied_ns(OTHER + 1) == 0, "a node that replaces the other one gets everything"
-    copy(after_restart, copies)
+    await copy(after_restart, copies)
     assert content(copies.open(301, 1)) == original, "to receive it again is harmless"
 
 
-def test_output_that_a_crash_has_interrupted_is_copied_after_the_restart(tmp_path: Path) -> None:
+async def test_output_that_a_crash_has_interrupted_is_copied_after_the_restart(tmp_path: Path) -> None:
     logs, copies = own_logs(tmp_path), copy_store(tmp_path)
     logs.begin(1, 1).write("stderr", b"the last words\n")
     write(logs, 2, b"later\n")
-    copy(Outbox(logs), copies)
+    await copy(Outbox(logs), copies)
     with pytest.raises(LogsGone):
         copies.open(1, 1)  # the attempt is still running
-    copy(Outbox(own_logs(tmp_path)), copies)
+    await copy(Outbox(own_logs(tmp_path)), copies)
     assert content(copies.open(1, 1)) == {0: b"the last words\n"}
 
 
-def test_output_of_which_a_batch_is_missing_is_not_shown(tmp_path: Path) -> None:
+async def test_output_of_which_a_batch_is_missing_is_not_shown(tmp_path: Path) -> None:
     logs, copies = own_logs(tmp_path), copy_store(tmp_path)
     write(logs, 1, b"x" * LIMIT, "stderr")
     outbox = Outbox(logs)
     first, second = (batch.read() for batch in outbox.batches(0))
-    asyncio.run(copies.store(first))
+    await copies.store(first)
     (tmp_path / "copies" / "2").write_bytes(second[:-1])  # a crash has interrupted the write
     after_restart = copy_store(tmp_path)
     for store in (copies, after_restart):
         with pytest.raises(LogsGone):
             store.open(1, 1)
-    copy(outbox, after_restart)
+    await copy(outbox, after_restart)
     assert content(after_restart.open(1, 1)) == content(logs.open(1, 1))
 
 
-def test_the_oldest_copies_are_removed_first(tmp_path: Path) -> None:
+async def test_the_oldest_copies_are_removed_first(tmp_path: Path) -> None:
     logs, copies = own_logs(tmp_path), copy_store(tmp_path, kept_count=2)
     outbox = Outbox(logs)
     for task_id in (1, 2, 3):
         write(logs, task_id, b"why\n", "stderr")
-        copy(outbox, copies)
+        await copy(outbox, copies)
     for store in (copies, copy_store(tmp_path, kept_count=2)):
         assert content(store.open(2, 1)) == content(store.open(3, 1)) == {0: b"why\n"}
         with pytest.raises(LogsGone):
@@ -118,13 +118,13 @@ def test_the_oldest_copies_are_removed_first(tmp_path: Path) -> None:
     assert len(list((tmp_path / "copies").iterdir())) == 2
 
 
-def test_output_that_is_sent_again_does_not_displace_other_output(tmp_path: Path) -> None:
+async def test_output_that_is_sent_again_does_not_displace_other_output(tmp_path: Path) -> None:
     """A node sends a batch again if the answer was late."""
     logs, copies = own_logs(tmp_path), copy_store(tmp_path)
     write(logs, 1, b"why\n", "stderr")
     (batch,) = Outbox(logs).batches(0)
     for _ in range(3):
-        asyncio.run(copies.store(batch.read()))
+        await copies.store(batch.read())
     assert [path.name for path in (tmp_path / "copies").iterdir()] == ["1"]
 
 
@@ -165,8 +165,8 @@ def test_output_that_was_removed_before_it_was_copied_is_left_out(tmp_path: Path
 
 
 @pytest.mark.parametrize("batch", [b"", b"[]", b"{}\n", b'[[1,1,"stdout",0,5,1]]\nfour', b"no JSON\n"])
-def test_a_damaged_batch_is_refused(tmp_path: Path, batch: bytes) -> None:
+async def test_a_damaged_batch_is_refused(tmp_path: Path, batch: bytes) -> None:
     copies = copy_store(tmp_path)
     with pytest.raises(InvalidRequest):
-        asyncio.run(copies.store(batch))
+        await copies.store(batch)
     assert list((tmp_path / "copies").iterdir()) == []

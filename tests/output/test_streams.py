@@ -1,6 +1,5 @@
 """The stored output of attempts: its beginning, its end, and the gap between them."""
 
-import asyncio
 import os
 import resource
 import tempfile
@@ -117,7 +116,7 @@ def test_reads_return_what_was_written_at_that_position(parts: list[bytes], data
             assert kept == ({0: text} if text else {})
 
 
-def test_reader_gets_the_size_of_the_gap(tmp_path: Path) -> None:
+async def test_reader_gets_the_size_of_the_gap(tmp_path: Path) -> None:
     async def read(follow: bool) -> list[pb.LogsResponse]:
         return [piece async for piece in read_kept(store.open(1, 1), "n1", 1, follow)]
 
@@ -125,9 +124,9 @@ def test_reader_gets_the_size_of_the_gap(tmp_path: Path) -> None:
     output = store.begin(1, 1)
     text = b"".join(b"%d\n" % number for number in range(3000))
     output.write("stdout", text)
-    running = asyncio.run(read(follow=False))
+    running = await read(follow=False)
     output.end()
-    assert running == asyncio.run(read(follow=True))
+    assert running == await read(follow=True)
     first, gap, *last = running
     assert text.startswith(first.data)
     assert (gap.offset, gap.data) == (len(first.data), b"")
@@ -135,7 +134,7 @@ def test_reader_gets_the_size_of_the_gap(tmp_path: Path) -> None:
     assert text.endswith(b"".join(piece.data for piece in last))
 
 
-def test_reader_without_follow_ends_while_the_task_writes(tmp_path: Path) -> None:
+async def test_reader_without_follow_ends_while_the_task_writes(tmp_path: Path) -> None:
     async def read() -> bytes:
         seen = b""
         async for piece in read_kept(store.open(1, 1), "n1", 1, follow=False):
@@ -147,7 +146,7 @@ def test_reader_without_follow_ends_while_the_task_writes(tmp_path: Path) -> Non
     store = log_store(tmp_path)
     output = store.begin(1, 1)
     output.write("stdout", b"one\n")
-    assert asyncio.run(read()) == b"one\n"
+    assert await read() == b"one\n"
     output.end()
 
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
@@ -71,13 +70,6 @@ def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
     monkeypatch.setattr(limits, "ASK_OTHER_S", 0.05)
 
 
-def with_client(
-    cluster: Cluster, use: Callable[[AsyncClient], Awaitable[None]], timeout_s: float = 10.0
-) -> None:
-    """Run `use` with a client of the cluster, in a new event loop."""
-
-    async def main() -> None:
-        async with AsyncClient(cluster.endpoints, timeout_s=timeout_s) as client:
-            await use(client)
-
-    asyncio.run(main())
+def client_of(cluster: Cluster, timeout_s: float = 10.0) -> AsyncClient:
+    """Return a client of the cluster. Use it with ``async with``."""
+    return AsyncClient(cluster.endpoints, timeout_s=timeout_s)

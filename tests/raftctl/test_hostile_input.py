@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import json
 import os
@@ -40,7 +41,7 @@ from raftd.storage import identity, key_files
 from raftd.transport.cuts import FaultTable
 from tests.backup.test_archive import ABOUT, BLOB, STATE, WHOLE, content
 from tests.raftctl.cluster.test_layout import RECORD
-from tests.raftctl.dashboard.test_server import Browser, with_browser
+from tests.raftctl.dashboard.test_server import browser_of
 from tests.raftctl.harness.cluster import Cluster
 from tests.scheduler.world import World
 
@@ -136,13 +137,13 @@ def data_directory_readers() -> dict[str, Reader]:
 def readers(cluster: Cluster) -> dict[str, Reader]:
     """Return all readers. Their files are relative to one directory, which is also that of settings and clusters."""
 
-    def request(path: Path) -> None:
-        async def post(browser: Browser, _: list[str]) -> None:
+    async def post(body: bytes) -> None:
+        async with browser_of(cluster) as (browser, _):
             for action in ("/cancel", "/retry"):
                 assert (await browser.post(action, body)).status in (200, 400)
 
-        body = path.read_bytes()
-        with_browser(cluster, post)
+    def request(path: Path) -> None:
+        asyncio.run(post(path.read_bytes()))
 
     local, toml = (
         ClusterDirectory("c"),

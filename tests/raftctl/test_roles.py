@@ -101,7 +101,7 @@ def test_a_call_without_a_row_is_refused(role: rights.Role) -> None:
 
 
 @pytest.mark.cluster(2)
-def test_each_role_may_make_its_calls_and_no_others(cluster: Cluster) -> None:
+async def test_each_role_may_make_its_calls_and_no_others(cluster: Cluster) -> None:
     cluster.submit(owner="anna")
     callers: dict[str, str | LocalNode] = {
         "a stranger": "",
@@ -115,4 +115,4 @@ def test_each_role_may_make_its_calls_and_no_others(cluster: Cluster) -> None:
     for name in ("n1", "n2"):
         node = RemoteNode(name, int(cluster.nodes[name].store_id, 16), cluster.nodes[name].address)
         for role, caller in callers.items():
-            assert asyncio.run(allowed_calls(caller, node)) == EXPECTED[role], (name, role)
+            assert await allowed_calls(caller, node) == EXPECTED[role], (name, role)

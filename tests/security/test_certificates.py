@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -168,7 +167,7 @@ def test_a_certificate_is_valid_an_hour_before_it_is_issued_and_ends(tmp_path: P
         )
 
 
-def test_grpc_accepts_the_certificates_and_names_the_caller(tmp_path: Path) -> None:
+async def test_grpc_accepts_the_certificates_and_names_the_caller(tmp_path: Path) -> None:
     signer = create_signer(CLUSTER)
     member, worker = Node(tmp_path / "m", signer, MEMBER), Node(tmp_path / "w", signer, WORKER)
 
@@ -176,22 +175,19 @@ def test_grpc_accepts_the_certificates_and_names_the_caller(tmp_path: Path) -> N
         names = context.auth_context()["x509_subject_alternative_name"]
         return f"{owner_of(names).store_id:x}".encode()
 
-    async def scenario() -> bytes:
-        server = grpc.aio.server()
-        method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(answer)
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test", {"Name": method}),))
-        accepts = grpc.ssl_server_credentials([(member.key, member.certificate)], member.trusted, True)
-        port = server.add_secure_port("127.0.0.1:0", accepts)
-        await server.start()
-        shows = grpc.ssl_channel_credentials(worker.trusted, worker.key, worker.certificate)
-        options = [("grpc.ssl_target_name_override", store_name(0x1A))]
-        async with grpc.aio.secure_channel(f"127.0.0.1:{port}", shows, options) as channel:
-            call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/test/Name")
-            reply = await call(b"", timeout=20)
-        await server.stop(None)
-        return reply
-
-    assert asyncio.run(scenario()) == b"2b"
+    server = grpc.aio.server()
+    method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(answer)
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test", {"Name": method}),))
+    accepts = grpc.ssl_server_credentials([(member.key, member.certificate)], member.trusted, True)
+    port = server.add_secure_port("127.0.0.1:0", accepts)
+    await server.start()
+    shows = grpc.ssl_channel_credentials(worker.trusted, worker.key, worker.certificate)
+    options = [("grpc.ssl_target_name_override", store_name(0x1A))]
+    async with grpc.aio.secure_channel(f"127.0.0.1:{port}", shows, options) as channel:
+        call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/test/Name")
+        reply = await call(b"", timeout=20)
+    await server.stop(None)
+    assert reply == b"2b"
 
 
 @pytest.mark.parametrize(

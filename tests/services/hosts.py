@@ -336,16 +336,6 @@ async def failure_of(call: Awaitable[object]) -> tuple[grpc.StatusCode, dict[str
     raise AssertionError(f"the call did not fail: {answer}")
 
 
-def run(scenario: Awaitable[None]) -> None:
-    """Run a scenario on a new event loop, for at most a minute."""
-
-    async def bounded() -> None:
-        async with asyncio.timeout(60):
-            await scenario
-
-    asyncio.run(bounded())
-
-
 def once(error: RaftdError) -> Callable[[], Exception | None]:
     """Return a function for `FakeScheduler.fail` that makes only the first call fail."""
     left = [error]

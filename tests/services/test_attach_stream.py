@@ -16,7 +16,6 @@ from raftd.transport.caller import Caller
 from raftd.transport.cuts import FaultTable
 from tests.certificates import INVITE_WORKERS, worker_node
 from tests.node.cluster import CLUSTER_ID
-from tests.node.test_node import run
 from tests.services.members import ServedMember, served_cluster
 from tests.support import eventually
 
@@ -48,44 +47,35 @@ async def renewal(stream: AttachStream) -> AttachDown:
     return message
 
 
-def test_an_executor_attaches_and_renews_its_lease(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served:
-            leader = await served.leader()
-            async with attached(leader, tmp_path) as stream:
-                for sequence in (1, 2):
-                    await stream.send(AttachUp(heartbeat=Heartbeat(sequence)))
-                    renewed = await renewal(stream)
-                    assert renewed.renewal is not None
-                    assert renewed.renewal.sequence == sequence
-            await eventually(lambda: leader.member.sessions.session("w9") is None, 10, "the end")
-
-    run(scenario())
+async def test_an_executor_attaches_and_renews_its_lease(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        async with attached(leader, tmp_path) as stream:
+            for sequence in (1, 2):
+                await stream.send(AttachUp(heartbeat=Heartbeat(sequence)))
+                renewed = await renewal(stream)
+                assert renewed.renewal is not None
+                assert renewed.renewal.sequence == sequence
+        await eventually(lambda: leader.member.sessions.session("w9") is None, 10, "the end")
 
 
-def test_an_executor_learns_why_the_leader_has_ended_its_stream(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served:
-            leader = await served.leader()
-            async with attached(leader, tmp_path) as stream:
-                session = leader.member.sessions.session("w9")
-                assert session is not None
-                session.end(NoLeader("this node no longer leads"))
-                with pytest.raises(NoLeader, match="no longer leads"):
-                    await asyncio.wait_for(renewal(stream), 30)
-                with pytest.raises(Unavailable):
-                    await stream.send(AttachUp(heartbeat=Heartbeat(1)))
-
-    run(scenario())
+async def test_an_executor_learns_why_the_leader_has_ended_its_stream(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        async with attached(leader, tmp_path) as stream:
+            session = leader.member.sessions.session("w9")
+            assert session is not None
+            session.end(NoLeader("this node no longer leads"))
+            with pytest.raises(NoLeader, match="no longer leads"):
+                await asyncio.wait_for(renewal(stream), 30)
+            with pytest.raises(Unavailable):
+                await stream.send(AttachUp(heartbeat=Heartbeat(1)))
 
 
 @pytest.mark.parametrize("cut", [("w9", "n1"), ("n1", "w9")])
-def test_a_message_that_a_cut_would_drop_ends_the_stream(tmp_path: Path, cut: tuple[str, str]) -> None:
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served, attached(await served.leader(), tmp_path) as stream:
-            (await served.leader()).faults.change([cut], [], heal=False)
-            await stream.send(AttachUp(heartbeat=Heartbeat(1)))
-            with pytest.raises(Unavailable, match="is cut"):
-                await asyncio.wait_for(renewal(stream), 30)
-
-    run(scenario())
+async def test_a_message_that_a_cut_would_drop_ends_the_stream(tmp_path: Path, cut: tuple[str, str]) -> None:
+    async with served_cluster(tmp_path, 1) as served, attached(await served.leader(), tmp_path) as stream:
+        (await served.leader()).faults.change([cut], [], heal=False)
+        await stream.send(AttachUp(heartbeat=Heartbeat(1)))
+        with pytest.raises(Unavailable, match="is cut"):
+            await asyncio.wait_for(renewal(stream), 30)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from raftd.pb import scheduler_pb2 as pb
@@ -14,14 +12,11 @@ from raftd.services.attempt_list import list_attempts
 from tests.scheduler.world import World
 
 
-def messages_of(world: World) -> list[pb.ListAttemptsResponse]:
-    async def scenario() -> list[pb.ListAttemptsResponse]:
-        return [message async for message in list_attempts(world.state)]
-
-    return asyncio.run(scenario())
+async def messages_of(world: World) -> list[pb.ListAttemptsResponse]:
+    return [message async for message in list_attempts(world.state)]
 
 
-def test_the_list_contains_each_attempt_that_has_begun() -> None:
+async def test_the_list_contains_each_attempt_that_has_begun() -> None:
     world = World(["n1", "n2"])
     first = world.submit_array(2).first_task_id
     second = first + 1
@@ -33,7 +28,7 @@ def test_the_list_contains_each_attempt_that_has_begun() -> None:
     heard_ms = world.now_ms
     world.later(6_000)
     world.do(NodeLost("n2", 1, heard_ms=heard_ms))
-    (message,) = messages_of(world)
+    (message,) = await messages_of(world)
     texts = list(message.new_texts)
     assert list(message.task_ids) == [first, second], f"t{alone} has no attempt yet"
     assert [texts[position] for position in message.nodes] == ["n1", "n2"]
@@ -46,14 +41,14 @@ def test_the_list_contains_each_attempt_that_has_begun() -> None:
     assert message.next_index == world.state.applied_index + 1
 
 
-def test_long_lists_are_sent_in_parts_and_each_text_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_lists_are_sent_in_parts_and_each_text_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
     world = World(["n1"])
     first = world.submit_array(300).first_task_id  # the state stores 256 tasks in one chunk
     last = first + 299
     for task_id in (first, last):
         world.run(task_id)
-    parts = messages_of(world)
+    parts = await messages_of(world)
     assert [list(part.task_ids) for part in parts] == [[first], [last], []]
     assert [list(part.new_texts) for part in parts] == [
         ["n1", world.task(1).spec.kind],

@@ -25,7 +25,6 @@ from tests.certificates import client_encryption
 from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
 from tests.raftctl.harness.node import Node
 from tests.scheduler.world import World
-from tests.services.hosts import run
 
 ATTEMPT = AttemptId(17, FencingToken(2, 5))
 
@@ -114,7 +113,7 @@ def test_no_node_stores_a_token_or_a_secret(cluster: Cluster) -> None:
     assert not [one for one in secrets if one in stored or one.hex().encode() in stored]
 
 
-def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attempts() -> None:
+async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attempts() -> None:
     """A task may call its node before the node has applied its start. A stranger must not cause such a wait."""
     world = World(["n1"])
     task_id, seal, reads = world.submit(), new_seal(b"secret"), 0
@@ -126,22 +125,19 @@ def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attempts() -
         reads += 1
         world.apply(Occupy(task_id, "n1", 1, 0, seal=seal))
 
-    async def scenario() -> None:
-        member = SimpleNamespace(
-            state=world.state,
-            directory=SimpleNamespace(recovered=SimpleNamespace(hard_state=SimpleNamespace(commit=0))),
-            local=SimpleNamespace(name="n1"),
-            forwarder=SimpleNamespace(until_current=until_current),
-            node=SimpleNamespace(leads=False),
-            executor=SimpleNamespace(slots=SimpleNamespace(has_token=lambda _, shown: shown == token)),
-        )
-        callers = MemberCallers(cast("Any", member))
-        with pytest.raises(NoLeader, match="does not know this attempt"):
-            await callers.of_attempt(attempt, token[:-32] + "0" * 32)
-        assert await callers.of_attempt(attempt, token) == await callers.of_attempt(attempt, token)
-        world.end(task_id)
-        with pytest.raises(Unauthenticated, match="has ended"):
-            await callers.of_attempt(attempt, token)
-        assert reads == 1
-
-    run(scenario())
+    member = SimpleNamespace(
+        state=world.state,
+        directory=SimpleNamespace(recovered=SimpleNamespace(hard_state=SimpleNamespace(commit=0))),
+        local=SimpleNamespace(name="n1"),
+        forwarder=SimpleNamespace(until_current=until_current),
+        node=SimpleNamespace(leads=False),
+        executor=SimpleNamespace(slots=SimpleNamespace(has_token=lambda _, shown: shown == token)),
+    )
+    callers = MemberCallers(cast("Any", member))
+    with pytest.raises(NoLeader, match="does not know this attempt"):
+        await callers.of_attempt(attempt, token[:-32] + "0" * 32)
+    assert await callers.of_attempt(attempt, token) == await callers.of_attempt(attempt, token)
+    world.end(task_id)
+    with pytest.raises(Unauthenticated, match="has ended"):
+        await callers.of_attempt(attempt, token)
+    assert reads == 1

@@ -33,7 +33,7 @@ from raftd.transport.caller import Caller
 from raftd.transport.channels import LocalNode, RemoteNode, call_metadata
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 from tests.blobs.fakes import hold, local_blobs
-from tests.services.hosts import Host, channel_of, channel_to, failure_of, make_host, run, serving
+from tests.services.hosts import Host, channel_of, channel_to, failure_of, make_host, serving
 from tests.support import eventually
 
 Code = grpc.StatusCode
@@ -189,119 +189,93 @@ async def stat(node: BlobNode, digest: str = DIGEST) -> pb.StatBlobResponse:
 
 
 @pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
-def test_a_put_is_on_a_majority_and_in_the_directory(tmp_path: Path, asked: int) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as nodes:
-            answer = await put(nodes[asked], requests())
-            assert (answer.blob.digest, answer.blob.size_bytes) == (DIGEST, len(DATA))
-            assert len(answer.holders) == 2
-            assert nodes[asked].host.local.name in answer.holders
-            for node in nodes:
-                holds = node.host.local.name in answer.holders
-                assert node.files() == ([f"pinned/{DIGEST}"] if holds else [])
-            assert tuple(answer.holders) == nodes[0].log.committed[DIGEST].holders
-
-    run(scenario())
+async def test_a_put_is_on_a_majority_and_in_the_directory(tmp_path: Path, asked: int) -> None:
+    async with three(tmp_path) as nodes:
+        answer = await put(nodes[asked], requests())
+        assert (answer.blob.digest, answer.blob.size_bytes) == (DIGEST, len(DATA))
+        assert len(answer.holders) == 2
+        assert nodes[asked].host.local.name in answer.holders
+        for node in nodes:
+            holds = node.host.local.name in answer.holders
+            assert node.files() == ([f"pinned/{DIGEST}"] if holds else [])
+        assert tuple(answer.holders) == nodes[0].log.committed[DIGEST].holders
 
 
 @pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
 @pytest.mark.parametrize("data", [DATA, b""], ids=["frames", "nothing"])
-def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
+async def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
     tmp_path: Path, asked: int, data: bytes
 ) -> None:
-    async def scenario() -> None:
-        file = tmp_path / "made"
-        file.write_bytes(data)
-        async with three(tmp_path) as nodes:
-            ref = await nodes[asked].cluster.put_file(file, 1)
-            assert (ref.digest, ref.size_bytes) == (hashlib.sha256(data).hexdigest(), len(data))
-            holders = nodes[0].log.committed[ref.digest].holders
-            assert len(holders) == 2
-            for node in nodes:
-                assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in holders)
-            assert await nodes[asked].cluster.put_file(file, 1) == ref, (
-                "repeating the request changes nothing"
-            )
-
-    run(scenario())
+    file = tmp_path / "made"
+    file.write_bytes(data)
+    async with three(tmp_path) as nodes:
+        ref = await nodes[asked].cluster.put_file(file, 1)
+        assert (ref.digest, ref.size_bytes) == (hashlib.sha256(data).hexdigest(), len(data))
+        holders = nodes[0].log.committed[ref.digest].holders
+        assert len(holders) == 2
+        for node in nodes:
+            assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in holders)
+        assert await nodes[asked].cluster.put_file(file, 1) == ref, "repeating the request changes nothing"
 
 
 @pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
-def test_a_task_can_store_its_blob_again_if_the_leader_changes(tmp_path: Path, asked: int) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as nodes:
-            nodes[0].log.error = errors.OutcomeUnknown("the leadership was lost")
-            with pytest.raises(errors.RaftdError) as raised:
-                await nodes[asked].cluster.put(DATA, 1)
-            assert raised.value.retryable
-
-    run(scenario())
+async def test_a_task_can_store_its_blob_again_if_the_leader_changes(tmp_path: Path, asked: int) -> None:
+    async with three(tmp_path) as nodes:
+        nodes[0].log.error = errors.OutcomeUnknown("the leadership was lost")
+        with pytest.raises(errors.RaftdError) as raised:
+            await nodes[asked].cluster.put(DATA, 1)
+        assert raised.value.retryable
 
 
-def test_a_task_can_store_only_regular_files(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, *_):
-            for path in (tmp_path, Path("/dev/zero")):
-                with pytest.raises(OSError, match="not a regular file"):
-                    await n1.cluster.put_file(path, 1)
-            with pytest.raises(FileNotFoundError):
-                await n1.cluster.put_file(tmp_path / "nothing", 1)
-
-    run(scenario())
+async def test_a_task_can_store_only_regular_files(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, *_):
+        for path in (tmp_path, Path("/dev/zero")):
+            with pytest.raises(OSError, match="not a regular file"):
+                await n1.cluster.put_file(path, 1)
+        with pytest.raises(FileNotFoundError):
+            await n1.cluster.put_file(tmp_path / "nothing", 1)
 
 
-def test_any_node_returns_a_blob(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as nodes:
-            answer = await put(nodes[1], requests(digest=DIGEST, size_bytes=len(DATA)))
-            for node in nodes:
-                told = await stat(node)
-                assert tuple(told.holders) == tuple(answer.holders)
-                assert told.local == (node.host.local.name in answer.holders)
-                assert await get(node) == (len(DATA), DATA, 3)
-
-    run(scenario())
+async def test_any_node_returns_a_blob(tmp_path: Path) -> None:
+    async with three(tmp_path) as nodes:
+        answer = await put(nodes[1], requests(digest=DIGEST, size_bytes=len(DATA)))
+        for node in nodes:
+            told = await stat(node)
+            assert tuple(told.holders) == tuple(answer.holders)
+            assert told.local == (node.host.local.name in answer.holders)
+            assert await get(node) == (len(DATA), DATA, 3)
 
 
 @pytest.mark.parametrize("size", [0, 1, FRAME_BYTES, FRAME_BYTES + 1])
-def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, _, n3):
-            data = b"x" * size
-            answer = await put(n1, requests(data, digest=hashlib.sha256(data).hexdigest(), replicas=1))
-            assert (answer.blob.size_bytes, list(answer.holders)) == (size, ["n1"])
-            announced, data, _ = await get(n3, answer.blob.digest)
-            assert (announced, len(data)) == (size, size)
-
-    run(scenario())
+async def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) -> None:
+    async with three(tmp_path) as (n1, _, n3):
+        data = b"x" * size
+        answer = await put(n1, requests(data, digest=hashlib.sha256(data).hexdigest(), replicas=1))
+        assert (answer.blob.size_bytes, list(answer.holders)) == (size, ["n1"])
+        announced, data, _ = await get(n3, answer.blob.digest)
+        assert (announced, len(data)) == (size, size)
 
 
 @pytest.mark.parametrize("group", [[DATA], [b"", b"small", bytes(FRAME_BYTES)]], ids=["large", "small"])
-def test_copies_travel_between_nodes_without_a_change_of_the_directory(
+async def test_copies_travel_between_nodes_without_a_change_of_the_directory(
     tmp_path: Path, group: list[bytes]
 ) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, n3):
-            refs = [await hold(n1.blobs, data) for data in group]
-            await n1.push("n2", *(ref.digest for ref in refs))
-            assert len(n2.files()) == 1
-            assert not n1.log.committed
-            records = [BlobRecord(ref, ("n2",)) for ref in refs]
-            opened = await n3.cluster.open_group(records)
-            assert [b"".join([frame async for frame in frames]) for frames in opened] == group
-
-    run(scenario())
+    async with three(tmp_path) as (n1, n2, n3):
+        refs = [await hold(n1.blobs, data) for data in group]
+        await n1.push("n2", *(ref.digest for ref in refs))
+        assert len(n2.files()) == 1
+        assert not n1.log.committed
+        records = [BlobRecord(ref, ("n2",)) for ref in refs]
+        opened = await n3.cluster.open_group(records)
+        assert [b"".join([frame async for frame in frames]) for frames in opened] == group
 
 
-def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, _):
-            ref = await hold(n1.blobs, DATA * 20)
-            n2.blobs.disk.max_blob_bytes = len(DATA)
-            with pytest.raises(errors.PayloadTooLarge):
-                await n1.push("n2", ref.digest)
-
-    run(scenario())
+async def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, n2, _):
+        ref = await hold(n1.blobs, DATA * 20)
+        n2.blobs.disk.max_blob_bytes = len(DATA)
+        with pytest.raises(errors.PayloadTooLarge):
+            await n1.push("n2", ref.digest)
 
 
 @pytest.mark.parametrize(
@@ -333,178 +307,142 @@ def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path: Path)
         "unannounced",
     ],
 )
-def test_invalid_puts_are_refused_with_the_reason(
+async def test_invalid_puts_are_refused_with_the_reason(
     tmp_path: Path, messages: list[pb.PutRequest], code: grpc.StatusCode, word: str
 ) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as nodes:
-            found, trailing = await failure_of(put(nodes[0], messages))
-            assert (found, trailing["raftd-error"]) == (code, word)
-            assert not nodes[0].log.committed
-            for node in nodes[1:]:
-                assert node.files() == []
-
-    run(scenario())
+    async with three(tmp_path) as nodes:
+        found, trailing = await failure_of(put(nodes[0], messages))
+        assert (found, trailing["raftd-error"]) == (code, word)
+        assert not nodes[0].log.committed
+        for node in nodes[1:]:
+            assert node.files() == []
 
 
-def test_an_interrupted_put_leaves_no_files(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, _, _), channel_to(n1.host.address) as channel:
-            call = BlobsStub(channel).Put()
-            for message in requests()[:3]:
-                await call.write(message)
-            await eventually(n1.files, 10, "the upload has begun")
-            call.cancel()
-            await eventually(lambda: not n1.files(), 10, "the upload is deleted")
-            assert not n1.log.committed
-
-    run(scenario())
+async def test_an_interrupted_put_leaves_no_files(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, _, _), channel_to(n1.host.address) as channel:
+        call = BlobsStub(channel).Put()
+        for message in requests()[:3]:
+            await call.write(message)
+        await eventually(n1.files, 10, "the upload has begun")
+        call.cancel()
+        await eventually(lambda: not n1.files(), 10, "the upload is deleted")
+        assert not n1.log.committed
 
 
-def test_without_a_majority_a_put_is_not_acknowledged(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, _, _):
-            n1.host.faults.change([("n1", "n2"), ("n3", "n1")], [], heal=False)
-            code, trailing = await failure_of(put(n1, requests()))
-            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
-            assert not n1.log.committed
-            assert list((await put(n1, requests(replicas=1))).holders) == ["n1"], (
-                "a request can ask for fewer copies"
-            )
-
-    run(scenario())
+async def test_without_a_majority_a_put_is_not_acknowledged(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, _, _):
+        n1.host.faults.change([("n1", "n2"), ("n3", "n1")], [], heal=False)
+        code, trailing = await failure_of(put(n1, requests()))
+        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
+        assert not n1.log.committed
+        assert list((await put(n1, requests(replicas=1))).holders) == ["n1"], (
+            "a request can ask for fewer copies"
+        )
 
 
-def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, n3):
-            for follower in (n2, n3):
-                follower.log.lags = True
-            holders = (await put(n1, requests())).holders
-            other = n3 if "n2" in holders else n2
-            assert other.log.record(DIGEST) is None
-            assert await get(other) == (len(DATA), DATA, 3)
-            assert tuple((await stat(other)).holders) == tuple(holders)
-            assert not (await stat(other)).local
-
-    run(scenario())
+async def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, n2, n3):
+        for follower in (n2, n3):
+            follower.log.lags = True
+        holders = (await put(n1, requests())).holders
+        other = n3 if "n2" in holders else n2
+        assert other.log.record(DIGEST) is None
+        assert await get(other) == (len(DATA), DATA, 3)
+        assert tuple((await stat(other)).holders) == tuple(holders)
+        assert not (await stat(other)).local
 
 
-def test_a_follower_that_lags_does_not_show_a_removed_blob(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, _):
-            await put(n1, requests())
-            assert n2.log.record(DIGEST) is not None
-            n2.log.lags = True
-            del n1.log.committed[DIGEST]
-            code, _ = await failure_of(stat(n2))
-            assert code == Code.NOT_FOUND
-
-    run(scenario())
+async def test_a_follower_that_lags_does_not_show_a_removed_blob(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, n2, _):
+        await put(n1, requests())
+        assert n2.log.record(DIGEST) is not None
+        n2.log.lags = True
+        del n1.log.committed[DIGEST]
+        code, _ = await failure_of(stat(n2))
+        assert code == Code.NOT_FOUND
 
 
 @pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
-def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path, asked: int) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as nodes:
-            for ask in (get(nodes[asked]), stat(nodes[asked])):
-                code, trailing = await failure_of(ask)
-                assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "blob_not_found")
-            for ask in (get(nodes[asked], "../../etc"), stat(nodes[asked], "A" * 64)):
-                code, trailing = await failure_of(ask)
-                assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_arguments")
-
-    run(scenario())
+async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path, asked: int) -> None:
+    async with three(tmp_path) as nodes:
+        for ask in (get(nodes[asked]), stat(nodes[asked])):
+            code, trailing = await failure_of(ask)
+            assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "blob_not_found")
+        for ask in (get(nodes[asked], "../../etc"), stat(nodes[asked], "A" * 64)):
+            code, trailing = await failure_of(ask)
+            assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_arguments")
 
 
-def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, n3), channel_of(n3.host.local, n2.host.address) as channel:
-            record = partial(BlobsStub(channel).Record, metadata=call_metadata(n3.host.local, n2.host.remote))
-            blob = scheduler_pb2.BlobRef(digest=DIGEST, size_bytes=len(DATA))
-            await record(pb.RecordBlobRequest(blob=blob, holders=["n1"]))
-            answer = await record(pb.RecordBlobRequest(blob=blob, holders=["n3"]))
-            assert list(answer.holders) == ["n1", "n3"]
-            assert n1.log.committed[DIGEST].holders == ("n1", "n3")
-
-    run(scenario())
+async def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, n2, n3), channel_of(n3.host.local, n2.host.address) as channel:
+        record = partial(BlobsStub(channel).Record, metadata=call_metadata(n3.host.local, n2.host.remote))
+        blob = scheduler_pb2.BlobRef(digest=DIGEST, size_bytes=len(DATA))
+        await record(pb.RecordBlobRequest(blob=blob, holders=["n1"]))
+        answer = await record(pb.RecordBlobRequest(blob=blob, holders=["n3"]))
+        assert list(answer.holders) == ["n1", "n3"]
+        assert n1.log.committed[DIGEST].holders == ("n1", "n3")
 
 
-def test_a_client_can_keep_a_blob_but_cannot_name_holders(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
-            stored, record = await put(n1, requests(replicas=1)), BlobsStub(channel).Record
-            for request in (
-                pb.RecordBlobRequest(blob=stored.blob, holders=["n3"]),
-                pb.RecordBlobRequest(blob=stored.blob, task_id=1),
-            ):
-                assert (await failure_of(record(request)))[0] == Code.INVALID_ARGUMENT
-            assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).holders) == ["n1"]
-
-    run(scenario())
+async def test_a_client_can_keep_a_blob_but_cannot_name_holders(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
+        stored, record = await put(n1, requests(replicas=1)), BlobsStub(channel).Record
+        for request in (
+            pb.RecordBlobRequest(blob=stored.blob, holders=["n3"]),
+            pb.RecordBlobRequest(blob=stored.blob, task_id=1),
+        ):
+            assert (await failure_of(record(request)))[0] == Code.INVALID_ARGUMENT
+        assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).holders) == ["n1"]
 
 
-def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as nodes:
-            answer = await put(nodes[0], requests())
-            victim = next(node for node in nodes[1:] if node.host.local.name in answer.holders)
-            (victim.path / "pinned" / DIGEST).write_bytes(DATA[:-1] + b"?")
-            assert await get(victim) == (len(DATA), DATA, 3)
-
-    run(scenario())
+async def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> None:
+    async with three(tmp_path) as nodes:
+        answer = await put(nodes[0], requests())
+        victim = next(node for node in nodes[1:] if node.host.local.name in answer.holders)
+        (victim.path / "pinned" / DIGEST).write_bytes(DATA[:-1] + b"?")
+        assert await get(victim) == (len(DATA), DATA, 3)
 
 
-def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, _):
-            await hold(n1.blobs, DATA)
-            await n1.push("n2", DIGEST)
-            for cut in (("n1", "n2"), ("n2", "n1")):
-                n1.host.faults.change([cut], [], heal=True)
-                with pytest.raises(errors.PeerUnreachable):
-                    await n1.push("n2", DIGEST)
-                with pytest.raises(errors.PeerUnreachable):
-                    await anext(n1.peers.pull("n2", [DIGEST]))
-            n1.host.faults.change([], [], heal=True)
-            n2.host.faults.change([("n2", "n1")], [], heal=True)
+async def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, n2, _):
+        await hold(n1.blobs, DATA)
+        await n1.push("n2", DIGEST)
+        for cut in (("n1", "n2"), ("n2", "n1")):
+            n1.host.faults.change([cut], [], heal=True)
+            with pytest.raises(errors.PeerUnreachable):
+                await n1.push("n2", DIGEST)
             with pytest.raises(errors.PeerUnreachable):
                 await anext(n1.peers.pull("n2", [DIGEST]))
-            n2.host.faults.change([("n1", "n2")], [], heal=True)
-            with pytest.raises(errors.PeerUnreachable):
-                await n1.push("n2", DIGEST)
-
-    run(scenario())
-
-
-def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, n3):
-            assert [piece async for piece in n1.peers.pull("n2", [DIGEST])] == []
-            with pytest.raises(errors.PeerUnreachable, match="n7"):
-                await n1.push("n7", DIGEST)
-            await hold(n1.blobs, DATA)
-            await n2.host.server.stop(0)
-            with pytest.raises(errors.PeerUnreachable, match="n2"):
-                await n1.push("n2", DIGEST)
-            assert (await n1.cluster.store([DATA]))[1] == ("n1", "n3"), "another node is tried"
-            assert n3.files() == [f"pinned/{DIGEST}"]
-
-    run(scenario())
+        n1.host.faults.change([], [], heal=True)
+        n2.host.faults.change([("n2", "n1")], [], heal=True)
+        with pytest.raises(errors.PeerUnreachable):
+            await anext(n1.peers.pull("n2", [DIGEST]))
+        n2.host.faults.change([("n1", "n2")], [], heal=True)
+        with pytest.raises(errors.PeerUnreachable):
+            await n1.push("n2", DIGEST)
 
 
-def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, _):
-            await hold(n1.blobs, b"x" * 64 * FRAME_BYTES)
-            (held,) = n1.blobs.disk.list()
-            push = asyncio.create_task(n1.push("n2", held.ref.digest))
-            await eventually(n2.files, 10, "the upload has begun")
-            push.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await push
-            await eventually(
-                lambda: not any("temp" in name for name in n2.files()), 10, "no temporary file is left"
-            )
+async def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, n2, n3):
+        assert [piece async for piece in n1.peers.pull("n2", [DIGEST])] == []
+        with pytest.raises(errors.PeerUnreachable, match="n7"):
+            await n1.push("n7", DIGEST)
+        await hold(n1.blobs, DATA)
+        await n2.host.server.stop(0)
+        with pytest.raises(errors.PeerUnreachable, match="n2"):
+            await n1.push("n2", DIGEST)
+        assert (await n1.cluster.store([DATA]))[1] == ("n1", "n3"), "another node is tried"
+        assert n3.files() == [f"pinned/{DIGEST}"]
 
-    run(scenario())
+
+async def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, n2, _):
+        await hold(n1.blobs, b"x" * 64 * FRAME_BYTES)
+        (held,) = n1.blobs.disk.list()
+        push = asyncio.create_task(n1.push("n2", held.ref.digest))
+        await eventually(n2.files, 10, "the upload has begun")
+        push.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await push
+        await eventually(
+            lambda: not any("temp" in name for name in n2.files()), 10, "no temporary file is left"
+        )

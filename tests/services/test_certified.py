@@ -26,7 +26,7 @@ from raftd.transport.channels import LocalNode, Metadata, RemoteNode, call_metad
 from raftd.transport.cuts import FaultTable
 from raftd.transport.member_calls import NODE_INFO
 from tests.certificates import TOKEN, certified, client_encryption, member_node, signer_of
-from tests.services.hosts import CLUSTER, make_host, run, serving
+from tests.services.hosts import CLUSTER, make_host, serving
 from tests.services.test_attempt_tokens import refusal
 from tests.support import free_port
 
@@ -72,91 +72,74 @@ def all_methods() -> list[tuple[str, str]]:
         pytest.param(MEMBER, sender(3, "n3"), id="a member in the name of another"),
     ],
 )
-def test_calls_are_accepted_only_from_the_owner_of_the_certificate(
+async def test_calls_are_accepted_only_from_the_owner_of_the_certificate(
     tmp_path: Path, caller: Encryption, metadata: Metadata
 ) -> None:
-    async def scenario() -> None:
-        host = make_host(tmp_path)
-        async with serving(host), open_channel(host.address, (), caller) as channel:
-            for service, method in all_methods():
-                assert await refusal(channel, service, method, TOKEN, metadata), (service, method)
-
-    run(scenario())
+    host = make_host(tmp_path)
+    async with serving(host), open_channel(host.address, (), caller) as channel:
+        for service, method in all_methods():
+            assert await refusal(channel, service, method, TOKEN, metadata), (service, method)
 
 
-def test_the_port_for_nodes_demands_a_certificate(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        host = make_host(tmp_path)
-        address, port = host.address.rsplit(":", 1)
-        async with serving(host), open_channel(f"{address}:{int(port) + 1}", (), CLIENT) as channel:
-            with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await AdminStub(channel).NodeInfo(NodeInfoRequest(), timeout=10)
-        assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-
-    run(scenario())
+async def test_the_port_for_nodes_demands_a_certificate(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    address, port = host.address.rsplit(":", 1)
+    async with serving(host), open_channel(f"{address}:{int(port) + 1}", (), CLIENT) as channel:
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await AdminStub(channel).NodeInfo(NodeInfoRequest(), timeout=10)
+    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tmp_path: Path) -> None:
+async def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tmp_path: Path) -> None:
     """gRPC would connect again with the certificate with which the channel was opened, which may have expired."""
     new = create_signer(CLUSTER)
     listen = f"127.0.0.1:{free_port()}"
-
-    async def scenario() -> None:
-        own = Encryption(SIGNER.certificate + new.certificate, MEMBER.own)
-        local = replace(member_node(CLUSTER, 2, "n2"), encryption=own)
-        caller = Caller(local, FaultTable("n2", None))
-        remote = RemoteNode("n1", 1, listen)
-        async with serving(make_host(tmp_path, local=n1(node(Owner(1, CLUSTER))), listen=listen)):
+    own = Encryption(SIGNER.certificate + new.certificate, MEMBER.own)
+    local = replace(member_node(CLUSTER, 2, "n2"), encryption=own)
+    caller = Caller(local, FaultTable("n2", None))
+    remote = RemoteNode("n1", 1, listen)
+    async with serving(make_host(tmp_path, local=n1(node(Owner(1, CLUSTER))), listen=listen)):
+        await caller.unary(remote, NODE_INFO, b"", 10)
+    # This node accepts only certificates of the new signing key.
+    async with serving(make_host(tmp_path, local=n1(node(Owner(1, CLUSTER), new)), listen=listen)):
+        with pytest.raises(PeerUnreachable, match="n1 refuses the certificate of this node"):
             await caller.unary(remote, NODE_INFO, b"", 10)
-        # This node accepts only certificates of the new signing key.
-        async with serving(make_host(tmp_path, local=n1(node(Owner(1, CLUSTER), new)), listen=listen)):
-            with pytest.raises(PeerUnreachable, match="n1 refuses the certificate of this node"):
-                await caller.unary(remote, NODE_INFO, b"", 10)
-            own.renew(node(Owner(2, CLUSTER), new).own)
-            await caller.unary(remote, NODE_INFO, b"", 10)
-        await caller.close()
-
-    run(scenario())
+        own.renew(node(Owner(2, CLUSTER), new).own)
+        await caller.unary(remote, NODE_INFO, b"", 10)
+    await caller.close()
 
 
-def test_channels_to_nodes_that_are_gone_are_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_channels_to_nodes_that_are_gone_are_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raftd.transport.caller.UNUSED_S", -1)
     listen = f"127.0.0.1:{free_port()}"
-
-    async def scenario() -> None:
-        caller, remote = (
-            Caller(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None)),
-            RemoteNode("n1", 1, listen),
-        )
-        async with serving(make_host(tmp_path, listen=listen)):
-            first = await caller.connect(remote, Purpose.LOGS, 10)
-            await caller.connect(remote, Purpose.BLOBS, 10)
-            assert first.get_state() is grpc.ChannelConnectivity.READY
-        await first.wait_for_state_change(grpc.ChannelConnectivity.READY)
-        with pytest.raises(PeerUnreachable):
-            await caller.connect(remote, Purpose.FORWARD, 10)
-        assert first.get_state() is grpc.ChannelConnectivity.SHUTDOWN
-        await caller.close()
-
-    run(scenario())
+    caller, remote = (
+        Caller(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None)),
+        RemoteNode("n1", 1, listen),
+    )
+    async with serving(make_host(tmp_path, listen=listen)):
+        first = await caller.connect(remote, Purpose.LOGS, 10)
+        await caller.connect(remote, Purpose.BLOBS, 10)
+        assert first.get_state() is grpc.ChannelConnectivity.READY
+    await first.wait_for_state_change(grpc.ChannelConnectivity.READY)
+    with pytest.raises(PeerUnreachable):
+        await caller.connect(remote, Purpose.FORWARD, 10)
+    assert first.get_state() is grpc.ChannelConnectivity.SHUTDOWN
+    await caller.close()
 
 
-def test_a_node_that_stops_during_the_handshake_has_not_refused_a_certificate() -> None:
+async def test_a_node_that_stops_during_the_handshake_has_not_refused_a_certificate() -> None:
     async def stop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65536)
         writer.close()
 
-    async def scenario() -> None:
-        port = free_port()
-        caller = Caller(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None))
-        async with await asyncio.start_server(stop, "127.0.0.1", node_port(port)):
-            with pytest.raises(PeerUnreachable, match="cannot reach") as caught:
-                await caller.unary_on_new_connection(
-                    RemoteNode("n1", 1, f"127.0.0.1:{port}"), NODE_INFO, b"", 10
-                )
-        assert "certificate" not in caught.value.message
-
-    run(scenario())
+    port = free_port()
+    caller = Caller(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None))
+    async with await asyncio.start_server(stop, "127.0.0.1", node_port(port)):
+        with pytest.raises(PeerUnreachable, match="cannot reach") as caught:
+            await caller.unary_on_new_connection(RemoteNode("n1", 1, f"127.0.0.1:{port}"), NODE_INFO, b"", 10)
+    assert "certificate" not in caught.value.message
 
 
 OLD = datetime(2020, 1, 1, tzinfo=UTC)
@@ -170,19 +153,16 @@ OLD = datetime(2020, 1, 1, tzinfo=UTC)
         (node(Owner(1)), CLIENT, "is a worker"),
     ],
 )
-def test_an_error_says_why_a_connection_was_refused(
+async def test_an_error_says_why_a_connection_was_refused(
     tmp_path: Path, server: Encryption, client: Encryption, reason: str
 ) -> None:
-    async def scenario() -> None:
-        host = make_host(tmp_path, local=n1(server), listen=f"127.0.0.1:{free_port()}")
-        certificates = client.trusted.decode()
-        endpoints = Endpoints((("n1", host.address),), "", certificates)
-        async with serving(host), AsyncClient(endpoints) as asking:
-            with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as caught:
-                await asking.cluster_view(timeout_s=5)
-            assert caught.value.try_
-
-    run(scenario())
+    host = make_host(tmp_path, local=n1(server), listen=f"127.0.0.1:{free_port()}")
+    certificates = client.trusted.decode()
+    endpoints = Endpoints((("n1", host.address),), "", certificates)
+    async with serving(host), AsyncClient(endpoints) as asking:
+        with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as caught:
+            await asking.cluster_view(timeout_s=5)
+        assert caught.value.try_
 
 
 @pytest.mark.parametrize(("days", "is_old"), [(170, False), (190, True)])

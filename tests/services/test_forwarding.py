@@ -32,7 +32,6 @@ from tests.services.hosts import (
     failure_of,
     make_host,
     once,
-    run,
     serving,
 )
 from tests.support import eventually
@@ -50,64 +49,51 @@ def lead(leader: Host, *followers: Host) -> None:
         follower.node.follow(leader.local.store_id)
 
 
-def test_a_follower_forwards_a_call_to_the_leader(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        n1, n2, n3 = three(tmp_path)
-        async with serving(n1, n2, n3), channel_to(n2.address) as channel:
-            lead(n1, n2, n3)
-            call = SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
-            assert (await call).replies[0].request_id == "n1"
-            assert dict(await call.trailing_metadata())["raftd-leader"] == f"n1={n1.address}"
-            assert 20 < n1.scheduler.remaining_s < 30, "the deadline is forwarded with the call"
-
-    run(scenario())
+async def test_a_follower_forwards_a_call_to_the_leader(tmp_path: Path) -> None:
+    n1, n2, n3 = three(tmp_path)
+    async with serving(n1, n2, n3), channel_to(n2.address) as channel:
+        lead(n1, n2, n3)
+        call = SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
+        assert (await call).replies[0].request_id == "n1"
+        assert dict(await call.trailing_metadata())["raftd-leader"] == f"n1={n1.address}"
+        assert 20 < n1.scheduler.remaining_s < 30, "the deadline is forwarded with the call"
 
 
-def test_a_forwarded_call_is_not_forwarded_again(tmp_path: Path) -> None:
+async def test_a_forwarded_call_is_not_forwarded_again(tmp_path: Path) -> None:
     """n2 has forwarded a call to n3, which is not the leader. n3 must refuse it and name the leader, n1."""
-
-    async def scenario() -> None:
-        n1, n2, n3 = three(tmp_path)
-        async with serving(n1, n2, n3), channel_of(n2.local, n3.address) as channel:
-            lead(n1, n3)
-            metadata = n2.caller.metadata(n3.remote, (FORWARDED_KEY, "n2"))
-            code, trailing = await failure_of(
-                SchedulerStub(channel).Submit(pb.SubmitRequest(), metadata=metadata)
-            )
-            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "not_leader")
-            assert trailing["raftd-leader"] == f"n1={n1.address}"
-            assert n1.scheduler.answered == 0
-
-    run(scenario())
+    n1, n2, n3 = three(tmp_path)
+    async with serving(n1, n2, n3), channel_of(n2.local, n3.address) as channel:
+        lead(n1, n3)
+        metadata = n2.caller.metadata(n3.remote, (FORWARDED_KEY, "n2"))
+        code, trailing = await failure_of(
+            SchedulerStub(channel).Submit(pb.SubmitRequest(), metadata=metadata)
+        )
+        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "not_leader")
+        assert trailing["raftd-leader"] == f"n1={n1.address}"
+        assert n1.scheduler.answered == 0
 
 
-def test_a_call_waits_for_a_leader(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        n1, n2, _ = three(tmp_path)
-        async with serving(n1, n2), channel_to(n2.address) as channel:
-            call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-            lead(n1)
-            n2.node.follow(2)  # n2 is elected, but does not serve yet
-            n2.node.follow(0)
-            lead(n1, n2)
-            assert (await call).replies[0].request_id == "n1"
-
-    run(scenario())
+async def test_a_call_waits_for_a_leader(tmp_path: Path) -> None:
+    n1, n2, _ = three(tmp_path)
+    async with serving(n1, n2), channel_to(n2.address) as channel:
+        call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
+        lead(n1)
+        n2.node.follow(2)  # n2 is elected, but does not serve yet
+        n2.node.follow(0)
+        lead(n1, n2)
+        assert (await call).replies[0].request_id == "n1"
 
 
-def test_a_node_that_becomes_the_leader_answers_a_waiting_call_itself(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        n1, n2, _ = three(tmp_path)
-        async with serving(n1, n2), channel_to(n2.address) as channel:
-            n2.node.follow(2)
-            call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-            n2.node.follow(2, leads=True)
-            assert (await call).replies[0].request_id == "n2"
-
-    run(scenario())
+async def test_a_node_that_becomes_the_leader_answers_a_waiting_call_itself(tmp_path: Path) -> None:
+    n1, n2, _ = three(tmp_path)
+    async with serving(n1, n2), channel_to(n2.address) as channel:
+        n2.node.follow(2)
+        call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
+        n2.node.follow(2, leads=True)
+        assert (await call).replies[0].request_id == "n2"
 
 
-def test_a_node_that_becomes_the_leader_asks_again_whether_the_caller_is_allowed() -> None:
+async def test_a_node_that_becomes_the_leader_asks_again_whether_the_caller_is_allowed() -> None:
     node = FakeNode()
 
     def check() -> None:
@@ -117,28 +103,22 @@ def test_a_node_that_becomes_the_leader_asks_again_whether_the_caller_is_allowed
     async def submit() -> pb.SubmitResponse:
         return pb.SubmitResponse()
 
-    async def scenario() -> None:
-        caller = Caller(member_node(1, 1, "n1"), FaultTable("n1", None))
-        forwarder = Forwarder(cast("Any", node), cast("Any", FakeStores()), caller)
-        set_proved_caller(ProvedCaller(Role.SUBMITTER), check)
-        asyncio.get_running_loop().call_soon(lambda: node.follow(1, leads=True))
-        with pytest.raises(errors.Unauthenticated):
-            await forwarder.leader_or_forward(pb.SubmitRequest(), cast("Context", OwnCall(30)), submit)
-
-    run(scenario())
+    caller = Caller(member_node(1, 1, "n1"), FaultTable("n1", None))
+    forwarder = Forwarder(cast("Any", node), cast("Any", FakeStores()), caller)
+    set_proved_caller(ProvedCaller(Role.SUBMITTER), check)
+    asyncio.get_running_loop().call_soon(lambda: node.follow(1, leads=True))
+    with pytest.raises(errors.Unauthenticated):
+        await forwarder.leader_or_forward(pb.SubmitRequest(), cast("Context", OwnCall(30)), submit)
 
 
-def test_without_a_leader_a_call_fails_before_its_deadline(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        n1, _, _ = three(tmp_path)
-        async with serving(n1), channel_to(n1.address) as channel:
-            code, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=3))
-            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
-
-    run(scenario())
+async def test_without_a_leader_a_call_fails_before_its_deadline(tmp_path: Path) -> None:
+    n1, _, _ = three(tmp_path)
+    async with serving(n1), channel_to(n1.address) as channel:
+        code, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=3))
+        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
 
-def test_a_removed_node_tells_callers_to_ask_another_node(tmp_path: Path) -> None:
+async def test_a_removed_node_tells_callers_to_ask_another_node(tmp_path: Path) -> None:
     class Waits(FakeNode):
         async def leader_changed(self) -> None:
             raise AssertionError("no leader is known")
@@ -146,42 +126,33 @@ def test_a_removed_node_tells_callers_to_ask_another_node(tmp_path: Path) -> Non
     async def never() -> pb.SubmitResponse:
         raise AssertionError("it does not lead")
 
-    async def scenario() -> None:
-        caller = Caller(member_node(1, 1, "n1"), FaultTable("n1", None))
-        forwarder = Forwarder(cast("Any", Waits()), cast("Any", FakeStores(removed=[1])), caller)
-        context = cast("Context", OwnCall(30))
-        with pytest.raises(errors.NoLeader, match="n1 was removed"):
-            await forwarder.leader_or_forward(pb.SubmitRequest(), context, never)
-
-    run(scenario())
+    caller = Caller(member_node(1, 1, "n1"), FaultTable("n1", None))
+    forwarder = Forwarder(cast("Any", Waits()), cast("Any", FakeStores(removed=[1])), caller)
+    context = cast("Context", OwnCall(30))
+    with pytest.raises(errors.NoLeader, match="n1 was removed"):
+        await forwarder.leader_or_forward(pb.SubmitRequest(), context, never)
 
 
 @pytest.mark.parametrize("error", [errors.NotLeader("no"), errors.NoLeader("no"), errors.ShuttingDown("no")])
-def test_a_call_without_effect_is_tried_again(tmp_path: Path, error: errors.RaftdError) -> None:
-    async def scenario() -> None:
-        n1, n2, _ = three(tmp_path)
-        async with serving(n1, n2), channel_to(n2.address) as channel:
-            lead(n1, n2)
-            n1.scheduler.fail = once(error)
-            answer = await SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
-            assert answer.replies[0].request_id == "n1"
-
-    run(scenario())
+async def test_a_call_without_effect_is_tried_again(tmp_path: Path, error: errors.RaftdError) -> None:
+    n1, n2, _ = three(tmp_path)
+    async with serving(n1, n2), channel_to(n2.address) as channel:
+        lead(n1, n2)
+        n1.scheduler.fail = once(error)
+        answer = await SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
+        assert answer.replies[0].request_id == "n1"
 
 
-def test_a_leader_that_cannot_be_reached_is_waited_for(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        n1, n2, n3 = three(tmp_path)
-        async with serving(n1, n2, n3), channel_to(n2.address) as channel:
-            lead(n1, n2, n3)
-            n2.faults.change([("n2", "n1")], [], heal=False)
-            call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-            await asyncio.sleep(0)
-            lead(n3, n2)
-            assert (await call).replies[0].request_id == "n3"
-            assert n1.scheduler.answered == 0
-
-    run(scenario())
+async def test_a_leader_that_cannot_be_reached_is_waited_for(tmp_path: Path) -> None:
+    n1, n2, n3 = three(tmp_path)
+    async with serving(n1, n2, n3), channel_to(n2.address) as channel:
+        lead(n1, n2, n3)
+        n2.faults.change([("n2", "n1")], [], heal=False)
+        call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
+        await asyncio.sleep(0)
+        lead(n3, n2)
+        assert (await call).replies[0].request_id == "n3"
+        assert n1.scheduler.answered == 0
 
 
 @pytest.mark.parametrize(
@@ -193,131 +164,109 @@ def test_a_leader_that_cannot_be_reached_is_waited_for(tmp_path: Path) -> None:
         (errors.PeerUnreachable("n1 cannot reach the new member"), Code.UNAVAILABLE, "peer_unreachable"),
     ],
 )
-def test_an_answer_of_the_leader_is_final(
+async def test_an_answer_of_the_leader_is_final(
     tmp_path: Path, error: errors.RaftdError, code: Code, word: str
 ) -> None:
-    async def scenario() -> None:
-        n1, n2, _ = three(tmp_path)
-        async with serving(n1, n2), channel_to(n2.address) as channel:
-            lead(n1, n2)
-            n1.scheduler.fail = once(error)
-            found, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-            assert (found, trailing["raftd-error"]) == (code, word)
-
-    run(scenario())
+    n1, n2, _ = three(tmp_path)
+    async with serving(n1, n2), channel_to(n2.address) as channel:
+        lead(n1, n2)
+        n1.scheduler.fail = once(error)
+        found, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
+        assert (found, trailing["raftd-error"]) == (code, word)
 
 
-def test_a_write_whose_answer_is_lost_has_an_unknown_outcome(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        n1, n2, n3 = three(tmp_path)
-        async with serving(n1, n2, n3), channel_to(n2.address) as channel:
-            lead(n1, n2, n3)
-            n1.faults.change([("n1", "n2")], [], heal=False)
-            code, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-            assert (code, trailing["raftd-error"]) == (Code.ABORTED, "outcome_unknown")
-            assert n1.scheduler.answered == 1
-
-    run(scenario())
+async def test_a_write_whose_answer_is_lost_has_an_unknown_outcome(tmp_path: Path) -> None:
+    n1, n2, n3 = three(tmp_path)
+    async with serving(n1, n2, n3), channel_to(n2.address) as channel:
+        lead(n1, n2, n3)
+        n1.faults.change([("n1", "n2")], [], heal=False)
+        code, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
+        assert (code, trailing["raftd-error"]) == (Code.ABORTED, "outcome_unknown")
+        assert n1.scheduler.answered == 1
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_a_write_that_a_lost_leader_had_received_has_an_unknown_outcome(tmp_path: Path, hangs: bool) -> None:
-    async def scenario() -> None:
-        n1, n2, n3 = three(tmp_path)
-        async with serving(n1, n2, n3), channel_to(n2.address) as channel:
-            lead(n1, n2, n3)
-            n1.scheduler.hold.clear()
-            call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-            await eventually(lambda: n1.scheduler.remaining_s, 10, "the leader has the call")
-            if not hangs:
-                await n1.server.stop(0)
-            lead(n3, n2)
-            code, trailing = await failure_of(call)
-            assert (code, trailing["raftd-error"]) == (Code.ABORTED, "outcome_unknown")
-            assert n3.scheduler.answered == 0
-
-    run(scenario())
-
-
-@pytest.mark.parametrize("hangs", [False, True])
-def test_a_read_that_a_lost_leader_had_received_is_sent_to_the_next_leader(
+async def test_a_write_that_a_lost_leader_had_received_has_an_unknown_outcome(
     tmp_path: Path, hangs: bool
 ) -> None:
-    async def scenario() -> None:
-        n1, n2, n3 = three(tmp_path)
-        async with serving(n1, n2, n3), channel_to(n2.address) as channel:
-            lead(n1, n2, n3)
-            n1.scheduler.hold.clear()
-            call = asyncio.ensure_future(SchedulerStub(channel).Status(pb.StatusRequest(), timeout=30))
-            await eventually(lambda: n1.scheduler.remaining_s, 10, "the leader has the call")
-            if not hangs:
-                await n1.server.stop(0)
-            lead(n3, n2)
-            assert (await call).read.answered_by == "n3"
+    n1, n2, n3 = three(tmp_path)
+    async with serving(n1, n2, n3), channel_to(n2.address) as channel:
+        lead(n1, n2, n3)
+        n1.scheduler.hold.clear()
+        call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
+        await eventually(lambda: n1.scheduler.remaining_s, 10, "the leader has the call")
+        if not hangs:
+            await n1.server.stop(0)
+        lead(n3, n2)
+        code, trailing = await failure_of(call)
+        assert (code, trailing["raftd-error"]) == (Code.ABORTED, "outcome_unknown")
+        assert n3.scheduler.answered == 0
 
-    run(scenario())
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_a_read_that_a_lost_leader_had_received_is_sent_to_the_next_leader(
+    tmp_path: Path, hangs: bool
+) -> None:
+    n1, n2, n3 = three(tmp_path)
+    async with serving(n1, n2, n3), channel_to(n2.address) as channel:
+        lead(n1, n2, n3)
+        n1.scheduler.hold.clear()
+        call = asyncio.ensure_future(SchedulerStub(channel).Status(pb.StatusRequest(), timeout=30))
+        await eventually(lambda: n1.scheduler.remaining_s, 10, "the leader has the call")
+        if not hangs:
+            await n1.server.stop(0)
+        lead(n3, n2)
+        assert (await call).read.answered_by == "n3"
 
 
-def test_a_call_is_forwarded_if_the_leadership_is_lost_before_the_append(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        n1, n2, _ = three(tmp_path)
-        async with serving(n1, n2), channel_to(n1.address) as channel:
-            n1.node.follow(1, leads=True)
+async def test_a_call_is_forwarded_if_the_leadership_is_lost_before_the_append(tmp_path: Path) -> None:
+    n1, n2, _ = three(tmp_path)
+    async with serving(n1, n2), channel_to(n1.address) as channel:
+        n1.node.follow(1, leads=True)
 
-            def step_down() -> Exception | None:
-                lead(n2, n1)
-                return errors.NotLeader("stepped down")
+        def step_down() -> Exception | None:
+            lead(n2, n1)
+            return errors.NotLeader("stepped down")
 
-            n1.scheduler.fail = step_down
-            answer = await SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
-            assert answer.replies[0].request_id == "n2"
-
-    run(scenario())
+        n1.scheduler.fail = step_down
+        answer = await SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
+        assert answer.replies[0].request_id == "n2"
 
 
 # --- reads that any node answers ----------------------------------------------------------------------------------
 
 
-def test_a_read_that_waits_for_a_frozen_leader_continues_with_the_next_one(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        n2 = make_host(tmp_path, 2)
-        async with serving(n2), channel_to(n2.address) as channel:
-            n2.node.follow(1)
-            n2.scheduler.hold.clear()
-            call = asyncio.ensure_future(SchedulerStub(channel).Get(pb.GetRequest(), timeout=30))
-            await eventually(lambda: n2.scheduler.remaining_s, 10, "it asks the leader")
-            n2.scheduler.remaining_s = 0.0
-            n2.node.follow(3)
-            await eventually(lambda: n2.scheduler.remaining_s, 10, "it asks the next one")
-            n2.scheduler.hold.set()
-            assert (await call).read.answered_by == "n2"
-            assert n2.scheduler.answered == 1, "the first call was cancelled"
-
-    run(scenario())
+async def test_a_read_that_waits_for_a_frozen_leader_continues_with_the_next_one(tmp_path: Path) -> None:
+    n2 = make_host(tmp_path, 2)
+    async with serving(n2), channel_to(n2.address) as channel:
+        n2.node.follow(1)
+        n2.scheduler.hold.clear()
+        call = asyncio.ensure_future(SchedulerStub(channel).Get(pb.GetRequest(), timeout=30))
+        await eventually(lambda: n2.scheduler.remaining_s, 10, "it asks the leader")
+        n2.scheduler.remaining_s = 0.0
+        n2.node.follow(3)
+        await eventually(lambda: n2.scheduler.remaining_s, 10, "it asks the next one")
+        n2.scheduler.hold.set()
+        assert (await call).read.answered_by == "n2"
+        assert n2.scheduler.answered == 1, "the first call was cancelled"
 
 
 @pytest.mark.parametrize(
     "error",
     [errors.NotLeader("no"), errors.NoLeader("no"), errors.PeerUnreachable("no"), errors.ShuttingDown("no")],
 )
-def test_a_read_that_is_not_confirmed_is_tried_again(tmp_path: Path, error: errors.RaftdError) -> None:
-    async def scenario() -> None:
-        n1, n2, _ = three(tmp_path)
-        async with serving(n1, n2), channel_to(n2.address) as channel:
-            lead(n1, n2)
-            n2.scheduler.fail = once(error)
-            assert (await SchedulerStub(channel).Get(pb.GetRequest(), timeout=30)).read.answered_by == "n2"
-            assert n1.scheduler.answered == 0, "it is never forwarded"
-
-    run(scenario())
+async def test_a_read_that_is_not_confirmed_is_tried_again(tmp_path: Path, error: errors.RaftdError) -> None:
+    n1, n2, _ = three(tmp_path)
+    async with serving(n1, n2), channel_to(n2.address) as channel:
+        lead(n1, n2)
+        n2.scheduler.fail = once(error)
+        assert (await SchedulerStub(channel).Get(pb.GetRequest(), timeout=30)).read.answered_by == "n2"
+        assert n1.scheduler.answered == 0, "it is never forwarded"
 
 
-def test_a_read_without_a_leader_fails_instead_of_returning_old_data(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        n2 = make_host(tmp_path, 2)
-        async with serving(n2), channel_to(n2.address) as channel:
-            n2.scheduler.fail = lambda: errors.NoLeader("nobody leads")
-            code, trailing = await failure_of(SchedulerStub(channel).Get(pb.GetRequest(), timeout=3))
-            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
-
-    run(scenario())
+async def test_a_read_without_a_leader_fails_instead_of_returning_old_data(tmp_path: Path) -> None:
+    n2 = make_host(tmp_path, 2)
+    async with serving(n2), channel_to(n2.address) as channel:
+        n2.scheduler.fail = lambda: errors.NoLeader("nobody leads")
+        code, trailing = await failure_of(SchedulerStub(channel).Get(pb.GetRequest(), timeout=3))
+        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")

@@ -19,14 +19,7 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.transport.channels import Metadata
 from raftd.transport.member_calls import PeerCalls
-from tests.services.hosts import (
-    channel_of,
-    channel_to,
-    failure_of,
-    make_host,
-    run,
-    serving,
-)
+from tests.services.hosts import channel_of, channel_to, failure_of, make_host, serving
 from tests.services.test_server import N2, peer_metadata
 
 Code = grpc.StatusCode
@@ -60,7 +53,7 @@ async def call(channel: grpc.aio.Channel, method: MethodDescriptor, metadata: Me
     return await (started.read() if method.server_streaming else started)
 
 
-def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
+async def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     wrong = [
@@ -70,55 +63,44 @@ def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
         (peer_metadata("n8", 2), Code.PERMISSION_DENIED, WrongIdentity.code),
         (peer_metadata("n7", 7), Code.FAILED_PRECONDITION, StoreRemoved.code),
     ]
-
-    async def scenario() -> None:
-        host = make_host(tmp_path)
-        host.stores.removed.add(7)
-        async with serving(host), channel_of(N2, host.address) as channel:
-            for metadata, code, word in wrong:
-                for method in METHODS:
-                    found, trailing = await failure_of(call(channel, method, metadata))
-                    assert (found, trailing["raftd-error"]) == (code, word), method.full_name
-
-    run(scenario())
+    host = make_host(tmp_path)
+    host.stores.removed.add(7)
+    async with serving(host), channel_of(N2, host.address) as channel:
+        for metadata, code, word in wrong:
+            for method in METHODS:
+                found, trailing = await failure_of(call(channel, method, metadata))
+                assert (found, trailing["raftd-error"]) == (code, word), method.full_name
     loud = [record.levelno for record in caplog.records if record.name == "raftd.transport.admission"]
     assert loud == [logging.ERROR] * len(wrong), "each refusal is logged once"
 
 
-def test_the_calls_of_raft_must_name_the_store_of_their_receiver(tmp_path: Path) -> None:
+async def test_the_calls_of_raft_must_name_the_store_of_their_receiver(tmp_path: Path) -> None:
     """Other calls can be meant for the leader, whichever node leads."""
-
-    async def scenario() -> None:
-        host = make_host(tmp_path)
-        async with serving(host), channel_of(N2, host.address) as channel:
-            await AdminStub(channel).NodeInfo(admin_pb2.NodeInfoRequest(), metadata=peer_metadata(receiver=0))
-            ask, request = ConsensusStub(channel).GetReadIndex, consensus_pb2.ReadIndexRequest()
-            await ask(request, metadata=peer_metadata())
-            _, trailing = await failure_of(ask(request, metadata=peer_metadata(receiver=0)))
-            assert trailing["raftd-error"] == WrongIdentity.code
-
-    run(scenario())
+    host = make_host(tmp_path)
+    async with serving(host), channel_of(N2, host.address) as channel:
+        await AdminStub(channel).NodeInfo(admin_pb2.NodeInfoRequest(), metadata=peer_metadata(receiver=0))
+        ask, request = ConsensusStub(channel).GetReadIndex, consensus_pb2.ReadIndexRequest()
+        await ask(request, metadata=peer_metadata())
+        _, trailing = await failure_of(ask(request, metadata=peer_metadata(receiver=0)))
+        assert trailing["raftd-error"] == WrongIdentity.code
 
 
-def test_a_client_of_a_removed_node_is_told_to_ask_another_node(
+async def test_a_client_of_a_removed_node_is_told_to_ask_another_node(
     tmp_path: Path,
 ) -> None:
-    async def scenario() -> None:
-        n1, n2 = make_host(tmp_path, 1), make_host(tmp_path, 2)
-        n1.node.follow(1, leads=True)
-        n2.node.follow(1)
-        n1.stores.removed.add(2)
-        async with serving(n1, n2), channel_to(n2.address) as channel:
-            stub = SchedulerStub(channel)
-            for asked in (
-                stub.Submit(scheduler_pb2.SubmitRequest(), timeout=20),
-                stub.Status(scheduler_pb2.StatusRequest(), timeout=20),
-            ):
-                code, trailing = await failure_of(asked)
-                assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
-            assert n1.scheduler.answered == 0
-            with pytest.raises(Unavailable, match="n1 refuses calls from n2") as caught:
-                await PeerCalls(n2.caller, n2.others.get).read_index(1, 20.0)
-            assert type(caught.value) is Unavailable
-
-    run(scenario())
+    n1, n2 = make_host(tmp_path, 1), make_host(tmp_path, 2)
+    n1.node.follow(1, leads=True)
+    n2.node.follow(1)
+    n1.stores.removed.add(2)
+    async with serving(n1, n2), channel_to(n2.address) as channel:
+        stub = SchedulerStub(channel)
+        for asked in (
+            stub.Submit(scheduler_pb2.SubmitRequest(), timeout=20),
+            stub.Status(scheduler_pb2.StatusRequest(), timeout=20),
+        ):
+            code, trailing = await failure_of(asked)
+            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
+        assert n1.scheduler.answered == 0
+        with pytest.raises(Unavailable, match="n1 refuses calls from n2") as caught:
+            await PeerCalls(n2.caller, n2.others.get).read_index(1, 20.0)
+        assert type(caught.value) is Unavailable

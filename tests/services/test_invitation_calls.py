@@ -14,7 +14,7 @@ from raftd.security.certificates import create_key, public_key, store_id_of
 from raftd.security.encryption import store_name
 from raftd.services.tokens import InvitationToken
 from raftd.transport.caller import call_failed
-from tests.services.hosts import channel_to, run
+from tests.services.hosts import channel_to
 from tests.services.members import ServedMember, served_cluster
 
 
@@ -34,69 +34,57 @@ async def code_of(served: ServedMember, token: str) -> str:
     return ""
 
 
-def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served:
-            leader = await served.leader()
-            token = await invite(leader)
-            assert await code_of(leader, token) == ""
-            another = InvitationToken.make_secret("viewer", "anna")
-            for forged in (another, token.replace("viewer", "operator"), token.replace("anna", "ben")):
-                assert await code_of(leader, forged) == "unauthenticated"
-            listed = await leader.admin.GetInvitations(pb.GetInvitationsRequest())
-            assert [(one.name, one.role) for one in listed.invitations] == [("anna", "viewer")]
-            await leader.admin.Uninvite(pb.UninviteRequest(name="anna"))
-            await invite(leader)
-            assert await code_of(leader, token) == "unauthenticated", "a new invitation has the same name"
-
-    run(scenario())
+async def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        token = await invite(leader)
+        assert await code_of(leader, token) == ""
+        another = InvitationToken.make_secret("viewer", "anna")
+        for forged in (another, token.replace("viewer", "operator"), token.replace("anna", "ben")):
+            assert await code_of(leader, forged) == "unauthenticated"
+        listed = await leader.admin.GetInvitations(pb.GetInvitationsRequest())
+        assert [(one.name, one.role) for one in listed.invitations] == [("anna", "viewer")]
+        await leader.admin.Uninvite(pb.UninviteRequest(name="anna"))
+        await invite(leader)
+        assert await code_of(leader, token) == "unauthenticated", "a new invitation has the same name"
 
 
-def test_a_member_with_an_old_log_sends_a_new_token_to_the_leader_without_waiting(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 3) as served:
-            leader, follower = await served.leader(), await served.follower()
-            served.cluster.wire.isolate(follower.member.store_id)
-            token = await invite(leader)
-            assert await code_of(follower, token) == "no_leader"
-            assert (
-                await code_of(follower, f"{InvitationToken.make_secret('viewer', 'x')}@0")
-                == "unauthenticated"
-            )
-
-    run(scenario())
+async def test_a_member_with_an_old_log_sends_a_new_token_to_the_leader_without_waiting(
+    tmp_path: Path,
+) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        leader, follower = await served.leader(), await served.follower()
+        served.cluster.wire.isolate(follower.member.store_id)
+        token = await invite(leader)
+        assert await code_of(follower, token) == "no_leader"
+        assert await code_of(follower, f"{InvitationToken.make_secret('viewer', 'x')}@0") == "unauthenticated"
 
 
-def test_wrong_invitations_are_refused(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served:
-            leader = await served.leader()
-            with pytest.raises(grpc.aio.AioRpcError, match="'root' is not a role"):
-                await invite(leader, role="root")
-            with pytest.raises(grpc.aio.AioRpcError, match="is not a valid name"):
-                await invite(leader, name="a/b")
-
-    run(scenario())
+async def test_wrong_invitations_are_refused(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        with pytest.raises(grpc.aio.AioRpcError, match="'root' is not a role"):
+            await invite(leader, role="root")
+        with pytest.raises(grpc.aio.AioRpcError, match="is not a valid name"):
+            await invite(leader, name="a/b")
 
 
-def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_is_removed(tmp_path: Path) -> None:
+async def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_is_removed(
+    tmp_path: Path,
+) -> None:
     public = public_key(create_key())
-
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served:
-            leader = await served.leader()
-            async with channel_to(leader.address, await invite(leader, "w", "worker")) as channel:
-                join = AdminStub(channel).Join
-                answer = await join(pb.JoinRequest(public_key=public))
-                assert store_name(store_id_of(public)) in str(
-                    load_pem_x509_certificate(answer.certificate).subject
-                )
-                leader.member.state.removed_stores |= {store_id_of(public)}
-                for key, reason in (
-                    (public, "was removed from the cluster"),
-                    (b"x", "this is not a public key"),
-                ):
-                    with pytest.raises(grpc.aio.AioRpcError, match=reason):
-                        await join(pb.JoinRequest(public_key=key))
-
-    run(scenario())
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        async with channel_to(leader.address, await invite(leader, "w", "worker")) as channel:
+            join = AdminStub(channel).Join
+            answer = await join(pb.JoinRequest(public_key=public))
+            assert store_name(store_id_of(public)) in str(
+                load_pem_x509_certificate(answer.certificate).subject
+            )
+            leader.member.state.removed_stores |= {store_id_of(public)}
+            for key, reason in (
+                (public, "was removed from the cluster"),
+                (b"x", "this is not a public key"),
+            ):
+                with pytest.raises(grpc.aio.AioRpcError, match=reason):
+                    await join(pb.JoinRequest(public_key=key))

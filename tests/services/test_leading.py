@@ -17,7 +17,6 @@ from raftd.transport.channels import RemoteNode, call_metadata
 from raftd.transport.stream import Stream
 from tests.certificates import INVITE_WORKERS, worker_node
 from tests.node.cluster import CLUSTER_ID
-from tests.node.test_node import run
 from tests.services.hosts import failure_of
 from tests.services.members import ServedMember, served_cluster
 from tests.services.test_task_calls import STALE, a_task, ready, submit
@@ -44,18 +43,15 @@ HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1",
     ],
     ids=["empty", "no-hello", "role", "unknown-outcome", "task"],
 )
-def test_an_executor_with_invalid_messages_gets_an_error(
+async def test_an_executor_with_invalid_messages_gets_an_error(
     tmp_path: Path, messages: list[pb.AttachUp], code: grpc.StatusCode, word: str
 ) -> None:
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served:
-            leader = await served.leader()
-            stream = await attach(leader, *messages)
-            found, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
-            assert (found, trailing["raftd-error"]) == (code, word)
-            assert leader.member.sessions.session("w9") is None
-
-    run(scenario())
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        stream = await attach(leader, *messages)
+        found, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
+        assert (found, trailing["raftd-error"]) == (code, word)
+        assert leader.member.sessions.session("w9") is None
 
 
 async def attach(node: ServedMember, *messages: pb.AttachUp) -> Stream[pb.AttachUp, pb.AttachDown]:
@@ -73,60 +69,50 @@ async def read_all(stream: Stream[pb.AttachUp, pb.AttachDown]) -> None:
         await stream.read()
 
 
-def test_an_executor_that_does_not_read_gets_the_error_when_it_reads(tmp_path: Path) -> None:
+async def test_an_executor_that_does_not_read_gets_the_error_when_it_reads(tmp_path: Path) -> None:
     """The stream is full, so the leader cannot write any more. It must still end the call with an error."""
-
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served:
-            leader = await served.leader()
-            stream = await attach(leader, HELLO)
-            sessions = leader.member.sessions
-            await eventually(lambda: sessions.session("w9"), 10, "the session")
-            session = sessions.session("w9")
-            assert session is not None
-            assignment = Assignment(1, 1, FencingToken(1, 1), 0, "noop", (), b"p" * (900 * 1024))
-            for _ in range(40):
-                session.push(AttachDown(start=(assignment,)))
-            assert (await stream.read()).HasField("welcome")
-            session.end(NoLeader("this node does not lead any more"))
-            await eventually(lambda: sessions.session("w9") is None, 10, "the end of the session")
-            code, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
-            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
-
-    run(scenario())
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        stream = await attach(leader, HELLO)
+        sessions = leader.member.sessions
+        await eventually(lambda: sessions.session("w9"), 10, "the session")
+        session = sessions.session("w9")
+        assert session is not None
+        assignment = Assignment(1, 1, FencingToken(1, 1), 0, "noop", (), b"p" * (900 * 1024))
+        for _ in range(40):
+            session.push(AttachDown(start=(assignment,)))
+        assert (await stream.read()).HasField("welcome")
+        session.end(NoLeader("this node does not lead any more"))
+        await eventually(lambda: sessions.session("w9") is None, 10, "the end of the session")
+        code, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
+        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
 
-def test_a_follower_refuses_executors(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 3) as served:
-            stream = await attach(await served.follower(), HELLO)
-            code, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
-            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
-
-    run(scenario())
+async def test_a_follower_refuses_executors(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        stream = await attach(await served.follower(), HELLO)
+        code, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
+        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
 
-def test_an_isolated_leader_gives_no_wrong_answers_and_later_forwards_calls(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 3) as served:
-            old, executor = await ready(served)
-            await submit(old, a_task("before"))
-            served.cluster.wire.isolate(old.member.store_id)
-            write = asyncio.ensure_future(
-                failure_of(old.stub.Submit(pb.SubmitRequest(submissions=[a_task("lost")]), timeout=20))
-            )
-            read = asyncio.ensure_future(failure_of(old.stub.Status(pb.StatusRequest(), timeout=3)))
-            new = served.served[(await served.cluster.leader(but=old.member.store_id)).store_id]
-            (reply,) = await submit(new, a_task("after"))
-            assert reply.accepted.task_id == "t2"
-            assert (await write)[1]["raftd-error"] == "outcome_unknown"
-            assert (await read)[0] in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
-            stale = await old.stub.Status(pb.StatusRequest(options=STALE), timeout=20)
-            assert (stale.read.stale, stale.quorum.ok, stale.pending + stale.running) == (True, False, 1)
-            served.cluster.wire.heal()
-            fresh = await old.stub.Status(pb.StatusRequest(), timeout=30)
-            assert fresh.read.answered_by == new.member.name
-            assert fresh.pending + fresh.running == 2, "only what the majority has accepted"
-            await executor.detach()
-
-    run(scenario())
+async def test_an_isolated_leader_gives_no_wrong_answers_and_later_forwards_calls(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        old, executor = await ready(served)
+        await submit(old, a_task("before"))
+        served.cluster.wire.isolate(old.member.store_id)
+        write = asyncio.ensure_future(
+            failure_of(old.stub.Submit(pb.SubmitRequest(submissions=[a_task("lost")]), timeout=20))
+        )
+        read = asyncio.ensure_future(failure_of(old.stub.Status(pb.StatusRequest(), timeout=3)))
+        new = served.served[(await served.cluster.leader(but=old.member.store_id)).store_id]
+        (reply,) = await submit(new, a_task("after"))
+        assert reply.accepted.task_id == "t2"
+        assert (await write)[1]["raftd-error"] == "outcome_unknown"
+        assert (await read)[0] in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
+        stale = await old.stub.Status(pb.StatusRequest(options=STALE), timeout=20)
+        assert (stale.read.stale, stale.quorum.ok, stale.pending + stale.running) == (True, False, 1)
+        served.cluster.wire.heal()
+        fresh = await old.stub.Status(pb.StatusRequest(), timeout=30)
+        assert fresh.read.answered_by == new.member.name
+        assert fresh.pending + fresh.running == 2, "only what the majority has accepted"
+        await executor.detach()

@@ -26,7 +26,6 @@ from raftd.services.output_calls import OutputCalls
 from raftd.transport.caller import Caller, CallFailed
 from raftd.transport.channels import RemoteNode
 from tests.scheduler.world import World
-from tests.services.hosts import run
 from tests.support import eventually, no_free_descriptor
 
 
@@ -178,133 +177,111 @@ def test_output_is_copied_to_a_majority_and_each_voter_gets_the_same_amount(size
     assert len(set(choose_holders("w1", voters))) == size // 2 + 1, "a worker has no vote"
 
 
-def test_output_survives_the_loss_of_its_node_and_of_a_node_with_a_copy(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        net = Net(tmp_path, "n1", "n2", "n3", "n4", "n5")
-        reader, ran_it, away, holder = (net.nodes[name] for name in ("n1", "n2", "n3", "n4"))
-        net.down.add("n3")
-        task_id = net.run("n2", b"first\nsecond\n")
-        async with copying(ran_it):
-            await eventually(lambda: holder.has_copy(task_id), 20, "n4 has a copy")
-            await eventually(lambda: net.calls["n3"] > 1, 20, "n3 is tried again")
-            assert not away.has_copy(task_id)
-            net.down.clear()
-            await eventually(lambda: away.has_copy(task_id), 20, "n3 gets its copy later")
-        assert not net.calls["n1"] + net.calls["n5"], "two other nodes are enough"
+async def test_output_survives_the_loss_of_its_node_and_of_a_node_with_a_copy(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3", "n4", "n5")
+    reader, ran_it, away, holder = (net.nodes[name] for name in ("n1", "n2", "n3", "n4"))
+    net.down.add("n3")
+    task_id = net.run("n2", b"first\nsecond\n")
+    async with copying(ran_it):
+        await eventually(lambda: holder.has_copy(task_id), 20, "n4 has a copy")
+        await eventually(lambda: net.calls["n3"] > 1, 20, "n3 is tried again")
+        assert not away.has_copy(task_id)
+        net.down.clear()
+        await eventually(lambda: away.has_copy(task_id), 20, "n3 gets its copy later")
+    assert not net.calls["n1"] + net.calls["n5"], "two other nodes are enough"
 
-        calls = net.calls.total()
-        assert await holder.read(task_id) == b"first\nsecond\n"
-        assert net.calls.total() == calls, "a node with a copy asks no other node"
-        net.remove("n2")
-        net.down.add("n3")
-        assert await reader.read(task_id) == b"first\nsecond\n"
-
-    run(scenario())
+    calls = net.calls.total()
+    assert await holder.read(task_id) == b"first\nsecond\n"
+    assert net.calls.total() == calls, "a node with a copy asks no other node"
+    net.remove("n2")
+    net.down.add("n3")
+    assert await reader.read(task_id) == b"first\nsecond\n"
 
 
-def test_a_reader_waits_until_the_attempt_begins(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        net = Net(tmp_path, "n1", "n2", "n3")
-        task_id = net.world.submit()
-        net.world.occupy(task_id, "n2")
-        reading = [asyncio.create_task(net.nodes[name].read(task_id, follow=True)) for name in ("n1", "n2")]
-        await eventually(lambda: net.calls["n2"] > 1, 20, "n1 has asked n2 more than once")
-        output = net.nodes["n2"].own.begin(task_id, 1)
-        output.write("stdout", b"late\n")
+async def test_a_reader_waits_until_the_attempt_begins(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.world.submit()
+    net.world.occupy(task_id, "n2")
+    reading = [asyncio.create_task(net.nodes[name].read(task_id, follow=True)) for name in ("n1", "n2")]
+    await eventually(lambda: net.calls["n2"] > 1, 20, "n1 has asked n2 more than once")
+    output = net.nodes["n2"].own.begin(task_id, 1)
+    output.write("stdout", b"late\n")
+    output.end()
+    net.world.end(task_id)
+    assert await asyncio.gather(*reading) == [b"late\n", b"late\n"]
+
+
+async def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.run("n2", b"true\n")
+    outbox = Outbox(net.nodes["n2"].own)
+    (batch,) = outbox.batches(outbox.copied_ns(1) or 0)
+    request = pb.StoreLogsRequest(batch=batch.read())
+    with pytest.raises(Refused, match="n2 ran attempt 1"):
+        await net.nodes["n1"].control.store(request, 3)
+    assert not net.nodes["n1"].has_copy(task_id)
+    await net.nodes["n1"].control.store(request, 2)
+    assert net.nodes["n1"].has_copy(task_id)
+
+
+async def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    own_id, next_id = net.world.submit(), net.world.submit()
+    for task_id, text in ((next_id, b"forged\n"), (own_id, b"own\n")):
+        output = net.nodes["n3"].own.begin(task_id, 1)
+        output.write("stderr", text)
         output.end()
-        net.world.end(task_id)
-        assert await asyncio.gather(*reading) == [b"late\n", b"late\n"]
-
-    run(scenario())
-
-
-def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        net = Net(tmp_path, "n1", "n2", "n3")
-        task_id = net.run("n2", b"true\n")
-        outbox = Outbox(net.nodes["n2"].own)
-        (batch,) = outbox.batches(outbox.copied_ns(1) or 0)
-        request = pb.StoreLogsRequest(batch=batch.read())
-        with pytest.raises(Refused, match="n2 ran attempt 1"):
-            await net.nodes["n1"].control.store(request, 3)
-        assert not net.nodes["n1"].has_copy(task_id)
-        await net.nodes["n1"].control.store(request, 2)
-        assert net.nodes["n1"].has_copy(task_id)
-
-    run(scenario())
+    net.catch_up = lambda: net.world.occupy(own_id, "n3")
+    await net.nodes["n3"].copier.finish()
+    assert not net.nodes["n1"].has_copy(next_id)
+    net.down.add("n3")
+    assert await net.nodes["n1"].read(own_id) == b"own\n"
 
 
-def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        net = Net(tmp_path, "n1", "n2", "n3")
-        own_id, next_id = net.world.submit(), net.world.submit()
-        for task_id, text in ((next_id, b"forged\n"), (own_id, b"own\n")):
-            output = net.nodes["n3"].own.begin(task_id, 1)
-            output.write("stderr", text)
-            output.end()
-        net.catch_up = lambda: net.world.occupy(own_id, "n3")
-        await net.nodes["n3"].copier.finish()
-        assert not net.nodes["n1"].has_copy(next_id)
-        net.down.add("n3")
-        assert await net.nodes["n1"].read(own_id) == b"own\n"
-
-    run(scenario())
-
-
-def test_a_worker_that_ends_copies_its_output_to_a_majority_whichever_voter_is_down(tmp_path: Path) -> None:
-    async def scenario(down: str) -> None:
+async def test_a_worker_that_ends_copies_its_output_to_a_majority_whichever_voter_is_down(
+    tmp_path: Path,
+) -> None:
+    for down in ("n1", "n2", "n3", "none"):
         net = Net(tmp_path / down, "n1", "n2", "n3", "w7")
         task_id = net.run("w7", b"why\n")
         net.down.add(down)
         await net.nodes["w7"].copier.until_on_majority()
         assert sum(node.has_copy(task_id) for node in net.nodes.values()) == 2
 
-    for down in ("n1", "n2", "n3", "none"):
-        run(scenario(down))
+
+async def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.run("n2", b"why\n")
+    async with copying(net.nodes["n2"]):
+        with no_free_descriptor():
+            await net.nodes["n2"].copier.finish()
+        assert not net.calls.total()
+        await eventually(lambda: net.nodes["n3"].has_copy(task_id), 20, "n3 has a copy")
 
 
-def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        net = Net(tmp_path, "n1", "n2", "n3")
-        task_id = net.run("n2", b"why\n")
-        async with copying(net.nodes["n2"]):
-            with no_free_descriptor():
-                await net.nodes["n2"].copier.finish()
-            assert not net.calls.total()
-            await eventually(lambda: net.nodes["n3"].has_copy(task_id), 20, "n3 has a copy")
-
-    run(scenario())
-
-
-def test_a_node_that_does_not_answer_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        monkeypatch.setattr(logs_module, "FIRST_ANSWER_S", 0.01)
-        net = Net(tmp_path, "n1", "n2", "n3")
-        task_id = net.run("n2", b"why\n")
-        await net.nodes["n2"].copier.finish()
-        net.frozen.add("n2")
-        assert await net.nodes["n1"].read(task_id) == b"why\n"
-        net.world.lose("n2")
-        calls = net.calls["n2"]
-        assert await net.nodes["n1"].read(task_id) == b"why\n"
-        assert net.calls["n2"] == calls, "a node that is known to be down is asked last"
-
-    run(scenario())
+async def test_a_node_that_does_not_answer_is_left_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logs_module, "FIRST_ANSWER_S", 0.01)
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.run("n2", b"why\n")
+    await net.nodes["n2"].copier.finish()
+    net.frozen.add("n2")
+    assert await net.nodes["n1"].read(task_id) == b"why\n"
+    net.world.lose("n2")
+    calls = net.calls["n2"]
+    assert await net.nodes["n1"].read(task_id) == b"why\n"
+    assert net.calls["n2"] == calls, "a node that is known to be down is asked last"
 
 
-def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        net = Net(tmp_path, "n1", "n2", "n3")
-        task_id = net.run("n2", b"not copied\n")
-        net.down.add("n2")
-        with pytest.raises(
-            PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which"
-        ) as caught:
-            await net.nodes["n1"].read(task_id)
-        assert caught.value.try_.startswith("raftctl node start n2;")
-        net.remove("n2")
-        with pytest.raises(LogsGone, match="no node has the output") as gone:
-            await net.nodes["n1"].read(task_id)
-        assert gone.value.try_ == f"raftctl task info t{task_id}"
-
-    run(scenario())
+async def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.run("n2", b"not copied\n")
+    net.down.add("n2")
+    with pytest.raises(PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which") as caught:
+        await net.nodes["n1"].read(task_id)
+    assert caught.value.try_.startswith("raftctl node start n2;")
+    net.remove("n2")
+    with pytest.raises(LogsGone, match="no node has the output") as gone:
+        await net.nodes["n1"].read(task_id)
+    assert gone.value.try_ == f"raftctl task info t{task_id}"

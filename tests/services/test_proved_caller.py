@@ -16,7 +16,7 @@ from raftd.services.rights import Role
 from raftd.transport.caller import CALLER_KEY
 from raftd.transport.channels import USER_KEY, call_metadata
 from tests.certificates import worker_node
-from tests.services.hosts import CLUSTER, channel_of, channel_to, empty_answers, make_host, run, serving
+from tests.services.hosts import CLUSTER, channel_of, channel_to, empty_answers, make_host, serving
 from tests.services.test_attempt_tokens import ATTEMPT
 from tests.services.test_server import N2
 
@@ -31,20 +31,17 @@ class Recorder(empty_answers("Admin", AdminServicer)):  # type: ignore[misc]  # 
         return pb.NodeInfoResponse()
 
 
-def test_with_the_token_of_the_cluster_the_client_says_its_name(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        admin = Recorder()
-        host = make_host(tmp_path, admin=admin)
-        metadata = ((USER_KEY, quote("ä" * 1000)), (CALLER_KEY, ProvedCaller(Role.MEMBER).to_header()))
-        async with serving(host), channel_to(host.address) as channel:
-            await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
-        assert admin.caller is not None
-        assert replace(admin.caller, key="") == ProvedCaller(Role.OPERATOR, "ä" * MAX_USER_CHARS)
-
-    run(scenario())
+async def test_with_the_token_of_the_cluster_the_client_says_its_name(tmp_path: Path) -> None:
+    admin = Recorder()
+    host = make_host(tmp_path, admin=admin)
+    metadata = ((USER_KEY, quote("ä" * 1000)), (CALLER_KEY, ProvedCaller(Role.MEMBER).to_header()))
+    async with serving(host), channel_to(host.address) as channel:
+        await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
+    assert admin.caller is not None
+    assert replace(admin.caller, key="") == ProvedCaller(Role.OPERATOR, "ä" * MAX_USER_CHARS)
 
 
-def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
+async def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
     passed_on = ProvedCaller(Role.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
     nodes = (
         (N2, passed_on),
@@ -53,17 +50,13 @@ def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
             ProvedCaller(Role.WORKER, invitation="0" * 32, node="w9", store_id=9),
         ),
     )
-
-    async def scenario() -> None:
-        admin = Recorder()
-        host = make_host(tmp_path, admin=admin)
-        async with serving(host):
-            for node, expected in nodes:
-                said = ((CALLER_KEY, passed_on.to_header()), (USER_KEY, "ben"))
-                async with channel_of(node, host.address) as channel:
-                    metadata = (*call_metadata(node, host.remote), *said)
-                    await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
-                assert admin.caller is not None
-                assert replace(admin.caller, key="") == expected
-
-    run(scenario())
+    admin = Recorder()
+    host = make_host(tmp_path, admin=admin)
+    async with serving(host):
+        for node, expected in nodes:
+            said = ((CALLER_KEY, passed_on.to_header()), (USER_KEY, "ben"))
+            async with channel_of(node, host.address) as channel:
+                metadata = (*call_metadata(node, host.remote), *said)
+                await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
+            assert admin.caller is not None
+            assert replace(admin.caller, key="") == expected

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -98,64 +97,53 @@ async def outcome(call: Any) -> str:
 
 
 @pytest.mark.parametrize("kind", ["events", "output", "file"])
-def test_unread_bytes_count_for_their_owner_until_they_are_read_or_dropped(
+async def test_unread_bytes_count_for_their_owner_until_they_are_read_or_dropped(
     cluster: Cluster, writes: Writes, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     allow_one_large_message(monkeypatch)
     anna, olga = cluster.invite("anna", "submitter").token, cluster.invite("olga", "operator").token
     attempt = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
-
-    async def scenario() -> None:
-        async with opening(cluster, kind) as open_stream:
-            stalled = open_stream(anna)
-            await eventually(lambda: writes.waiting == 1, 30, "the write waits")
-            outcomes = [await outcome(open_stream(token)) for token in (anna, attempt, olga)]
-            assert outcomes == ["unavailable", "unavailable", "read"]
-            assert await outcome(stalled) == "read"
-            await eventually(lambda: not writes.waiting, 30, "the write has completed")
-            dropped = open_stream(attempt)
-            await eventually(lambda: writes.waiting == 1, 30, "the read stream counts nothing")
-            dropped.cancel()
-            while await outcome(open_stream(anna)) != "read":
-                pass
-
-    asyncio.run(asyncio.wait_for(scenario(), 60))
+    async with opening(cluster, kind) as open_stream:
+        stalled = open_stream(anna)
+        await eventually(lambda: writes.waiting == 1, 30, "the write waits")
+        outcomes = [await outcome(open_stream(token)) for token in (anna, attempt, olga)]
+        assert outcomes == ["unavailable", "unavailable", "read"]
+        assert await outcome(stalled) == "read"
+        await eventually(lambda: not writes.waiting, 30, "the write has completed")
+        dropped = open_stream(attempt)
+        await eventually(lambda: writes.waiting == 1, 30, "the read stream counts nothing")
+        dropped.cancel()
+        while await outcome(open_stream(anna)) != "read":
+            pass
 
 
-def test_200_slow_readers_of_output_fit(cluster: Cluster, writes: Writes) -> None:
+async def test_200_slow_readers_of_output_fit(cluster: Cluster, writes: Writes) -> None:
     cluster.write("t1", bytes(LARGE))
     anna = cluster.invite("anna", "submitter").token
-
-    async def scenario() -> None:
-        async with opening(cluster, "output") as open_stream:
-            calls = [open_stream(anna) for _ in range(200)]
-            await eventually(lambda: writes.waiting == 200, 30, "all writes wait")
-            assert {await outcome(call) for call in calls} == {"read"}
-
-    asyncio.run(asyncio.wait_for(scenario(), 60))
+    async with opening(cluster, "output") as open_stream:
+        calls = [open_stream(anna) for _ in range(200)]
+        await eventually(lambda: writes.waiting == 200, 30, "all writes wait")
+        assert {await outcome(call) for call in calls} == {"read"}
 
 
 @pytest.mark.parametrize("kind", ["events", "output"])
-def test_an_idle_stream_does_not_keep_its_last_message(cluster: Cluster, writes: Writes, kind: str) -> None:
-    async def scenario() -> None:
-        async with opening(cluster, kind) as open_stream:
-            call = open_stream(cluster.endpoints.token)
-            assert await outcome(call) == "read"
-            # The two references are the list and the argument.
-            await eventually(lambda: writes.done and sys.getrefcount(writes.done[0]) == 2, 30, "it is freed")
-            assert not call.done()
+async def test_an_idle_stream_does_not_keep_its_last_message(
+    cluster: Cluster, writes: Writes, kind: str
+) -> None:
+    async with opening(cluster, kind) as open_stream:
+        call = open_stream(cluster.endpoints.token)
+        assert await outcome(call) == "read"
+        # The two references are the list and the argument.
+        await eventually(lambda: writes.done and sys.getrefcount(writes.done[0]) == 2, 30, "it is freed")
+        assert not call.done()
 
-    asyncio.run(asyncio.wait_for(scenario(), 60))
 
-
-def test_a_run_stream_ends_with_a_retryable_error(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_run_stream_ends_with_a_retryable_error(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(unread, "MAX_UNREAD_DATA_BYTES", LARGE)
     cluster.end("t1", inline=bytes(LARGE))
-
-    async def scenario() -> None:
-        async with channel_to(cluster.nodes["n1"].address, cluster.endpoints.token, CLUSTER_ID) as channel:
-            call = SchedulerStub(channel).Run()
-            await call.write(pb.RunRequest(wait_for=["t1"]))
-            assert await outcome(call) == "unavailable"
-
-    asyncio.run(asyncio.wait_for(scenario(), 60))
+    async with channel_to(cluster.nodes["n1"].address, cluster.endpoints.token, CLUSTER_ID) as channel:
+        call = SchedulerStub(channel).Run()
+        await call.write(pb.RunRequest(wait_for=["t1"]))
+        assert await outcome(call) == "unavailable"

@@ -13,7 +13,7 @@ from raftd.errors import UnknownFormat
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.services.grpc_status import check_fields
 from raftd.transport.channels import VERSION_KEY, Metadata
-from tests.services.hosts import channel_to, failure_of, make_host, run, serving
+from tests.services.hosts import channel_to, failure_of, make_host, serving
 
 LATER: Metadata = ((VERSION_KEY, "12.3.4"),)
 LATER_FIELD = b"\xc0\x3e\x01"  # field 1000 with the value 1
@@ -33,24 +33,19 @@ async def details(channel: grpc.aio.Channel, method: str, request: bytes, metada
     return str(await call.details())
 
 
-def test_errors_of_unknown_requests_name_both_versions(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        host = make_host(tmp_path)
-        async with serving(host), channel_to(host.address) as channel:
-            unknown = await details(channel, "DoSomethingNew", b"", LATER)
-            assert unknown == (
-                f"this node has raftd {__version__}, which does not know the call DoSomethingNew of version 12.3.4"
-            )
-            option = await details(channel, "Submit", LATER_FIELD, LATER)
-            assert option == (
-                f"this node has raftd {__version__}, which does not know an option in a request of version 12.3.4"
-            )
-            code, _ = await failure_of(start(channel, "Submit", b"", LATER))
-            assert code is grpc.StatusCode.UNAVAILABLE, (
-                "without a leader, that is the answer to a valid request"
-            )
-
-    run(scenario())
+async def test_errors_of_unknown_requests_name_both_versions(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address) as channel:
+        unknown = await details(channel, "DoSomethingNew", b"", LATER)
+        assert unknown == (
+            f"this node has raftd {__version__}, which does not know the call DoSomethingNew of version 12.3.4"
+        )
+        option = await details(channel, "Submit", LATER_FIELD, LATER)
+        assert option == (
+            f"this node has raftd {__version__}, which does not know an option in a request of version 12.3.4"
+        )
+        code, _ = await failure_of(start(channel, "Submit", b"", LATER))
+        assert code is grpc.StatusCode.UNAVAILABLE, "without a leader, that is the answer to a valid request"
 
 
 def test_a_new_option_in_a_part_of_a_request_is_found() -> None:

@@ -15,7 +15,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import AttachUp, Heartbeat, Renewal
 from raftd.services.grpc_status import served
 from raftd.transport.attach_client import AttachStream, AttachTransport
-from tests.services.hosts import FakeScheduler, Host, make_host, run, serving
+from tests.services.hosts import FakeScheduler, Host, make_host, serving
 from tests.support import eventually, free_port
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -63,95 +63,77 @@ async def renewed(stream: AttachStream, sequence: int) -> None:
     assert (await stream.receive()).renewal == Renewal(sequence)
 
 
-def test_messages_pass_in_both_directions_until_the_stream_is_closed(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        executor, leader, service = hosts(tmp_path)
-        async with serving(executor, leader):
-            stream = await attach(executor, leader)
-            for sequence in range(3):
-                await renewed(stream, sequence)
-            assert not service.leaving
-            await stream.send(AttachUp(leaving=True))
-            await eventually(lambda: service.leaving, 10, "the leader learns that the executor leaves")
-            await stream.close()
-            await stream.close()
-            with pytest.raises(PeerUnreachable):
-                await stream.send(beat(4))
-            await eventually(lambda: service.ended_count, 10, "the leader sees the end")
-
-    run(scenario())
+async def test_messages_pass_in_both_directions_until_the_stream_is_closed(tmp_path: Path) -> None:
+    executor, leader, service = hosts(tmp_path)
+    async with serving(executor, leader):
+        stream = await attach(executor, leader)
+        for sequence in range(3):
+            await renewed(stream, sequence)
+        assert not service.leaving
+        await stream.send(AttachUp(leaving=True))
+        await eventually(lambda: service.leaving, 10, "the leader learns that the executor leaves")
+        await stream.close()
+        await stream.close()
+        with pytest.raises(PeerUnreachable):
+            await stream.send(beat(4))
+        await eventually(lambda: service.ended_count, 10, "the leader sees the end")
 
 
-def test_cancelling_a_reader_raises_cancelled_error(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        executor, leader, _ = hosts(tmp_path)
-        async with serving(executor, leader):
-            stream = await attach(executor, leader)
-            await renewed(stream, 1)
-            receiving = asyncio.create_task(stream.receive())
-            await asyncio.sleep(0)
-            receiving.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await receiving
-            await stream.close()
-
-    run(scenario())
+async def test_cancelling_a_reader_raises_cancelled_error(tmp_path: Path) -> None:
+    executor, leader, _ = hosts(tmp_path)
+    async with serving(executor, leader):
+        stream = await attach(executor, leader)
+        await renewed(stream, 1)
+        receiving = asyncio.create_task(stream.receive())
+        await asyncio.sleep(0)
+        receiving.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await receiving
+        await stream.close()
 
 
-def test_the_leaders_refusal_keeps_its_type(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        executor, leader, service = hosts(tmp_path)
-        service.error = IncarnationLost("incarnation 4 of n1 counts as lost")
-        async with serving(executor, leader):
-            stream = await attach(executor, leader)
-            await stream.send(beat(1))
-            with pytest.raises(IncarnationLost, match="incarnation 4"):
-                await stream.receive()
-            await stream.close()
-
-    run(scenario())
+async def test_the_leaders_refusal_keeps_its_type(tmp_path: Path) -> None:
+    executor, leader, service = hosts(tmp_path)
+    service.error = IncarnationLost("incarnation 4 of n1 counts as lost")
+    async with serving(executor, leader):
+        stream = await attach(executor, leader)
+        await stream.send(beat(1))
+        with pytest.raises(IncarnationLost, match="incarnation 4"):
+            await stream.receive()
+        await stream.close()
 
 
-def test_a_leader_that_does_not_answer_raises_an_error(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        executor, _, _ = hosts(tmp_path)
-        async with serving(executor):
-            with pytest.raises(PeerUnreachable):
-                await AttachTransport(executor.caller).connect("n2", f"127.0.0.1:{free_port()}")
-
-    run(scenario())
+async def test_a_leader_that_does_not_answer_raises_an_error(tmp_path: Path) -> None:
+    executor, _, _ = hosts(tmp_path)
+    async with serving(executor):
+        with pytest.raises(PeerUnreachable):
+            await AttachTransport(executor.caller).connect("n2", f"127.0.0.1:{free_port()}")
 
 
-def test_a_failed_write_does_not_hide_the_leaders_reason(tmp_path: Path) -> None:
+async def test_a_failed_write_does_not_hide_the_leaders_reason(tmp_path: Path) -> None:
     """Whether a write or the status comes first is random, so the test tries it often."""
 
     async def write_until_refused(stream: AttachStream) -> None:
         while True:
             await stream.send(beat(1))
 
-    async def scenario() -> None:
-        executor, leader, service = hosts(tmp_path)
-        service.error = IncarnationLost("incarnation 4 of n1 counts as lost")
-        async with serving(executor, leader):
-            for _ in range(30):
-                stream = await attach(executor, leader)
-                errors = await asyncio.gather(
-                    stream.receive(), write_until_refused(stream), return_exceptions=True
-                )
-                assert list(map(type, errors)) == [IncarnationLost, IncarnationLost]
-                await stream.close()
-
-    run(scenario())
-
-
-def test_an_isolated_node_cannot_attach(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        executor, leader, _ = hosts(tmp_path)
-        leader.faults.change([("n1", "n2")], [], heal=False)
-        async with serving(executor, leader):
+    executor, leader, service = hosts(tmp_path)
+    service.error = IncarnationLost("incarnation 4 of n1 counts as lost")
+    async with serving(executor, leader):
+        for _ in range(30):
             stream = await attach(executor, leader)
-            with pytest.raises(PeerUnreachable, match="cut"):
-                await stream.receive()
+            errors = await asyncio.gather(
+                stream.receive(), write_until_refused(stream), return_exceptions=True
+            )
+            assert list(map(type, errors)) == [IncarnationLost, IncarnationLost]
             await stream.close()
 
-    run(scenario())
+
+async def test_an_isolated_node_cannot_attach(tmp_path: Path) -> None:
+    executor, leader, _ = hosts(tmp_path)
+    leader.faults.change([("n1", "n2")], [], heal=False)
+    async with serving(executor, leader):
+        stream = await attach(executor, leader)
+        with pytest.raises(PeerUnreachable, match="cut"):
+            await stream.receive()
+        await stream.close()

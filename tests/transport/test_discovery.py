@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -85,20 +86,15 @@ class World:
         await eventually(lambda: self.found.leader() == (member.name, member.address), 20, f"{member} leads")
 
 
-def search(scenario: Callable[[World], Awaitable[None]], world: Callable[[], World]) -> None:
-    """Run a scenario while a worker searches for the leader."""
-
-    async def both() -> None:
-        made = world()
-        searching = asyncio.create_task(made.found.run())
-        try:
-            async with asyncio.timeout(60):
-                await scenario(made)
-        finally:
-            searching.cancel()
-            await asyncio.gather(searching, return_exceptions=True)
-
-    asyncio.run(both())
+@asynccontextmanager
+async def searching(world: World) -> AsyncIterator[World]:
+    """Let the worker search for the leader until the block ends."""
+    search = asyncio.create_task(world.found.run())
+    try:
+        yield world
+    finally:
+        search.cancel()
+        await asyncio.gather(search, return_exceptions=True)
 
 
 @pytest.fixture
@@ -107,8 +103,8 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery, "NO_LEADER_TIMEOUT_S", 0.05)
 
 
-def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_about() -> None:
-    async def scenario(world: World) -> None:
+async def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_about() -> None:
+    async with searching(World(FakeSources(B), "h:9", "h:2")) as world:
         await world.listening(B)
         world.sources.say(B, A, 3)
         await world.leads(A)
@@ -124,20 +120,16 @@ def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_about() ->
         await world.leads(C)
         assert len(world.kept) == 1
 
-    search(scenario, lambda: World(FakeSources(B), "h:9", "h:2"))
 
-
-def test_stored_members_are_asked_if_the_configured_ones_are_gone() -> None:
-    async def scenario(world: World) -> None:
+async def test_stored_members_are_asked_if_the_configured_ones_are_gone() -> None:
+    async with searching(World(FakeSources(C), "h:1", known=(A, C))) as world:
         await world.listening(C)
         world.sources.say(C, B, 7)
         await world.leads(B)
 
-    search(scenario, lambda: World(FakeSources(C), "h:1", known=(A, C)))
 
-
-def test_a_member_reports_a_new_leader_without_a_new_request() -> None:
-    async def scenario(world: World) -> None:
+async def test_a_member_reports_a_new_leader_without_a_new_request() -> None:
+    async with searching(World(FakeSources(A, B, C), known=(A, B, C))) as world:
         guide = await world.listening(A, B, C)
         world.sources.say(guide, A, 3)
         await world.leads(A)
@@ -152,11 +144,9 @@ def test_a_member_reports_a_new_leader_without_a_new_request() -> None:
         assert await asyncio.wait_for(waiting, 20) == ("b", B.address)
         assert len(world.sources.listened_to) == 1
 
-    search(scenario, lambda: World(FakeSources(A, B, C), known=(A, B, C)))
 
-
-def test_a_leader_of_an_older_term_is_ignored(hasty: None) -> None:
-    async def scenario(world: World) -> None:
+async def test_a_leader_of_an_older_term_is_ignored(hasty: None) -> None:
+    async with searching(World(FakeSources(A, B, C), known=(A, B, C))) as world:
         first = await world.listening(A, B, C)
         world.sources.say(first, B, 5)
         await world.leads(B)
@@ -169,11 +159,9 @@ def test_a_leader_of_an_older_term_is_ignored(hasty: None) -> None:
         world.sources.say(third, C, 6)
         await world.leads(C)
 
-    search(scenario, lambda: World(FakeSources(A, B, C), known=(A, B, C)))
 
-
-def test_another_member_is_asked_if_the_reported_leader_does_not_work(hasty: None) -> None:
-    async def scenario(world: World) -> None:
+async def test_another_member_is_asked_if_the_reported_leader_does_not_work(hasty: None) -> None:
+    async with searching(World(FakeSources(A, B), known=(A, B, C))) as world:
         first = await world.listening(A, B)
         world.sources.say(first, C, 5)
         await world.leads(C)
@@ -188,22 +176,18 @@ def test_another_member_is_asked_if_the_reported_leader_does_not_work(hasty: Non
         world.found.failed(("a", A.address))
         assert world.found.leader_known
 
-    search(scenario, lambda: World(FakeSources(A, B), known=(A, B, C)))
 
-
-def test_another_member_is_asked_if_the_current_one_knows_no_leader(hasty: None) -> None:
-    async def scenario(world: World) -> None:
+async def test_another_member_is_asked_if_the_current_one_knows_no_leader(hasty: None) -> None:
+    async with searching(World(FakeSources(A, B), known=(A, B, C))) as world:
         first = await world.listening(A, B)
         world.sources.say(first, None, 0)
         second = await world.listening(A, B, other_than=first.name)
         world.sources.say(second, C, 2)
         await world.leads(C)
 
-    search(scenario, lambda: World(FakeSources(A, B), known=(A, B, C)))
 
-
-def test_added_members_are_asked_and_removed_ones_are_not() -> None:
-    async def scenario(world: World) -> None:
+async def test_added_members_are_asked_and_removed_ones_are_not() -> None:
+    async with searching(World(FakeSources(A), known=(A, B))) as world:
         await world.listening(A)
         world.sources.say(A, A, 3, A, C)
         await world.leads(A)
@@ -214,10 +198,8 @@ def test_added_members_are_asked_and_removed_ones_are_not() -> None:
         await world.listening(C)
         assert B.address not in world.sources.listened_to
 
-    search(scenario, lambda: World(FakeSources(A), known=(A, B)))
 
-
-def test_members_are_known_even_if_they_cannot_be_stored() -> None:
+async def test_members_are_known_even_if_they_cannot_be_stored() -> None:
     class Full(World):
         def __init__(self) -> None:
             super().__init__(FakeSources(A))
@@ -226,10 +208,8 @@ def test_members_are_known_even_if_they_cannot_be_stored() -> None:
         def _refuse(self, _: Sequence[Member]) -> None:
             raise StorageError("no room")
 
-    async def scenario(world: World) -> None:
+    async with searching(Full()) as world:
         await world.listening(A)
         world.sources.say(A, A, 1)
         await world.leads(A)
         assert world.found.remote("b") is not None
-
-    search(scenario, Full)

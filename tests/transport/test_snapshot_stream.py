@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -42,10 +43,6 @@ PIECES = [bytes([number]) * 70_000 for number in range(12)]
 WHOLE = b"".join(PIECES)
 SNAPSHOT = Snapshot(9, 3, Configuration((1, 2, 3), (4,), (1, 2)), len(WHOLE))
 ANNOUNCEMENT = InstallSnapshot(1, 2, 5, SNAPSHOT)
-
-
-def run(scenario: Any) -> None:
-    asyncio.run(asyncio.wait_for(scenario, 60))
 
 
 async def pieces(stop_at: int | None = None, then: Callable[[], None] = lambda: None) -> AsyncIterator[bytes]:
@@ -87,34 +84,29 @@ class Ends:
         raise AssertionError("the snapshot was installed")
 
 
-def between(
+@asynccontextmanager
+async def between(
     path: Path,
-    scenario: Callable[[Ends], Any],
     *,
     sender: dict[str, Any] | None = None,
     receiver: dict[str, Any] | None = None,
     **patience: float,
-) -> None:
-    async def whole() -> None:
-        ends = Ends(path, sender or {}, receiver or {}, patience)
-        async with connected(ends.sender, ends.receiver):
-            try:
-                await scenario(ends)
-            finally:
-                await ends.caller.close()
-
-    run(whole())
+) -> AsyncIterator[Ends]:
+    ends = Ends(path, sender or {}, receiver or {}, patience)
+    async with connected(ends.sender, ends.receiver):
+        try:
+            yield ends
+        finally:
+            await ends.caller.close()
 
 
-def test_a_snapshot_arrives_completely_and_in_order(tmp_path: Path) -> None:
-    async def scenario(ends: Ends) -> None:
+async def test_a_snapshot_arrives_completely_and_in_order(tmp_path: Path) -> None:
+    async with between(tmp_path) as ends:
         await ends.snapshots.send(ANNOUNCEMENT, pieces())
         (intake,) = ends.receiver.intakes
         assert intake.announcement == ANNOUNCEMENT
         assert intake.data == WHOLE
         assert intake.finished
-
-    between(tmp_path, scenario)
 
 
 class Interruptions:
@@ -168,12 +160,11 @@ FAILURES: dict[Callable[[Interruptions], None], type[BaseException]] = {
         Interruptions.disk_full,
     ],
 )
-def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
+async def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
     tmp_path: Path, how: Callable[[Interruptions], None], at: int
 ) -> None:
     """The last interruption comes after all bytes have arrived, so that only the answer is lost."""
-
-    async def scenario(ends: Ends) -> None:
+    async with between(tmp_path) as ends:
         interruptions = Interruptions(ends)
         ends.receiver.on_chunk = lambda number: how(interruptions) if number == at else None
         interruptions.sending = asyncio.ensure_future(ends.snapshots.send(ANNOUNCEMENT, pieces()))
@@ -192,12 +183,10 @@ def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
         assert ends.receiver.intakes[-1].finished
         assert ends.receiver.intakes[-1].data == WHOLE
 
-    between(tmp_path, scenario)
-
 
 @pytest.mark.parametrize("at", [0, len(PIECES) - 1])
-def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp_path: Path, at: int) -> None:
-    async def scenario(ends: Ends) -> None:
+async def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp_path: Path, at: int) -> None:
+    async with between(tmp_path, stall_s=1.0, finish_s=2.0) as ends:
         detour = Detour()
         await ends.receiver.reach_by(detour)
         try:
@@ -212,11 +201,10 @@ def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp_path:
         finally:
             await detour.stop()
 
-    between(tmp_path, scenario, stall_s=1.0, finish_s=2.0)
 
+async def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -> None:
+    async with between(tmp_path, stall_s=1.0, finish_s=2.0) as ends:
 
-def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -> None:
-    async def scenario(ends: Ends) -> None:
         def hold(number: int) -> None:
             if number == len(PIECES):
                 ends.receiver.intakes[0].may_continue.clear()
@@ -225,13 +213,11 @@ def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -> None
         assert isinstance(await ends.failure(ANNOUNCEMENT, pieces()), PeerUnreachable)
         await eventually(lambda: ends.receiver.intakes[0].aborted, 10, "the transfer is cancelled")
 
-    between(tmp_path, scenario, stall_s=1.0, finish_s=2.0)
 
-
-def test_a_sender_that_stops_sending_ends_the_transfer(
+async def test_a_sender_that_stops_sending_ends_the_transfer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scenario(ends: Ends) -> None:
+    async with between(tmp_path) as ends:
         await ends.receiver.stop()
         monkeypatch.setattr("raftd.services.consensus_calls.IDLE_S", 0.3)
         await ends.receiver.start()
@@ -249,22 +235,19 @@ def test_a_sender_that_stops_sending_ends_the_transfer(
         assert len(ends.receiver.intakes) == 2
         assert all(intake.aborted for intake in ends.receiver.intakes)
 
-    between(tmp_path, scenario)
-
 
 @pytest.mark.parametrize("error", [ShuttingDown("it stops"), DiskFull("no room")])
-def test_a_receiver_that_refuses_a_snapshot_gives_the_reason(tmp_path: Path, error: RaftdError) -> None:
-    async def scenario(ends: Ends) -> None:
+async def test_a_receiver_that_refuses_a_snapshot_gives_the_reason(tmp_path: Path, error: RaftdError) -> None:
+    async with between(tmp_path) as ends:
         ends.receiver.taking_none = error
         failure = await ends.failure(ANNOUNCEMENT, pieces())
         assert type(failure) is type(error)
         assert not ends.receiver.intakes
 
-    between(tmp_path, scenario)
 
+async def test_a_snapshot_that_is_invalid_at_its_end_is_refused(tmp_path: Path) -> None:
+    async with between(tmp_path) as ends:
 
-def test_a_snapshot_that_is_invalid_at_its_end_is_refused(tmp_path: Path) -> None:
-    async def scenario(ends: Ends) -> None:
         def damage(_: int) -> None:
             ends.receiver.intakes[0].damage = StorageError("a block is damaged")
 
@@ -274,21 +257,18 @@ def test_a_snapshot_that_is_invalid_at_its_end_is_refused(tmp_path: Path) -> Non
         assert "a block is damaged" in failure.message
         assert ends.receiver.intakes[0].aborted
 
-    between(tmp_path, scenario)
 
-
-def test_large_pieces_are_split_into_chunks(tmp_path: Path) -> None:
-    async def scenario(ends: Ends) -> None:
+async def test_large_pieces_are_split_into_chunks(tmp_path: Path) -> None:
+    async with between(tmp_path) as ends:
         await ends.snapshots.send(ANNOUNCEMENT, given([WHOLE]))
         (intake,) = ends.receiver.intakes
         assert intake.data == WHOLE
         assert max(intake.sizes) == CHUNK_BYTES
 
-    between(tmp_path, scenario)
 
+async def test_an_error_of_the_source_ends_the_transfer(tmp_path: Path) -> None:
+    async with between(tmp_path) as ends:
 
-def test_an_error_of_the_source_ends_the_transfer(tmp_path: Path) -> None:
-    async def scenario(ends: Ends) -> None:
         def fail() -> None:
             raise WrongIdentity("damaged")
 
@@ -297,12 +277,11 @@ def test_an_error_of_the_source_ends_the_transfer(tmp_path: Path) -> None:
             lambda: all(i.aborted for i in ends.receiver.intakes), 10, "the transfer is cancelled"
         )
 
-    between(tmp_path, scenario)
-
 
 @pytest.mark.parametrize("cut", [("n1", "n2"), ("n2", "n1")])
-def test_a_cut_ends_a_transfer(tmp_path: Path, cut: tuple[str, str]) -> None:
-    async def scenario(ends: Ends) -> None:
+async def test_a_cut_ends_a_transfer(tmp_path: Path, cut: tuple[str, str]) -> None:
+    async with between(tmp_path) as ends:
+
         async def endless() -> AsyncIterator[bytes]:
             while True:
                 yield bytes(100_000)
@@ -314,10 +293,8 @@ def test_a_cut_ends_a_transfer(tmp_path: Path, cut: tuple[str, str]) -> None:
         assert isinstance(failure, PeerUnreachable)
         await eventually(lambda: ends.receiver.intakes[0].aborted, 10, "the transfer is cancelled")
 
-    between(tmp_path, scenario)
 
-
-def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay_raft(
+async def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay_raft(
     tmp_path: Path,
 ) -> None:
     sent_bytes = 0
@@ -328,7 +305,7 @@ def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay_raft(
             sent_bytes += 250_000
             yield bytes(250_000)
 
-    async def scenario(ends: Ends) -> None:
+    async with between(tmp_path, stall_s=1.0, finish_s=2.0) as ends:
         ends.receiver.on_chunk = lambda _: ends.receiver.intakes[0].may_continue.clear()
         sending = asyncio.ensure_future(ends.failure(announcing(1 << 40), endless()))
         await eventually(
@@ -342,8 +319,6 @@ def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay_raft(
         assert sent_bytes < 32 * 1024 * 1024, "the amount of data in transit is limited"
         await eventually(lambda: ends.receiver.intakes[0].aborted, 10, "the transfer is cancelled")
 
-    between(tmp_path, scenario, stall_s=1.0, finish_s=2.0)
-
 
 @pytest.mark.parametrize(
     ("sender", "receiver", "error"),
@@ -355,31 +330,26 @@ def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay_raft(
     ],
     ids=["cluster", "name", "copy", "removed"],
 )
-def test_a_snapshot_for_another_store_is_refused(
+async def test_a_snapshot_for_another_store_is_refused(
     tmp_path: Path, sender: dict[str, Any], receiver: dict[str, Any], error: type[RaftdError]
 ) -> None:
-    async def scenario(ends: Ends) -> None:
+    async with between(tmp_path, sender=sender, receiver=receiver) as ends:
         assert isinstance(await ends.failure(ANNOUNCEMENT, pieces()), error)
         assert not ends.receiver.intakes
 
-    between(tmp_path, scenario, sender=sender, receiver=receiver)
-
 
 @pytest.mark.parametrize("error", [WrongIdentity("another cluster"), StorageError("no room")], ids=repr)
-def test_the_reason_of_a_refusal_is_never_lost(tmp_path: Path, error: RaftdError) -> None:
+async def test_the_reason_of_a_refusal_is_never_lost(tmp_path: Path, error: RaftdError) -> None:
     """The receiver refuses a snapshot while it is being sent. The sender must report the reason of the refusal.
 
     It must not report that a write has failed, which happens at the same time. Which of the two comes first is random,
     so the test tries it often.
     """
-
-    async def scenario(ends: Ends) -> None:
+    async with between(tmp_path) as ends:
         ends.receiver.taking_none = error
         for _ in range(100):
             failure = await ends.failure(ANNOUNCEMENT, pieces())
             assert (type(failure), failure.message) == (type(error), error.message)
-
-    between(tmp_path, scenario)
 
 
 def a_chunk(offset: int, data: bytes, checksum: int | None = None) -> pb.SnapshotChunk:
@@ -404,19 +374,17 @@ ALL_CHUNKS = [
         ([a_chunk(0, b"")], "a chunk of 0 bytes"),
     ],
 )
-def test_an_incomplete_snapshot_is_refused(
+async def test_an_incomplete_snapshot_is_refused(
     tmp_path: Path, chunks: list[pb.SnapshotChunk], reason: str
 ) -> None:
-    async def scenario(ends: Ends) -> None:
+    async with between(tmp_path) as ends:
         assert reason in await refusal(ends, codec.ANNOUNCEMENT.to_message(ANNOUNCEMENT), chunks)
         assert [intake.finished for intake in ends.receiver.intakes] == [False]
         assert ends.receiver.intakes[0].aborted
 
-    between(tmp_path, scenario)
 
-
-def test_a_stream_begins_with_its_announcement(tmp_path: Path) -> None:
-    async def scenario(ends: Ends) -> None:
+async def test_a_stream_begins_with_its_announcement(tmp_path: Path) -> None:
+    async with between(tmp_path) as ends:
         assert "must have the announcement" in await refusal(ends, None, [])
         both = pb.Snapshot(configuration=pb.Configuration(voters=[1, 2], learners=[2]))
         assert "both voter and learner" in await refusal(ends, pb.InstallSnapshot(snapshot=both), [])
@@ -425,8 +393,6 @@ def test_a_stream_begins_with_its_announcement(tmp_path: Path) -> None:
             ends, codec.ANNOUNCEMENT.to_message(foreign), []
         )
         assert not ends.receiver.intakes
-
-    between(tmp_path, scenario)
 
 
 async def refusal(ends: Ends, announcement: pb.InstallSnapshot | None, chunks: list[pb.SnapshotChunk]) -> str:
@@ -446,8 +412,8 @@ async def refusal(ends: Ends, announcement: pb.InstallSnapshot | None, chunks: l
     raise AssertionError("the snapshot was installed")
 
 
-def test_a_follower_asks_for_a_read_index(tmp_path: Path) -> None:
-    async def scenario(ends: Ends) -> None:
+async def test_a_follower_asks_for_a_read_index(tmp_path: Path) -> None:
+    async with between(tmp_path) as ends:
         assert await ends.calls.read_index(2, 5.0) == 77
         with pytest.raises(PeerUnreachable):
             await ends.calls.read_index(3, 5.0)
@@ -457,11 +423,9 @@ def test_a_follower_asks_for_a_read_index(tmp_path: Path) -> None:
         with pytest.raises(PeerUnreachable):
             await ends.calls.read_index(2, 5.0)
 
-    between(tmp_path, scenario)
 
-
-def test_members_exchange_the_digests_of_their_states(tmp_path: Path) -> None:
-    async def scenario(ends: Ends) -> None:
+async def test_members_exchange_the_digests_of_their_states(tmp_path: Path) -> None:
+    async with between(tmp_path) as ends:
         assert await ends.calls.exchange(2, StateDigest(7, "1", b"of n1"), 5.0) == StateDigest(
             8, "1", b"of n2"
         )
@@ -470,5 +434,3 @@ def test_members_exchange_the_digests_of_their_states(tmp_path: Path) -> None:
         ends.sender.faults.change([("n1", "n2")], [], heal=False)
         with pytest.raises(PeerUnreachable):
             await ends.calls.exchange(2, StateDigest(), 5.0)
-
-    between(tmp_path, scenario)

@@ -26,14 +26,11 @@ class Swallowing:
 
 
 @pytest.mark.parametrize("reads", [True, False])
-def test_a_cancellation_is_not_lost_if_the_call_fails_at_the_same_time(reads: bool) -> None:
-    async def scenario() -> None:
-        call: Any = Swallowing()
-        stream: Stream[bytes, bytes] = Stream(call)
-        task = asyncio.create_task(stream.read() if reads else stream.write(b""))
-        await asyncio.sleep(0)
-        task.cancel()
-        await asyncio.wait([task])
-        assert task.cancelled()
-
-    asyncio.run(scenario())
+async def test_a_cancellation_is_not_lost_if_the_call_fails_at_the_same_time(reads: bool) -> None:
+    call: Any = Swallowing()
+    stream: Stream[bytes, bytes] = Stream(call)
+    task = asyncio.create_task(stream.read() if reads else stream.write(b""))
+    await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()

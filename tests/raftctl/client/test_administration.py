@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from typing import Any
 
@@ -13,7 +12,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import router as channel
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.admin_pb2 import TransferLeadershipRequest
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
 from tests.raftctl.harness.faults import Failure
 
@@ -22,39 +21,29 @@ pytestmark = pytest.mark.cluster(3)
 NEW = ("n4", "00000000000000d4", "127.0.0.1:9")
 
 
-def test_members_come_from_the_leader(cluster: Cluster) -> None:
+async def test_members_come_from_the_leader(cluster: Cluster) -> None:
     cluster.lead("n2")
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         found = await client.admin.members()
         assert (found.answered_by, found.leads, found.joint) == ("n2", True, False)
         assert [member.role for member in found.members] == ["voter"] * 3
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(1)
-def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: Cluster) -> None:
+async def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: Cluster) -> None:
     cluster.no_leader()
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         assert (await client.admin.members()).leads is False
 
-    with_client(cluster, use)
 
-
-def test_one_address_is_enough_to_find_the_leader(cluster: Cluster) -> None:
+async def test_one_address_is_enough_to_find_the_leader(cluster: Cluster) -> None:
     only = cluster.nodes["n3"]
-
-    async def use(_: AsyncClient) -> None:
-        async with AsyncClient(Endpoints((("", only.address),), cluster.token, CERTIFICATES)) as client:
-            found = await client.admin.members()
-            assert (found.answered_by, found.leads) == ("n1", True)
-
-    with_client(cluster, use)
+    async with AsyncClient(Endpoints((("", only.address),), cluster.token, CERTIFICATES)) as client:
+        found = await client.admin.members()
+        assert (found.answered_by, found.leads) == ("n1", True)
 
 
-def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Cluster) -> None:
+async def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Cluster) -> None:
     """The node was restarted at another port, and the client still knows the old address."""
     before = (("n2", "127.0.0.1:1"), ("n2", "127.0.0.1:2"))
 
@@ -64,61 +53,47 @@ def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Cluster)
             _, asked = await client.admin.ask_all_nodes()
             return asked, (await client.cluster_view()).silent
 
-    assert asyncio.run(silent()) == ((), ())
+    assert await silent() == ((), ())
     cluster.stop("n2")
-    assert asyncio.run(silent()) == (("n2",), ("n2",))
+    assert await silent() == (("n2",), ("n2",))
 
 
 @pytest.mark.cluster(1)
-def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: Cluster) -> None:
-    async def use() -> None:
-        endpoints = replace(
-            cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses)
-        )
-        async with AsyncClient(endpoints) as client:
-            view = await client.cluster_view()
-            assert (view.silent, view.degraded) == ((), False)
-
-    asyncio.run(use())
+async def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: Cluster) -> None:
+    endpoints = replace(cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses))
+    async with AsyncClient(endpoints) as client:
+        view = await client.cluster_view()
+        assert (view.silent, view.degraded) == ((), False)
 
 
-def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: Cluster) -> None:
+async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.failures["RemoveMember"] = [Failure("no_leader"), Failure("not_leader")]
     cluster.nodes["n1"].failures["RemoveMember"] += [Failure("change_pending")]
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.admin.remove_member("n3")
 
         assert (await client.admin.members()).member("n3") is None
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(1)
-def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Cluster) -> None:
+async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster, timeout_s=1.5) as client:
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
             await client.admin.add_member(*NEW)
-
-    with_client(cluster, use, timeout_s=1.5)
     assert sum(node.calls["AddMember"] for node in cluster.nodes.values()) > 1
 
 
 @pytest.mark.parametrize("code", ["invalid_change", "name_taken", "store_removed", "transfer_failed"])
 @pytest.mark.cluster(2)
-def test_a_final_error_of_a_change_is_raised_at_once(cluster: Cluster, code: str) -> None:
+async def test_a_final_error_of_a_change_is_raised_at_once(cluster: Cluster, code: str) -> None:
     cluster.nodes["n1"].always["TransferLeadership"] = Failure(code, "no")
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         with pytest.raises(errors.RaftdError, match=r"^no$") as caught:
             await client.admin.transfer_leadership()
         assert caught.value.code == code
-
-    with_client(cluster, use)
     assert sum(node.calls["TransferLeadership"] for node in cluster.nodes.values()) == 1
 
 
@@ -126,52 +101,41 @@ def test_a_final_error_of_a_change_is_raised_at_once(cluster: Cluster, code: str
     "failure", [Failure("outcome_unknown", after_applying=True), Failure("", after_applying=True)]
 )
 @pytest.mark.cluster(2)
-def test_a_change_whose_answer_is_lost_is_not_repeated(cluster: Cluster, failure: Failure) -> None:
+async def test_a_change_whose_answer_is_lost_is_not_repeated(cluster: Cluster, failure: Failure) -> None:
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         with pytest.raises(errors.OutcomeUnknown, match="the outcome is unknown") as caught:
             await client.admin.remove_member("n2")
         assert caught.value.try_ == "raftctl raft members"
-
-    with_client(cluster, use)
     assert sum(node.calls["RemoveMember"] for node in cluster.nodes.values()) == 1
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: Cluster) -> None:
+async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: Cluster) -> None:
     cluster.nodes["n1"].hangs.add("NodeInfo")
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.admin.remove_member("n3")
-
-    with_client(cluster, use)
     assert cluster.nodes["n1"].calls["RemoveMember"] == 0
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_change_without_a_quorum_raises_no_quorum(cluster: Cluster) -> None:
+async def test_a_change_without_a_quorum_raises_no_quorum(cluster: Cluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoQuorum, match="1 of 3 voters are up"):
             await client.admin.add_member(*NEW)
 
-    with_client(cluster, use, timeout_s=0.5)
 
-
-def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         assert (await client.admin.transfer_leadership("n3")).leader == "n3"
         found = await client.admin.transfer_leadership()
         assert found.leader in ("n1", "n2")
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(1)
-def test_the_last_try_of_a_change_has_time_for_its_answer(
+async def test_the_last_try_of_a_change_has_time_for_its_answer(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If a try timed out just because it began late, the error would say that the outcome is unknown."""
@@ -183,13 +147,11 @@ def test_the_last_try_of_a_change_has_time_for_its_answer(
             limits_s.append(timeout_s)
         return await ask(router, address, pick, request, 30.0)
 
-    async def use(client: AsyncClient) -> None:
+    monkeypatch.setattr(channel.Router, "ask", noting)
+    cluster.no_leader()
+    async with client_of(cluster) as client:
         with pytest.raises(errors.NoLeader):
             await client._router.call_once(
                 lambda s: s.admin.TransferLeadership, TransferLeadershipRequest(), 0.5, "look"
             )
-
-    monkeypatch.setattr(channel.Router, "ask", noting)
-    cluster.no_leader()
-    with_client(cluster, use)
     assert all(limit_s >= 1.0 for limit_s in limits_s[1:])

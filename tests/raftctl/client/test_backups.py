@@ -12,13 +12,12 @@ import pytest
 
 from raftctl import Client
 from raftctl.client import errors
-from raftctl.client.async_client import AsyncClient
 from raftctl.discovery.endpoints import Endpoints
 from raftd.backup.archive import check_backup, complete, create_backup, encode_about
 from raftd.errors import StorageError
 from tests.backup.test_archive import ABOUT, WHOLE, content
 from tests.kills import in_new_process, kill_before_each_change
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
 from tests.raftctl.harness.faults import Failure
 
@@ -28,31 +27,31 @@ def is_whole(path: Path) -> bool:
     return check_backup(path).about.cluster_id == f"{CLUSTER_ID:016x}"
 
 
-def make(cluster: Cluster, path: Path, *, force: bool = False) -> None:
-    async def use(client: AsyncClient) -> None:
+async def make(cluster: Cluster, path: Path, *, force: bool = False) -> None:
+    async with client_of(cluster) as client:
         await client.admin.backup(path, force=force)
-
-    with_client(cluster, use)
 
 
 @pytest.mark.cluster(3)
-def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(cluster: Cluster, tmp_path: Path) -> None:
-    make(cluster, tmp_path / "a.backup")
+async def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    await make(cluster, tmp_path / "a.backup")
     assert is_whole(tmp_path / "a.backup")
     assert (tmp_path / "a.backup").stat().st_mode & 0o777 == 0o600
     assert [node.name for node in cluster.nodes.values() if node.calls["Backup"]] in (["n2"], ["n3"])
 
 
 @pytest.mark.cluster(2)
-def test_another_node_is_asked_if_one_breaks_off(cluster: Cluster, tmp_path: Path) -> None:
+async def test_another_node_is_asked_if_one_breaks_off(cluster: Cluster, tmp_path: Path) -> None:
     cluster.nodes["n2"].always["Backup"] = Failure("unavailable", after_messages=1)
-    make(cluster, tmp_path / "a.backup")
+    await make(cluster, tmp_path / "a.backup")
     assert is_whole(tmp_path / "a.backup")
     assert [node.calls["Backup"] for node in cluster.nodes.values()] == [1, 1]
 
 
 @pytest.mark.parametrize("damaged", [False, True])
-def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
+async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
     cluster: Cluster, tmp_path: Path, damaged: bool
 ) -> None:
     if damaged:
@@ -61,7 +60,7 @@ def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
         cluster.refuse("Backup", Failure("unavailable", after_messages=1))
     (tmp_path / "a.backup").write_bytes(b"earlier")
     with pytest.raises(StorageError if damaged else errors.Unavailable):
-        make(cluster, tmp_path / "a.backup", force=True)
+        await make(cluster, tmp_path / "a.backup", force=True)
     assert [path.name for path in tmp_path.iterdir()] == ["a.backup"]
     assert (tmp_path / "a.backup").read_bytes() == b"earlier"
 
@@ -71,26 +70,26 @@ def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
     [b"", b"my thesis\n" * 100, content(encode_about(replace(ABOUT, cluster_id="00000000000000c2")))],
     ids=["empty", "text", "another cluster"],
 )
-def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
+async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
     cluster: Cluster, tmp_path: Path, before: bytes
 ) -> None:
     path = tmp_path / "thesis.tex"
     path.write_bytes(before)
     with pytest.raises(errors.Rejected, match="exists already"):
-        make(cluster, path)
+        await make(cluster, path)
     assert path.read_bytes() == before
-    make(cluster, path, force=True)
+    await make(cluster, path, force=True)
     assert is_whole(path)
     path.write_bytes(content(encode_about(ABOUT)))
-    make(cluster, path)
+    await make(cluster, path)
     assert is_whole(path)
 
 
-def test_a_pipe_is_never_replaced(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_pipe_is_never_replaced(cluster: Cluster, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     for force in (False, True):
         with pytest.raises((errors.Rejected, OSError)):
-            make(cluster, tmp_path / "pipe", force=force)
+            await make(cluster, tmp_path / "pipe", force=force)
     assert (tmp_path / "pipe").is_fifo()
 
 

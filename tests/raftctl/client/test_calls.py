@@ -32,7 +32,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
 from raftd.services import run_stream
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
@@ -358,19 +358,16 @@ def test_a_call_that_raises_system_exit_does_not_stop_the_client(
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
 
 
-def test_a_call_that_raises_stop_iteration_can_be_awaited(cluster: Cluster, slots: Functions) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_call_that_raises_stop_iteration_can_be_awaited(cluster: Cluster, slots: Functions) -> None:
+    async with client_of(cluster) as client:
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(RuntimeError, match="StopIteration"):
                 await client.call(next, iter(()))
 
-    with_client(cluster, use)
 
-
-def test_cancelling_the_await_cancels_the_call(cluster: Cluster, slots: Functions) -> None:
+async def test_cancelling_the_await_cancels_the_call(cluster: Cluster, slots: Functions) -> None:
     cluster.hold()
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         future = client.call(add, 1, 2)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
@@ -379,11 +376,9 @@ def test_cancelling_the_await_cancels_the_call(cluster: Cluster, slots: Function
         with pytest.raises(asyncio.CancelledError):
             await future
 
-    with_client(cluster, use)
 
-
-def test_a_future_can_be_awaited(cluster: Cluster, slots: Functions) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_future_can_be_awaited(cluster: Cluster, slots: Functions) -> None:
+    async with client_of(cluster) as client:
         assert await client.call(add, 1, 2) == 3
         futures = client.map(add, range(5), range(5))
         assert await client.gather(futures) == [0, 2, 4, 6, 8]
@@ -392,18 +387,16 @@ def test_a_future_can_be_awaited(cluster: Cluster, slots: Functions) -> None:
         with pytest.raises(ValueError, match="no"):
             await client.call(fail, "no")
 
-    with_client(cluster, use)
 
-
-def test_waiting_on_the_loop_that_receives_the_result_is_refused(cluster: Cluster, slots: Functions) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_waiting_on_the_loop_that_receives_the_result_is_refused(
+    cluster: Cluster, slots: Functions
+) -> None:
+    async with client_of(cluster) as client:
         future = client.call(add, 1, 2)
         with pytest.raises(RuntimeError, match="await the future"):
             future.result()
         assert await future == 3
         assert future.result() == 3
-
-    with_client(cluster, use)
 
 
 def test_a_callback_can_use_the_client(client: Client) -> None:
@@ -689,24 +682,19 @@ def test_received_bytes_count_as_an_answer(cluster: Cluster, slots: Functions) -
         assert client.call(bytes, size).result(DEADLINE_S) == bytes(size)
 
 
-def test_each_submission_keeps_its_own_timeout(cluster: Cluster) -> None:
+async def test_each_submission_keeps_its_own_timeout(cluster: Cluster) -> None:
     """All of them share one timer."""
-
-    async def use() -> None:
-        async with AsyncClient(cluster.endpoints) as client:
-            cluster.nodes["n1"].hangs.add("Submit")
-            message = message_of(Submission("noop"))
-            long, middle, short = (
-                asyncio.create_task(client.calls.submit([message], timeout_s))
-                for timeout_s in (3_600, 0.2, 0.05)
-            )
-            for task in (short, middle):
-                with pytest.raises(errors.Unavailable):
-                    await asyncio.wait_for(task, DEADLINE_S)
-            assert not long.done()
-        assert isinstance((await long)[0], errors.ClientClosed)
-
-    asyncio.run(use())
+    async with AsyncClient(cluster.endpoints) as client:
+        cluster.nodes["n1"].hangs.add("Submit")
+        message = message_of(Submission("noop"))
+        long, middle, short = (
+            asyncio.create_task(client.calls.submit([message], timeout_s)) for timeout_s in (3_600, 0.2, 0.05)
+        )
+        for task in (short, middle):
+            with pytest.raises(errors.Unavailable):
+                await asyncio.wait_for(task, DEADLINE_S)
+        assert not long.done()
+    assert isinstance((await long)[0], errors.ClientClosed)
 
 
 def test_a_large_call_fails_when_the_disks_are_full(cluster: Cluster) -> None:
@@ -776,24 +764,18 @@ def test_closing_fails_calls_whose_results_are_being_downloaded(cluster: Cluster
         future.result(DEADLINE_S)
 
 
-def test_an_idle_stream_is_closed(
+async def test_an_idle_stream_is_closed(
     cluster: Cluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "LINGER_S", 0.05)
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         assert await client.call(add, 1, 2) == 3
         await eventually(lambda: cluster.connected() == 0, DEADLINE_S, "it is closed")
         assert await client.call(add, 1, 2) == 3
 
-    with_client(cluster, use)
 
-
-def test_without_calls_there_is_no_thread_for_futures(cluster: Cluster) -> None:
+async def test_without_calls_there_is_no_thread_for_futures(cluster: Cluster) -> None:
     before = set(threading.enumerate())  # a thread of an earlier test may still be ending
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.status()
         assert "raftctl-futures" not in [thread.name for thread in set(threading.enumerate()) - before]
-
-    with_client(cluster, use)

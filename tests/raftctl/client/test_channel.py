@@ -24,7 +24,7 @@ from raftctl.discovery.endpoints import NO_FILES, Endpoints
 from raftd.errors import HANDLER_FAILED, ExitCode
 from raftd.pb.admin_pb2 import Cut
 from raftd.security import encryption
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import eventually, free_port
@@ -46,21 +46,18 @@ def asked(cluster: Cluster, method: str) -> dict[str, int]:
 
 
 @pytest.mark.cluster(3)
-def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: Cluster) -> None:
+async def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: Cluster) -> None:
     cluster.lead("n3")
     for name in ("n1", "n2"):
         cluster.nodes[name].always["Cancel"] = not_leader(cluster)
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await request(client)
         assert asked(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 1}
         await request(client)
         assert asked(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 2}
 
-    with_client(cluster, use)
 
-
-def test_a_slow_connection_succeeds_at_the_first_try(cluster: Cluster) -> None:
+async def test_a_slow_connection_succeeds_at_the_first_try(cluster: Cluster) -> None:
     host, _, port = cluster.nodes["n1"].address.rpartition(":")
 
     async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, hold_s: float) -> None:
@@ -78,98 +75,81 @@ def test_a_slow_connection_succeeds_at_the_first_try(cluster: Cluster) -> None:
         inner, outer = await asyncio.open_connection(host, int(port))
         await asyncio.gather(carry(reader, outer, 0.0), carry(inner, writer, 0.3), return_exceptions=True)
 
-    async def use() -> None:
-        async with await asyncio.start_server(meet, "127.0.0.1", 0) as slow:
-            address = f"127.0.0.1:{slow.sockets[0].getsockname()[1]}"
-            async with AsyncClient(Endpoints((("n1", address),), cluster.token, CERTIFICATES)) as client:
-                assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
-
-    asyncio.run(use())
+    async with await asyncio.start_server(meet, "127.0.0.1", 0) as slow:
+        address = f"127.0.0.1:{slow.sockets[0].getsockname()[1]}"
+        async with AsyncClient(Endpoints((("n1", address),), cluster.token, CERTIFICATES)) as client:
+            assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
 
 
 @pytest.mark.cluster(3)
-def test_an_unknown_leader_is_asked_for_the_members(cluster: Cluster) -> None:
+async def test_an_unknown_leader_is_asked_for_the_members(cluster: Cluster) -> None:
     """If a node names a leader that the client does not know, the cluster has new members.
 
     The client must ask for the list of all members, because the nodes that it knows may be removed soon.
     """
     cluster.nodes["n2"].failures["Cancel"] = [not_leader(cluster)]
     first = Endpoints((("n2", cluster.nodes["n2"].address),), cluster.token, CERTIFICATES)
-
-    async def use() -> None:
-        async with AsyncClient(first) as client:
-            await request(client)
-            assert len(client._router.nodes.addresses) == 3
-            assert cluster.asked("Members") == 1
-
-    asyncio.run(use())
+    async with AsyncClient(first) as client:
+        await request(client)
+        assert len(client._router.nodes.addresses) == 3
+        assert cluster.asked("Members") == 1
 
 
 @pytest.mark.cluster(3)
-def test_a_long_lived_client_learns_new_members(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_long_lived_client_learns_new_members(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The client knows only the first node of the cluster, which leads until it is removed."""
     first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
-
-    async def use() -> None:
-        async with AsyncClient(first) as client:
-            await request(client)
-            assert sum(asked(cluster, "Members").values()) == 0, (
-                "a client with one request does not ask for the members"
-            )
-            monkeypatch.setattr(limits, "REFRESH_EVERY_S", 0.0)
-            await request(client)
-            monkeypatch.undo()
-            await request(client)
-            assert sum(asked(cluster, "Members").values()) == 1
-            cluster.stop("n1")
-            cluster.lead("n3")
-            await request(client)
-
-    asyncio.run(use())
+    async with AsyncClient(first) as client:
+        await request(client)
+        assert sum(asked(cluster, "Members").values()) == 0, (
+            "a client with one request does not ask for the members"
+        )
+        monkeypatch.setattr(limits, "REFRESH_EVERY_S", 0.0)
+        await request(client)
+        monkeypatch.undo()
+        await request(client)
+        assert sum(asked(cluster, "Members").values()) == 1
+        cluster.stop("n1")
+        cluster.lead("n3")
+        await request(client)
 
 
 @pytest.mark.cluster(2)
-def test_a_node_is_found_at_its_new_address(cluster: Cluster) -> None:
+async def test_a_node_is_found_at_its_new_address(cluster: Cluster) -> None:
     """A local node gets another port if a program has taken its own while it was stopped."""
     known = Endpoints(
         (("n1", f"127.0.0.1:{free_port()}"), ("n2", cluster.nodes["n2"].address)), cluster.token, CERTIFICATES
     )
-
-    async def use() -> None:
-        async with AsyncClient(known) as client:
-            client._router.nodes.learn("n1", cluster.nodes["n1"].address)
-            with pytest.raises(errors.NodeUnreachable):
-                await client.admin.node_info("n1", timeout_s=1.0)
-            assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
-
-    asyncio.run(use())
+    async with AsyncClient(known) as client:
+        client._router.nodes.learn("n1", cluster.nodes["n1"].address)
+        with pytest.raises(errors.NodeUnreachable):
+            await client.admin.node_info("n1", timeout_s=1.0)
+        assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
 
 
 @pytest.mark.cluster(3)
-def test_a_client_that_only_makes_calls_learns_new_members(
+async def test_a_client_that_only_makes_calls_learns_new_members(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All calls use one stream to one node. The client must learn the members before that node is removed."""
     monkeypatch.setattr(limits, "ASK_OTHER_S", 0.0)
     first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
-
-    async def use() -> None:
-        async with AsyncClient(first) as client:
-            first_call = client.call(len, "abc")
-            await eventually(lambda: first_call.task_id is not None, 20, "n1 accepts the first call")
-            cluster.end("t1")
-            await eventually(lambda: len(client._router.nodes.addresses) == 3, 20, "the members are known")
-            cluster.stop("n1")
-            cluster.lead("n3")
-            second = client.call(len, "abcd")
-            await eventually(lambda: second.task_id is not None, 20, "n3 accepts the second call")
-
-    asyncio.run(use())
+    async with AsyncClient(first) as client:
+        first_call = client.call(len, "abc")
+        await eventually(lambda: first_call.task_id is not None, 20, "n1 accepts the first call")
+        cluster.end("t1")
+        await eventually(lambda: len(client._router.nodes.addresses) == 3, 20, "the members are known")
+        cluster.stop("n1")
+        cluster.lead("n3")
+        second = client.call(len, "abcd")
+        await eventually(lambda: second.task_id is not None, 20, "n3 accepts the second call")
 
 
 @pytest.mark.cluster(3)
-def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         with pytest.raises(errors.BlobNotFound):
             await client.blob_get("0" * 64, timeout_s=5.0)
         cluster.stop("n3")
@@ -179,14 +159,11 @@ def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: Cluster) -
         with pytest.raises(errors.BlobNotFound):
             await client.blob_get("0" * 64, timeout_s=5.0)
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(3)
-def test_a_removed_node_is_forgotten(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_removed_node_is_forgotten(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REFRESH_EVERY_S", 0.0)
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         cluster.stop("n3")
         assert (await client.cluster_view()).silent == ("n3",)
         assert (await client.cluster_view()).silent == ("n3",), "it is a member, but down"
@@ -194,50 +171,42 @@ def test_a_removed_node_is_forgotten(cluster: Cluster, monkeypatch: pytest.Monke
         await client.status()
         assert not (await client.cluster_view()).degraded
 
-    with_client(cluster, use)
 
-
-def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: Cluster) -> None:
+async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: Cluster) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         accepted = await client.submit(NOOP)
         assert accepted.duplicate
         assert list(cluster.tasks) == [accepted.task_id]
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(2)
-def test_a_node_that_hangs_uses_only_part_of_the_timeout(
+async def test_a_node_that_hangs_uses_only_part_of_the_timeout(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FIRST_TRY_S", 0.2)
     cluster.nodes["n1"].hangs.add("Cancel")
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await request(client)
         count = cluster.nodes["n1"].calls["Cancel"]
         monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)  # so that n2 cannot be too slow on a busy machine
         await request(client)
         assert cluster.nodes["n1"].calls["Cancel"] == count > 0, "nodes that did not answer are asked last"
 
-    with_client(cluster, use)
-
 
 @pytest.mark.usefixtures("_hanging")
 @pytest.mark.parametrize("was_heard", [False, True])
 @pytest.mark.cluster(3)
-def test_a_paused_node_is_not_waited_for(cluster: Cluster, was_heard: bool) -> None:
+async def test_a_paused_node_is_not_waited_for(cluster: Cluster, was_heard: bool) -> None:
     """The client must test whether a node answers before it sends a request.
 
     The paused node is the first in the list, and still accepts connections. It would use up the timeout, and could
     execute the request when it resumes.
     """
     cluster.lead("n2")
-
-    async def use(client: AsyncClient) -> None:
+    # If the node has answered before, the client tries it once more, because it may only be slow.
+    async with client_of(cluster, timeout_s=limits.FIRST_TRY_S * (2 if was_heard else 1)) as client:
         if was_heard:
             assert (await client.admin.node_info("n1")).name == "n1"
         cluster.pause("n1")
@@ -247,13 +216,10 @@ def test_a_paused_node_is_not_waited_for(cluster: Cluster, was_heard: bool) -> N
         assert asked(cluster, "Submit")["n1"] == 0
         assert asked(cluster, "TransferLeadership")["n1"] == 0
 
-    # If the node has answered before, the client tries it once more, because it may only be slow.
-    with_client(cluster, use, timeout_s=limits.FIRST_TRY_S * (2 if was_heard else 1))
-
 
 @pytest.mark.usefixtures("_hanging")
 @pytest.mark.cluster(2)
-def test_blobs_are_transferred_while_a_node_is_paused(cluster: Cluster) -> None:
+async def test_blobs_are_transferred_while_a_node_is_paused(cluster: Cluster) -> None:
     cluster.lead("n2")
     cluster.pause("n1")
 
@@ -270,47 +236,43 @@ def test_blobs_are_transferred_while_a_node_is_paused(cluster: Cluster) -> None:
         assert [chunk.data async for chunk in client.logs("t1")] == [b"a line\n"]
 
     for use in (put, get, logs):  # each with a new client
-        with_client(cluster, use)
+        async with client_of(cluster) as client:
+            await use(client)
 
 
-def test_a_blob_that_makes_progress_does_not_time_out(cluster: Cluster) -> None:
+async def test_a_blob_that_makes_progress_does_not_time_out(cluster: Cluster) -> None:
     cluster.nodes["n1"].delays_s.update(BlobPut=0.1, BlobGet=0.1)
     data = b"x" * 18 * FRAME_BYTES
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster, timeout_s=1.5) as client:
         stored = await client.blob_put(data)
         assert await client.blob_get(stored.digest) == data
 
-    with_client(cluster, use, timeout_s=1.5)
-
 
 @pytest.mark.parametrize("status", [grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN])
-def test_transfers_are_repeated_after_a_failure_of_grpc_itself(
+async def test_transfers_are_repeated_after_a_failure_of_grpc_itself(
     cluster: Cluster, status: grpc.StatusCode
 ) -> None:
     broken = Failure("", "Internal error from Core", status)
     for node in cluster.nodes.values():
         node.failures.update(BlobPut=[broken], BlobGet=[broken, replace(broken, after_applying=True)])
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         stored = await client.blob_put(b"x" * 600_000)
         assert await client.blob_get(stored.digest) == b"x" * 600_000
-
-    with_client(cluster, use)
 
 
 async def upload(client: AsyncClient) -> None:
     await client.blob_put(b"x" * 600_000)
 
 
-def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: Cluster) -> None:
+async def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: Cluster) -> None:
     cluster.nodes["n1"].failures["BlobPut"] = [Failure("", HANDLER_FAILED, grpc.StatusCode.INTERNAL)]
     with pytest.raises(errors.RaftdError, match=HANDLER_FAILED):
-        with_client(cluster, upload)
+        async with client_of(cluster) as client:
+            await upload(client)
 
 
 @pytest.mark.cluster(3)
-def test_an_upload_is_repeated_if_its_last_step_fails(
+async def test_an_upload_is_repeated_if_its_last_step_fails(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A test cannot break the connection at exactly this moment, so it raises the error that gRPC raises then.
@@ -322,58 +284,48 @@ def test_an_upload_is_repeated_if_its_last_step_fails(
 
     monkeypatch.setattr("grpc.aio._call.StreamUnaryCall.done_writing", fail_once)
     cluster.lead("n2")
-    with_client(cluster, upload)
+    async with client_of(cluster) as client:
+        await upload(client)
     assert list(cluster.blobs.values()) == [b"x" * 600_000]
 
 
-def test_a_late_election_is_waited_for(cluster: Cluster) -> None:
+async def test_a_late_election_is_waited_for(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.failures["Submit"] = [Failure("no_leader")] * 3
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         assert (await client.submit(NOOP)).task_id == "t1"
-
-    with_client(cluster, use)
 
 
 @pytest.mark.cluster(2)
-def test_a_final_error_is_raised_at_once(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_final_error_is_raised_at_once(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         with pytest.raises(errors.UnknownKind) as raised:
             await client.submit(Submission("no-such-kind"))
         assert raised.value.exit_code is ExitCode.USAGE
         with pytest.raises(errors.TaskNotFound):
             await client.task("t99")
-
-    with_client(cluster, use)
     assert sum(asked(cluster, "Submit").values()) == 1
     assert sum(asked(cluster, "Get").values()) == 1
 
 
 @pytest.mark.cluster(2)
-def test_after_a_wrong_token_no_other_node_is_tried(cluster: Cluster) -> None:
-    async def main() -> None:
-        stranger = Endpoints(cluster.endpoints.addresses, "not-the-token", CERTIFICATES)
-        async with AsyncClient(stranger) as client:
-            with pytest.raises(errors.Unauthenticated):
-                await client.submit(NOOP)
-
-    asyncio.run(main())
+async def test_after_a_wrong_token_no_other_node_is_tried(cluster: Cluster) -> None:
+    stranger = Endpoints(cluster.endpoints.addresses, "not-the-token", CERTIFICATES)
+    async with AsyncClient(stranger) as client:
+        with pytest.raises(errors.Unauthenticated):
+            await client.submit(NOOP)
     assert sum(node.calls.total() for node in cluster.nodes.values()) == 1
     assert not cluster.tasks
 
 
 @pytest.mark.cluster(2)
-def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Cluster) -> None:
+async def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.always["BlobPut"] = Failure("disk_full", "no space", grpc.StatusCode.UNAVAILABLE)
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster, timeout_s=600) as client:
         with pytest.raises(errors.DiskFull):
             await client.blob_put(b"data")
         assert [node.calls["BlobPut"] for node in cluster.nodes.values()] == [1, 1]
-
-    with_client(cluster, use, timeout_s=600)
 
 
 @pytest.mark.parametrize(
@@ -384,73 +336,61 @@ def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Cluster) -> No
     ],
 )
 @pytest.mark.cluster(3)
-def test_if_disks_are_full_the_error_names_the_nodes(
+async def test_if_disks_are_full_the_error_names_the_nodes(
     cluster: Cluster, full: tuple[str, ...], message: str
 ) -> None:
     cluster.no_leader()
     for name in full:
         cluster.nodes[name].lie("NodeInfo", disk_full=True)
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.Unavailable) as raised:
             await client.submit(NOOP)
         assert raised.value.message == message
         assert isinstance(raised.value, errors.DiskFull) is (len(full) > 1)
 
-    with_client(cluster, use, timeout_s=0.5)
 
-
-def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: Cluster) -> None:
+async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: Cluster) -> None:
     cluster.no_leader()
     cluster.nodes["n1"].lie("NodeInfo", cuts=[Cut(from_node="n1", to_node="n2")])
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoLeader) as raised:
             await client.submit(NOOP)
         assert "1 of 1 voters are up" in raised.value.message
         assert raised.value.try_ == "raftctl heal"
 
-    with_client(cluster, use, timeout_s=0.5)
-
 
 @pytest.mark.cluster(2)
-def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: Cluster) -> None:
+async def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: Cluster) -> None:
     cluster.stop(*cluster.nodes)
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster, timeout_s=0.3) as client:
         with pytest.raises(errors.NodeUnreachable) as raised:
             await client.submit(NOOP)
         assert raised.value.message == "no node answers (2 asked)"
         assert raised.value.try_ == "raftctl cluster start"
 
-    with_client(cluster, use, timeout_s=0.3)
 
-
-def test_submissions_that_come_together_travel_together(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_submissions_that_come_together_travel_together(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         answers = await asyncio.gather(*(client.submit(NOOP) for _ in range(200)))
         assert len({accepted.task_id for accepted in answers}) == 200
         assert sum(cluster.batches) == 200
         assert len(cluster.batches) <= 3
 
-    with_client(cluster, use)
 
+async def test_callers_that_submit_again_after_each_answer_share_their_requests(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
 
-def test_callers_that_submit_again_after_each_answer_share_their_requests(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
         async def submit_often() -> None:
             for _ in range(5):
                 await client.submit(NOOP)
 
         await asyncio.gather(*(submit_often() for _ in range(20)))
-
-    with_client(cluster, use)
     # One answer wakes all callers. The first one must not send its next request alone, and let the others wait.
     assert cluster.batches == [20] * 5
 
 
-def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         batch = [NOOP, Submission("nonsense"), Submission("noop", priority=1 << 40), NOOP]
         good, bad, unfit, fine = await client.submit_many(batch)
         assert isinstance(bad, errors.UnknownKind)
@@ -458,11 +398,9 @@ def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: Cluster) -> 
         assert not isinstance(good, Exception)
         assert not isinstance(fine, Exception)
 
-    with_client(cluster, use)
 
-
-def test_a_priority_is_changed_for_each_id_or_refused(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_priority_is_changed_for_each_id_or_refused(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         await client.submit_many([NOOP] * 2)
         cluster.end("t2")
         changed, ended = await client.set_priority("t1", "t2", priority=-4)
@@ -472,25 +410,22 @@ def test_a_priority_is_changed_for_each_id_or_refused(cluster: Cluster) -> None:
         with pytest.raises(errors.InvalidRequest, match=str(1 << 40)):
             await client.set_priority("t1", priority=1 << 40)
 
-    with_client(cluster, use)
 
-
-def test_lists_come_page_by_page(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lists_come_page_by_page(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.client.async_client.PAGE_COUNT", 10)
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.submit_many([NOOP] * 25)
         assert [task.task_id async for task in client.tasks()] == [f"t{n}" for n in range(1, 26)]
         assert sum(asked(cluster, "List").values()) == 3
         assert [task.task_id async for task in client.tasks(limit=12)] == [f"t{n}" for n in range(1, 13)]
 
-    with_client(cluster, use)
 
-
-def test_tasks_are_listed_by_their_ids_in_one_call(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tasks_are_listed_by_their_ids_in_one_call(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raftctl.client.async_client.PAGE_COUNT", 2)
+    async with client_of(cluster) as client:
 
-    async def use(client: AsyncClient) -> None:
         async def listed(*ids: str) -> list[str]:
             return [task.task_id async for task in client.tasks(task_ids=ids)]
 
@@ -499,8 +434,6 @@ def test_tasks_are_listed_by_their_ids_in_one_call(cluster: Cluster, monkeypatch
         assert await listed() == []
         assert sum(asked(cluster, "List").values()) == 1
         assert await listed("t9", "t1", "t5") == ["t1", "t5", "t9"]
-
-    with_client(cluster, use)
 
 
 def test_each_error_code_keeps_its_exit_code() -> None:
@@ -538,26 +471,23 @@ def test_the_most_useful_failure_is_reported() -> None:
     assert more_useful(torn, leaderless) is torn
 
 
-def test_every_try_says_how_old_the_request_id_is_by_then(
+async def test_every_try_says_how_old_the_request_id_is_by_then(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
     elapsed = iter(range(1_000_000, 9_000_000, 60_000))
     monkeypatch.setattr(requests, "_elapsed_ms", lambda: next(elapsed))
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.submit(NOOP)
         await client.submit(Submission("noop", request_id="nightly"))
-
-    with_client(cluster, use)
     sent = [request.submissions[0] for request in cluster.requests("Submit")]
     assert [one.request_age_ms for one in sent[:2]] == [60_000, 120_000]
     assert [one.HasField("request_age_ms") for one in sent[2:]] == [False]
 
 
 @pytest.mark.cluster(3)
-def test_without_a_quorum_no_lost_node_is_suggested(cluster: Cluster) -> None:
+async def test_without_a_quorum_no_lost_node_is_suggested(cluster: Cluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
 
@@ -565,18 +495,17 @@ def test_without_a_quorum_no_lost_node_is_suggested(cluster: Cluster) -> None:
         async with AsyncClient(replace(cluster.endpoints, absent=lambda: absent)) as client:
             return await client.admin.why_no_leader()
 
-    assert asyncio.run(problem(n2=NO_FILES, n3="down")).try_ == "raftctl node start n3"
-    lost = asyncio.run(problem(n2=NO_FILES, n3=NO_FILES))
+    assert (await problem(n2=NO_FILES, n3="down")).try_ == "raftctl node start n3"
+    lost = await problem(n2=NO_FILES, n3=NO_FILES)
     assert "the files of n2, n3 are lost, and a lost majority cannot be replaced" in lost.message
     assert "raftctl cluster recover farm --into FILE" in lost.try_
 
 
 @pytest.mark.cluster(3)
-def test_an_unknown_outcome_also_names_what_is_missing(cluster: Cluster) -> None:
+async def test_an_unknown_outcome_also_names_what_is_missing(cluster: Cluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         found = await diagnosis.explain(client._router, errors.OutcomeUnknown("leadership was lost"))
         assert isinstance(found, errors.OutcomeUnknown)
         assert found.message == (
@@ -584,26 +513,22 @@ def test_an_unknown_outcome_also_names_what_is_missing(cluster: Cluster) -> None
         )
         assert found.try_ == "raftctl node start n2"
 
-    with_client(cluster, use)
 
-
-def test_a_task_on_a_worker_stores_and_reads_blobs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_task_on_a_worker_stores_and_reads_blobs(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The task knows only the worker's address, but only members store blobs. So its client must find one."""
     worker = cluster.start_worker("w1")
     cluster.submit()
     for name, value in cluster.start("t1", on="w1").credentials.items():
         monkeypatch.setenv(name, value)
-
-    async def use() -> None:
-        for data in (b"small", b"x" * FRAME_BYTES):
-            async with AsyncClient() as client:
-                digest = (await client.blob_put(data)).digest
-            async with AsyncClient() as client:
-                assert await client.blob_get(digest) == data
-        assert worker.calls["NodeInfo"]
-        assert worker.calls["BlobPut"] == worker.calls["BlobGet"] == 0
-
-    asyncio.run(use())
+    for data in (b"small", b"x" * FRAME_BYTES):
+        async with AsyncClient() as client:
+            digest = (await client.blob_put(data)).digest
+        async with AsyncClient() as client:
+            assert await client.blob_get(digest) == data
+    assert worker.calls["NodeInfo"]
+    assert worker.calls["BlobPut"] == worker.calls["BlobGet"] == 0
 
 
 def test_grpc_prints_nothing_between_the_output_of_programs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -627,7 +552,7 @@ def test_grpc_prints_nothing_between_the_output_of_programs(monkeypatch: pytest.
     assert look() == ("", None)
 
 
-def test_an_accepted_task_is_returned_even_if_the_client_is_closed_at_that_moment(
+async def test_an_accepted_task_is_returned_even_if_the_client_is_closed_at_that_moment(
     cluster: Cluster,
 ) -> None:
     """After the answer, the client begins to connect for the output. The caller must still learn the id of its task."""
@@ -637,8 +562,5 @@ def test_an_accepted_task_is_returned_even_if_the_client_is_closed_at_that_momen
             self._router._closed = True
             return accepted
 
-    async def scenario() -> str:
-        async with ClosedAfterAnswer(cluster.endpoints) as client:
-            return (await client.submit(Submission("noop", complete_output=True))).task_id
-
-    assert asyncio.run(scenario()) == "t1"
+    async with ClosedAfterAnswer(cluster.endpoints) as client:
+        assert (await client.submit(Submission("noop", complete_output=True))).task_id == "t1"

@@ -7,18 +7,15 @@ import asyncio
 import pytest
 
 from raftctl.client import errors
-from raftctl.client.async_client import AsyncClient
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 
 
-def test_a_single_node_that_is_down_is_an_error(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_single_node_that_is_down_is_an_error(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         reads = client.from_follower()
         assert (await reads.status()).leader == "n1"
         cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable, match="does not answer"):
             async with asyncio.timeout(30):
                 await reads.status()
-
-    with_client(cluster, use)

@@ -5,12 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raftctl.client import errors
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ArrayRange, AttemptOutcome, Submission
 from raftctl.client.reads.history import AttemptRow
 from raftctl.client.sync_client import Client
 from raftd.services import attempt_list
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 
 pytestmark = pytest.mark.cluster(2)
@@ -31,8 +30,8 @@ def ran(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return cluster
 
 
-def test_the_history_is_read_from_a_follower(ran: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_the_history_is_read_from_a_follower(ran: Cluster) -> None:
+    async with client_of(ran) as client:
         found = await client.attempts()
         lost, again, single = (found.row(number) for number in range(len(found)))
         first, running = (await client.task("t1")).attempts[0], AttemptOutcome.RUNNING
@@ -43,18 +42,13 @@ def test_the_history_is_read_from_a_follower(ran: Cluster) -> None:
             "t1025", 1, "n2", 1, single.started_at_ms, None, running, None, None, "noop"
         )
         assert found.next_index == ran.index + 1
-
-    with_client(ran, use)
     assert ran.nodes["n1"].calls["ListAttempts"] == 0, "n1 leads"
 
 
-def test_another_node_sends_the_history_if_one_does_not_answer(ran: Cluster) -> None:
+async def test_another_node_sends_the_history_if_one_does_not_answer(ran: Cluster) -> None:
     ran.stop("n2")
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(ran) as client:
         assert len(await client.attempts()) == 3
         ran.stop("n1")
         with pytest.raises(errors.NodeUnreachable):
             await client.attempts(timeout_s=0.1)
-
-    with_client(ran, use)

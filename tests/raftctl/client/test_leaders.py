@@ -13,7 +13,7 @@ from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.routing import limits
 from raftd.pb.admin_pb2 import WatchMembersRequest
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 from tests.support import eventually
 
@@ -41,13 +41,12 @@ async def watch(client: AsyncClient) -> object:
 
 @pytest.mark.parametrize("use", [submit, call, read, watch])
 @pytest.mark.cluster(2)
-def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
+async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
 ) -> None:
     # The test would time out if the client waited for the silent leader.
     monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)
-
-    async def scenario(client: AsyncClient) -> None:
+    async with client_of(cluster, timeout_s=60.0) as client:
         await submit(client)
         await call(client)  # so that a stream for further calls is open
         cluster.pause("n1")
@@ -56,16 +55,15 @@ def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
         cluster.lead("n2")
         await asyncio.wait_for(answer, 30)
 
-    with_client(cluster, scenario, timeout_s=60.0)
-
 
 @pytest.mark.cluster(2)
-def test_a_slow_leader_gets_each_request_only_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_leader_gets_each_request_only_once(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)
     monkeypatch.setattr(limits, "ELECTION_S", 60.0)
     cluster.nodes["n1"].hangs.add("Get")
-
-    async def scenario(client: AsyncClient) -> None:
+    async with client_of(cluster, timeout_s=60.0) as client:
         reading = asyncio.ensure_future(read(client))
         await eventually(lambda: cluster.asked("WatchMembers"), 30, "another node is asked")
         new = cluster.start_node("n3")
@@ -74,11 +72,9 @@ def test_a_slow_leader_gets_each_request_only_once(cluster: Cluster, monkeypatch
         assert (cluster.asked("Get"), cluster.asked("WatchMembers")) == (1, 1)
         reading.cancel()
 
-    with_client(cluster, scenario, timeout_s=60.0)
-
 
 @pytest.mark.cluster(2)
-def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ELECTION_S", 60.0)  # on a busy machine, the first answer takes some time
     monkeypatch.setattr(limits, "SILENCE_S", 0.02)
     silent_count = 0
@@ -89,8 +85,7 @@ def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.Mo
         silent_count += 1
 
     monkeypatch.setattr(WaitingNotice, "check", check)
-
-    async def scenario(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await submit(client)
         job = await client.submit(Submission("noop", array=ArrayRange(0, 1)))
         await call(client)
@@ -112,13 +107,10 @@ def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.Mo
         for wait in waits:
             wait.cancel()
 
-    with_client(cluster, scenario)
 
-
-def test_a_cancellation_is_not_lost_while_a_stream_is_closed(cluster: Cluster) -> None:
+async def test_a_cancellation_is_not_lost_while_a_stream_is_closed(cluster: Cluster) -> None:
     """The search for a new leader would go on, and `close` of the client would wait for it forever."""
-
-    async def scenario(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         address = cluster.nodes["n1"].address
         stream = client._router.stream(address, lambda s: s.admin.WatchMembers, WatchMembersRequest(), 0.0)
         assert await anext(stream) is None, "a read is under way"
@@ -127,5 +119,3 @@ def test_a_cancellation_is_not_lost_while_a_stream_is_closed(cluster: Cluster) -
         assert closing.cancel()
         await asyncio.wait([closing])
         assert closing.cancelled()
-
-    with_client(cluster, scenario)

@@ -10,7 +10,7 @@ from grpc import ChannelConnectivity
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import eventually
@@ -74,8 +74,8 @@ def test_every_request_is_known_here() -> None:
 
 
 @pytest.mark.cluster(2)
-def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         for name, send in SENT_ONCE.items():
             method = f"Blob{name}" if name in ("Name", "Remove") else name
             cluster.refuse(method, Failure("", "connection reset"))
@@ -83,14 +83,13 @@ def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: Cluster) -> N
                 await send(client)
             assert cluster.asked(method) == 1, method
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(3)
-def test_a_change_goes_to_another_node_if_the_first_one_refuses_the_connection(cluster: Cluster) -> None:
+async def test_a_change_goes_to_another_node_if_the_first_one_refuses_the_connection(
+    cluster: Cluster,
+) -> None:
     """The node has answered a moment ago, so the client does not check it first."""
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.admin.settings()
         cluster.stop("n1")
         cluster.lead("n2")
@@ -98,5 +97,3 @@ def test_a_change_goes_to_another_node_if_the_first_one_refuses_the_connection(c
         await eventually(lambda: channel.get_state() is not ChannelConnectivity.READY, 30, "it is closed")
         await client.admin.set_settings({"max_queue": 7})
         assert cluster.asked("SetSettings") == 1
-
-    with_client(cluster, use)

@@ -14,7 +14,7 @@ from raftctl.client.nodes import RaftEvent
 from raftctl.client.reads import raft_watching
 from raftctl.client.routing.survey import shift_between
 from raftd.pb import admin_pb2 as pb
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import eventually
@@ -30,7 +30,7 @@ def test_a_clock_is_moved_only_if_it_differs(shown_ms: float, shift_ms: float) -
 
 
 @pytest.mark.cluster(3)
-def test_the_events_of_all_nodes_are_sorted_by_time(cluster: Cluster) -> None:
+async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: Cluster) -> None:
     """The clock of n2 is an hour ahead. n3 is down."""
     now_us = time.time_ns() // 1000
     ahead_us = now_us + 3_600_000_000
@@ -40,8 +40,7 @@ def test_the_events_of_all_nodes_are_sorted_by_time(cluster: Cluster) -> None:
     cluster.nodes["n1"].lie("WatchRaft", events=[first, third])
     cluster.nodes["n2"].lie("WatchRaft", events=[second], now_us=ahead_us, since_us=ahead_us)
     cluster.stop("n3")
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         async with aclosing(client.admin.watch_raft(follow=False)) as updates:
             (update,) = [update async for update in updates]
         assert [(event.node, event.message) for event in update.events] == [
@@ -52,11 +51,9 @@ def test_the_events_of_all_nodes_are_sorted_by_time(cluster: Cluster) -> None:
         assert update.silent == {"n3": "n3 cannot be reached"}
         assert update.known_since_ms.keys() == {"n2"}, "the others have lost nothing"
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(3)
-def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
+async def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raft_watching, "RECONNECT_PAUSE_S", 0.02)
@@ -73,7 +70,7 @@ def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
                 seen.extend(update.events)
                 silent.extend(update.silent)
 
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         cluster.nodes["n1"].failures["WatchRaft"] = [Failure("unavailable", after_messages=1)]
         following = asyncio.create_task(follow(client))
         await eventually(lambda: cluster.nodes["n1"].calls["WatchRaft"] == 2, 20, "n1 is asked again")
@@ -86,15 +83,10 @@ def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
         assert len(set(seen)) == len(seen)
         assert silent.count("n2") == 1, "it is reported once, although the client tries again and again"
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(2)
-def test_without_any_answer_the_reason_is_raised(cluster: Cluster) -> None:
+async def test_without_any_answer_the_reason_is_raised(cluster: Cluster) -> None:
     cluster.stop(*cluster.nodes)
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         with pytest.raises(errors.NodeUnreachable, match="no node answers"):
             await anext(client.admin.watch_raft())
-
-    with_client(cluster, use)

@@ -13,24 +13,20 @@ from tests.transport.streams import Detour
 
 
 @pytest.mark.nightly
-def test_output_is_followed_on_a_new_connection_after_silence(cluster: Cluster) -> None:
+async def test_output_is_followed_on_a_new_connection_after_silence(cluster: Cluster) -> None:
     """Takes 13 s: gRPC sends a ping after 10 s, and closes the connection if there is no answer for 3 s."""
     node = cluster.nodes["n1"]
     cluster.submit()
     cluster.write("t1", b"one\n")
-
-    async def use() -> None:
-        detour = Detour()
-        await detour.start(int(node.address.rpartition(":")[2]))
-        try:
-            endpoints = Endpoints((("n1", f"127.0.0.1:{detour.port}"),), cluster.token, CERTIFICATES)
-            async with AsyncClient(endpoints) as client, asyncio.timeout(45):
-                lines = client.logs("t1", follow=True)
-                assert (await anext(lines)).data == b"one\n"
-                detour.fall_silent()
-                cluster.write("t1", b"two\n")
-                assert (await anext(lines)).data == b"two\n"
-        finally:
-            await detour.stop()
-
-    asyncio.run(use())
+    detour = Detour()
+    await detour.start(int(node.address.rpartition(":")[2]))
+    try:
+        endpoints = Endpoints((("n1", f"127.0.0.1:{detour.port}"),), cluster.token, CERTIFICATES)
+        async with AsyncClient(endpoints) as client, asyncio.timeout(45):
+            lines = client.logs("t1", follow=True)
+            assert (await anext(lines)).data == b"one\n"
+            detour.fall_silent()
+            cluster.write("t1", b"two\n")
+            assert (await anext(lines)).data == b"two\n"
+    finally:
+        await detour.stop()

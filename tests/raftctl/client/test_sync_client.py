@@ -21,7 +21,7 @@ from raftctl.client.models import Accepted, Submission, Task
 from raftctl.client.nodes import Membership
 from raftctl.client.sync_client import BlockingAdministration, Client
 from raftctl.discovery.endpoints import Endpoints
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
 from tests.support import eventually, wait_until
 
@@ -66,17 +66,15 @@ class PollerCompletionQueue:
         raise self.error
 
 
-def test_harmless_errors_of_grpc_in_an_event_loop_are_not_printed(caplog: pytest.LogCaptureFixture) -> None:
+async def test_harmless_errors_of_grpc_in_an_event_loop_are_not_printed(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """gRPC may notify an event loop of calls that belong to a closed loop. The errors that this causes are harmless."""
-
-    async def main() -> None:
-        loop = asyncio.get_running_loop()
-        for error in (RuntimeError("Event loop is closed"), BlockingIOError(), ValueError("a real error")):
-            loop.call_soon(PollerCompletionQueue(error)._handle_events)
-        loop.call_soon(int, "seven")
-        await asyncio.sleep(0)
-
-    asyncio.run(main())
+    loop = asyncio.get_running_loop()
+    for error in (RuntimeError("Event loop is closed"), BlockingIOError(), ValueError("a real error")):
+        loop.call_soon(PollerCompletionQueue(error)._handle_events)
+    loop.call_soon(int, "seven")
+    await asyncio.sleep(0)
     assert [str(one.exc_info[1]) for one in caplog.records if one.exc_info] == [
         "a real error",
         "invalid literal for int() with base 10: 'seven'",
@@ -103,11 +101,10 @@ def test_closing_ends_the_requests_of_other_threads(cluster: Cluster, method: st
             asking.result(DEADLINE_S)
 
 
-def test_closing_ends_the_requests_of_other_tasks(cluster: Cluster) -> None:
+async def test_closing_ends_the_requests_of_other_tasks(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.hangs |= {"Status", "Watch", "BlobPut"}
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         watch = client.watch(from_index=1_000)
         asking = [asyncio.create_task(client.status()), asyncio.create_task(client.blob_put(b"data"))]
         asking.append(asyncio.ensure_future(anext(watch)))
@@ -119,8 +116,6 @@ def test_closing_ends_the_requests_of_other_tasks(cluster: Cluster) -> None:
             assert [type(outcome) for outcome in outcomes] == [errors.ClientClosed] * 3
             with pytest.raises(errors.ClientClosed):
                 await client.call(len, "abc")
-
-    with_client(cluster, use)
 
 
 def test_an_iterator_collected_on_the_clients_thread_is_closed(cluster: Cluster) -> None:

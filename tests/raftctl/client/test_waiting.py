@@ -48,20 +48,14 @@ def test_a_task_waits_while_it_has_calls(own: Cluster) -> None:
         wait_until(lambda: waiting_count(own) == 0, 20, "the task goes on")
 
 
-def test_a_task_waits_while_it_watches_a_task(own: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_task_waits_while_it_watches_a_task(own: Cluster) -> None:
+    async with AsyncClient() as client:
         accepted = await client.submit(Submission("noop"))
         waiting = asyncio.create_task(client.wait([accepted.task_id]))
         await eventually(lambda: waiting_count(own) == 1, 20, "the task waits")
         own.end(accepted.task_id)
         await waiting
         await eventually(lambda: waiting_count(own) == 0, 20, "the task goes on")
-
-    async def main() -> None:
-        async with AsyncClient() as client:
-            await use(client)
-
-    asyncio.run(main())
 
 
 def test_a_client_that_is_kept_acts_for_the_running_attempt(

@@ -9,14 +9,13 @@ from contextlib import aclosing
 import pytest
 
 from raftctl.client import errors
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ArrayRange, LogChunk, OutputStream, Submission, WatchBatch
 from raftctl.client.reads import task_output
 from raftctl.client.routing import limits
 from raftctl.client.sync_client import Client
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import eventually, wait_until
@@ -35,11 +34,10 @@ def titles(batches: list[WatchBatch]) -> list[str]:
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-def test_a_watch_continues_on_another_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_watch_continues_on_another_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     # The client must notice that the connection is broken, before the timeout for silent connections has passed.
     monkeypatch.setattr(limits, "SILENCE_S", 60.0)
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         seen: list[WatchBatch] = []
         take = seen.append
 
@@ -61,28 +59,22 @@ def test_a_watch_continues_on_another_node(cluster: Cluster, monkeypatch: pytest
         assert titles(seen) == ["submitted t1", "submitted t2", "running t1", "succeeded t1"], "each once"
         assert len([batch for batch in seen if batch.interruption is not None]) == 1
 
-    with_client(cluster, use)
-
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(2)
-def test_a_watch_leaves_a_silent_node(cluster: Cluster) -> None:
+async def test_a_watch_leaves_a_silent_node(cluster: Cluster) -> None:
     cluster.nodes["n1"].hangs.add("Watch")
-
-    async def use(client: AsyncClient) -> None:
-        async with aclosing(client.watch(from_index=cluster.index + 1)) as batches:
-            first = asyncio.ensure_future(anext(batch async for batch in batches if titles([batch])))
-            await eventually(lambda: cluster.nodes["n1"].open["Watch"] == 1, 30, "the watch is open at n1")
-            cluster.lead("n2")
-            await client.submit(NOOP)
-            assert titles([await first]) == ["submitted t1"]
-            assert cluster.nodes["n2"].open["Watch"] == 1
-
-    with_client(cluster, use)
+    async with client_of(cluster) as client, aclosing(client.watch(from_index=cluster.index + 1)) as batches:
+        first = asyncio.ensure_future(anext(batch async for batch in batches if titles([batch])))
+        await eventually(lambda: cluster.nodes["n1"].open["Watch"] == 1, 30, "the watch is open at n1")
+        cluster.lead("n2")
+        await client.submit(NOOP)
+        assert titles([await first]) == ["submitted t1"]
+        assert cluster.nodes["n2"].open["Watch"] == 1
 
 
-def test_a_gap_is_reported(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_gap_is_reported(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         await client.submit(NOOP)
         cluster.forget_changes()
         await client.submit(NOOP)
@@ -90,13 +82,11 @@ def test_a_gap_is_reported(cluster: Cluster) -> None:
             gap = await anext(batch async for batch in batches if batch.gap)
             assert titles([gap]) == ["submitted t2"]
 
-    with_client(cluster, use)
-
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-def test_a_wait_continues_after_the_leader_dies(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_wait_continues_after_the_leader_dies(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         await client.submit_many([NOOP] * 3)
         cluster.end("t2")
         ended: list[str] = []
@@ -116,13 +106,10 @@ def test_a_wait_continues_after_the_leader_dies(cluster: Cluster) -> None:
             ("t3", "failed"),
         ]
 
-    with_client(cluster, use)
 
-
-def test_a_wait_reads_again_after_a_gap(cluster: Cluster) -> None:
+async def test_a_wait_reads_again_after_a_gap(cluster: Cluster) -> None:
     """The change that ended t1 is missing: only reading the task again shows its end."""
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.submit(NOOP)
         cluster.refuse("Watch", Failure("unavailable"))
         waiting = asyncio.create_task(client.wait(["t1"]))
@@ -133,11 +120,9 @@ def test_a_wait_reads_again_after_a_gap(cluster: Cluster) -> None:
         [task] = await waiting
         assert task.state == "succeeded"
 
-    with_client(cluster, use)
 
-
-def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         await client.submit(NOOP)
         with pytest.raises(errors.WaitTimedOut) as raised:
             await client.wait(["t1"], timeout_s=0.2)
@@ -146,11 +131,9 @@ def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Cluster) -> N
         with pytest.raises(errors.TaskNotFound):
             await client.wait(["t1", "t7"], timeout_s=5)
 
-    with_client(cluster, use)
 
-
-def test_a_job_is_waited_for(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_a_job_is_waited_for(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         accepted = await client.submit(Submission("sleep", args=("{}",), array=ArrayRange(0, 3)))
         assert accepted.task_ids == ("t1", "t2", "t3", "t4")
         waiting = asyncio.create_task(client.wait_job(accepted.job_id))
@@ -161,11 +144,9 @@ def test_a_job_is_waited_for(cluster: Cluster) -> None:
         assert (job.total, job.succeeded) == (4, 4)
         assert job.task_ids == accepted.task_ids
 
-    with_client(cluster, use)
 
-
-def test_an_id_may_be_a_bare_number(cluster: Cluster) -> None:
-    async def use(client: AsyncClient) -> None:
+async def test_an_id_may_be_a_bare_number(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         await client.submit(Submission("noop", array=ArrayRange(0, 1)))
         tasks = asyncio.create_task(client.wait(["1", "t02"], timeout_s=5))
         task = asyncio.create_task(client.wait(["2"], timeout_s=5))
@@ -176,14 +157,11 @@ def test_an_id_may_be_a_bare_number(cluster: Cluster) -> None:
         assert [one.task_id for one in [*await tasks, *await task]] == ["t1", "t2", "t2"]
         assert (await job).succeeded == 2
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(2)
-def test_results_are_inline_or_checked_blobs(cluster: Cluster) -> None:
+async def test_results_are_inline_or_checked_blobs(cluster: Cluster) -> None:
     picture = bytes(range(256)) * 20
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.submit_many([NOOP] * 3)
         cluster.end("t1", inline=b"hello")
         cluster.end("t2", blob=picture)
@@ -200,18 +178,15 @@ def test_results_are_inline_or_checked_blobs(cluster: Cluster) -> None:
         assert reference.size_bytes == 600_000
         assert await client.blob_get(reference.digest) == b"x" * 600_000
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-def test_logs_continue_after_a_reconnect_without_repetition(cluster: Cluster) -> None:
+async def test_logs_continue_after_a_reconnect_without_repetition(cluster: Cluster) -> None:
     long = bytes(range(250)) * 20
     cluster.submit()
     cluster.write("t1", long, b"oops\n")
     cluster.end("t1")
     cluster.nodes["n1"].failures["Logs"] = [Failure("unavailable", after_messages=3)]
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         chunks: list[LogChunk] = [chunk async for chunk in client.logs("t1", follow=True)]
         text = {
             stream: b"".join(chunk.data for chunk in chunks if chunk.stream is stream)
@@ -220,18 +195,15 @@ def test_logs_continue_after_a_reconnect_without_repetition(cluster: Cluster) ->
         [gap] = [chunk for chunk in chunks if chunk.left_out_bytes]
         kept = long[: gap.offset] + long[gap.offset + gap.left_out_bytes :]
         assert text == {OutputStream.STDOUT: kept, OutputStream.STDERR: b"oops\n"}
-
-    with_client(cluster, use)
     assert cluster.asked("Logs") == 2
 
 
-def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
+async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_output, "CONFIRM_BYTES", 4)
     cluster.nodes["n1"].failures["ConfirmOutput"] = [Failure("unavailable")]
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.submit(Submission("shell", ("true",), complete_output=True))
         cluster.write("t1", b"one\n", b"oops\n")
         chunks = client.logs("t1", attempt=1, follow=True, consume=True)
@@ -247,20 +219,15 @@ def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
         assert confirmed[0] != (0, 0)
         assert confirmed[-1] == (6, 5)
 
-    with_client(cluster, use)
 
-
-def test_complete_output_is_read_although_the_last_confirmation_fails(cluster: Cluster) -> None:
+async def test_complete_output_is_read_although_the_last_confirmation_fails(cluster: Cluster) -> None:
     cluster.submit()
     cluster.write("t1", b"one\n")
     cluster.end("t1")
     cluster.refuse("ConfirmOutput", Failure("unavailable"))
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         async with asyncio.timeout(20):
             assert [chunk.data async for chunk in client.logs("t1", follow=True, consume=True)] == [b"one\n"]
-
-    with_client(cluster, use)
 
 
 def test_the_blocking_client_has_the_same_methods(cluster: Cluster) -> None:
@@ -279,12 +246,11 @@ def test_the_blocking_client_has_the_same_methods(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("ends_first", [True, False])
-def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
+async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
     cluster: Cluster, ends_first: bool
 ) -> None:
     """This happens when a large array is cancelled."""
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         await client.admin.set_settings({"max_array": 2})
         accepted = await client.submit(Submission("noop", array=ArrayRange(0, 2)))
         if ends_first:
@@ -295,11 +261,9 @@ def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
             await client.cancel("j1")
         assert [task.task_id for task in await waiting] == ["t1", "t2"]
 
-    with_client(cluster, use)
-
 
 @pytest.mark.cluster(3)
-def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
+async def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that is cut off still answers the client, but cannot reach the node that has the output."""
@@ -308,11 +272,8 @@ def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
     cluster.write("t1", b"one\n")
     cluster.nodes["n1"].always["Logs"] = Failure("peer_unreachable")
     cluster.stop("n2")
-
-    async def use(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         assert [chunk.data async for chunk in client.logs("t1")] == [b"one\n"]
         cluster.nodes["n3"].always["Logs"] = Failure("peer_unreachable")
         with pytest.raises(errors.PeerUnreachable):
             await anext(client.logs("t1"))
-
-    with_client(cluster, use)

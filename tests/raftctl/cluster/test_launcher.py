@@ -127,14 +127,11 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
     assert directory.running("n1") == leader
 
 
-def test_a_local_cluster_works_where_an_event_loop_runs(directory: ClusterDirectory) -> None:
-    async def notebook() -> None:
-        with pytest.raises(CliError, match=r"^not ready in time: n1 does not answer$"):
-            LocalCluster(1, timeout_s=0.001)
-        with LocalCluster(1) as cluster, cluster.client() as client:
-            assert client.status().leader == "n1"
-
-    asyncio.run(notebook())
+async def test_a_local_cluster_works_where_an_event_loop_runs(directory: ClusterDirectory) -> None:
+    with pytest.raises(CliError, match=r"^not ready in time: n1 does not answer$"):
+        LocalCluster(1, timeout_s=0.001)
+    with LocalCluster(1) as cluster, cluster.client() as client:
+        assert client.status().leader == "n1"
     assert cluster_files.cluster_names() == ()
     assert marked_with("XDG_STATE_HOME", [str(directory.path.parent)]) == ()
 

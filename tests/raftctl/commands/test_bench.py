@@ -7,12 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
 from raftctl.commands.bench import measurements, timing
 from raftctl.commands.bench.measurements import Conditions, Figure, Measurement, Workbench, findings
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.functions import Functions
 
@@ -72,10 +71,9 @@ def test_other_work_goes_on_and_is_mentioned(shell: Shell, cluster: Cluster, slo
     assert list(cluster.tasks) == ["t1"]
 
 
-def test_an_interrupted_run_leaves_nothing(cluster: Cluster, slots: Functions) -> None:
+async def test_an_interrupted_run_leaves_nothing(cluster: Cluster, slots: Functions) -> None:
     """The interrupted benchmark also deletes the tasks that it was submitting, although it does not know their ids."""
-
-    async def interrupt(client: AsyncClient) -> None:
+    async with client_of(cluster) as client:
         unfinished = asyncio.Event()
 
         async def round_(bench: Workbench, figure: Figure) -> None:
@@ -89,8 +87,6 @@ def test_an_interrupted_run_leaves_nothing(cluster: Cluster, slots: Functions) -
         await unfinished.wait()
         with pytest.raises(asyncio.CancelledError):
             await measuring
-
-    with_client(cluster, interrupt)
     assert cluster.asked("Submit")
     assert cluster.tasks == {}
 

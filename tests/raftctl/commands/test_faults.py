@@ -146,16 +146,14 @@ def test_logs_are_printed(raftctl: Raftctl, directory: ClusterDirectory) -> None
     assert raftctl("node", "logs", "leader", "-n", "1").out == "three\n"
 
 
-def test_a_log_is_followed_across_a_rotation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_log_is_followed_across_a_rotation(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = tmp_path / "raftd.log"
     path.write_text("one\ntwo\n")
-
-    async def follow() -> None:
-        following = asyncio.create_task(follow_log(path, len("one\n")))
-        assert await eventually(lambda: capsys.readouterr().out, 30, "the rest of the file") == "two\n"
-        path.rename(tmp_path / "raftd.log.1")
-        path.write_text("three\n")
-        assert await eventually(lambda: capsys.readouterr().out, 30, "the new file") == "three\n"
-        following.cancel()
-
-    asyncio.run(follow())
+    following = asyncio.create_task(follow_log(path, len("one\n")))
+    assert await eventually(lambda: capsys.readouterr().out, 30, "the rest of the file") == "two\n"
+    path.rename(tmp_path / "raftd.log.1")
+    path.write_text("three\n")
+    assert await eventually(lambda: capsys.readouterr().out, 30, "the new file") == "three\n"
+    following.cancel()

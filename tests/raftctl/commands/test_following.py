@@ -62,64 +62,59 @@ def ended(*earlier: Attempt) -> Task:
     return task(1, TaskState.SUCCEEDED, *earlier, attempt(len(earlier) + 1, "n3"))
 
 
-def follow(client: Any) -> Task:
+async def follow(client: Any) -> Task:
     """Print the output of the task, and return its last record."""
-
-    async def print_output() -> Task:
-        async with asyncio.timeout(10):
-            with transcript_of(Invocation(), "t1") as transcript:
-                last = await follow_task(Invocation(), client, client.watch, transcript=transcript)
-                transcript.check_end(last)
-                return last
-
-    return asyncio.run(print_output())
+    with transcript_of(Invocation(), "t1") as transcript:
+        last = await follow_task(Invocation(), client, client.watch, transcript=transcript)
+        transcript.check_end(last)
+        return last
 
 
-def test_output_is_requested_again_if_the_program_ended_after_a_request_that_was_too_early(
+async def test_output_is_requested_again_if_the_program_ended_after_a_request_that_was_too_early(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
     too_early = errors.LogsGone("attempt 1 of t1 has not begun yet")
-    assert follow(ClientWithOutput((too_early, ended()), (b"done", ended()))) == ended()
+    assert await follow(ClientWithOutput((too_early, ended()), (b"done", ended()))) == ended()
     assert capfdbinary.readouterr() == (b"done", b"")
 
 
-def test_a_command_that_ends_early_lets_the_program_go_on() -> None:
+async def test_a_command_that_ends_early_lets_the_program_go_on() -> None:
     client = ClientWithOutput((BrokenPipeError(), running()))
     with pytest.raises(BrokenPipeError):
-        follow(client)
+        await follow(client)
     assert client.released == [1]
 
 
-def test_a_different_output_is_an_error_only_when_the_task_has_ended(
+async def test_a_different_output_is_an_error_only_when_the_task_has_ended(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     lost = attempt(1, "n2", LOST)
     answers = [(b"one", running()), (None, running(lost)), (b"two", running(lost)), (b"two!", ended(lost))]
     with pytest.raises(OutputDiffers, match="t1 succeeded"):
-        follow(ClientWithOutput(*answers))
+        await follow(ClientWithOutput(*answers))
     assert capfdbinary.readouterr().out == b"one"
 
 
-def test_the_wait_for_the_node_of_an_ended_task_is_announced_once_and_ends(
+async def test_the_wait_for_the_node_of_an_ended_task_is_announced_once_and_ends(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_following, "_LOST_NODE_S", 0.02)
     with pytest.raises(OutputDiffers, match=r"t1 succeeded.*n3 has the rest"):
-        follow(ClientWithOutput((None, ended()), (None, ended())))
+        await follow(ClientWithOutput((None, ended()), (None, ended())))
     assert capfdbinary.readouterr().err.count(b"waiting for n3") == 1
 
 
-def test_a_lost_node_is_not_waited_for(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+async def test_a_lost_node_is_not_waited_for(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     lost = attempt(1, "n2", LOST)
-    follow(ClientWithOutput((None, running(lost)), (b"done", ended(lost))))
+    await follow(ClientWithOutput((None, running(lost)), (b"done", ended(lost))))
     assert capfdbinary.readouterr() == (
         b"done",
         b"t1: the connection to n2 is lost, so it runs again on n3\n",
     )
 
 
-def test_the_output_of_two_attempts_is_not_mixed_if_the_reader_is_slow(
+async def test_the_output_of_two_attempts_is_not_mixed_if_the_reader_is_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The first attempt is lost while the thread that prints its output waits for the reader."""
@@ -131,27 +126,23 @@ def test_the_output_of_two_attempts_is_not_mixed_if_the_reader_is_slow(
         written.append(data)
 
     monkeypatch.setattr(output, "write_output", write_output)
-
-    async def print_both() -> None:
-        pieces = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in (b"one", b"two")]
-        first, second = (Printer(None).write(piece) for piece in pieces)
-        blocked = asyncio.create_task(first)
-        await asyncio.to_thread(begun.wait, 20)
-        blocked.cancel()
-        begun.clear()
-        following = asyncio.create_task(second)
-        assert not await asyncio.to_thread(begun.wait, 0.2), "the first one still writes"
-        room.set()
-        await following
-
-    asyncio.run(print_both())
+    pieces = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in (b"one", b"two")]
+    first, second = (Printer(None).write(piece) for piece in pieces)
+    blocked = asyncio.create_task(first)
+    await asyncio.to_thread(begun.wait, 20)
+    blocked.cancel()
+    begun.clear()
+    following = asyncio.create_task(second)
+    assert not await asyncio.to_thread(begun.wait, 0.2), "the first one still writes"
+    room.set()
+    await following
     assert written == [b"one", b"two"]
 
 
-def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> None:
+async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> None:
     gone = errors.LogsGone("no node has the output")
     with pytest.raises(OutputDiffers, match=r"t1 succeeded.*no node has the output"):
-        follow(ClientWithOutput((gone, ended()), (gone, ended())))
+        await follow(ClientWithOutput((gone, ended()), (gone, ended())))
     never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
     withdrawn = task(1, TaskState.CANCELLED, never_started)
-    assert follow(ClientWithOutput((gone, withdrawn), (gone, withdrawn))) == withdrawn
+    assert await follow(ClientWithOutput((gone, withdrawn), (gone, withdrawn))) == withdrawn

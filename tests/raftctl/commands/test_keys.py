@@ -174,7 +174,7 @@ def test_connections_to_the_removed_machine_are_not_used_any_more(cluster: Clust
     # The removed machine can answer as any store. This node is not a member, so it keeps the old key.
     n1, evil = cluster.nodes["n1"].serving, cluster.start_node("n2")
 
-    async def scenario() -> None:
+    async def renew_while_connected() -> None:
         to_evil, ended = remote(cluster, "n2"), asyncio.Event()
         await n1.caller.unary(to_evil, NODE_INFO, b"", 20)
         attach = await AttachTransport(n1.caller).connect("n2", evil.address)
@@ -191,7 +191,7 @@ def test_connections_to_the_removed_machine_are_not_used_any_more(cluster: Clust
             await n1.caller.unary(to_evil, NODE_INFO, b"", 20)
         await asyncio.gather(sender.close(), attach.close())
 
-    cluster.run(scenario())
+    cluster.run(renew_while_connected())
 
 
 def test_the_old_token_is_refused_even_if_it_stays_in_a_members_file(

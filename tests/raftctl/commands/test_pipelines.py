@@ -239,14 +239,11 @@ def test_resume_runs_again_what_was_purged(shell: Shell, cluster: Cluster) -> No
 
 
 @pytest.mark.parametrize("other", ["ab", "bc"])
-def test_two_resumes_at_once_submit_each_value_once(cluster: Cluster, other: str) -> None:
+async def test_two_resumes_at_once_submit_each_value_once(cluster: Cluster, other: str) -> None:
     async def one(values: str) -> None:
         submission = Submission("shell", ("{}",), name="sweep", array=ArrayRange.each(values))
         async with AsyncClient(cluster.endpoints) as client:
             await resume(Invocation(quiet=True), client, submission, "", None)
 
-    async def both() -> None:
-        await asyncio.gather(one("ab"), one(other))
-
-    asyncio.run(both())
+    await asyncio.gather(one("ab"), one(other))
     assert sorted(commands(cluster)) == sorted({*"ab", *other})

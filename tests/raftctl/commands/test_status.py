@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 from dataclasses import replace
@@ -13,7 +12,6 @@ import pytest
 from raftctl.cli.dispatch import run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Quorum
-from raftctl.client.reads import cluster_view
 from raftctl.client.routing import limits
 from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import Cut, PeerProgress
@@ -160,32 +158,24 @@ def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: Cluster) -> No
 
 @pytest.mark.usefixtures("endless")
 @pytest.mark.cluster(3)
-def test_status_asks_no_node_whose_process_is_paused(cluster: Cluster) -> None:
+async def test_status_asks_no_node_whose_process_is_paused(cluster: Cluster) -> None:
     """The kernel accepts connections for a paused process, but the process never answers."""
     cluster.pause("n3")
     cluster.nodes["n2"].hangs.add("Status")  # the client must ask the leader, n1
     local = replace(cluster.endpoints, absent=lambda: {"n3": "paused"})
-
-    async def look() -> cluster_view.ClusterView:
-        async with AsyncClient(local) as client:
-            return await client.cluster_view()
-
-    view = asyncio.run(look())
+    async with AsyncClient(local) as client:
+        view = await client.cluster_view()
     assert (view.silent, view.absent, view.stale) == (("n3",), {"n3": "paused"}, False)
     assert view.status.quorum == Quorum(voters=3, up=2, ok=True)
     assert cluster.nodes["n3"].calls["NodeInfo"] == 0
 
 
 @pytest.mark.cluster(2)
-def test_a_leader_that_resumes_is_asked(cluster: Cluster) -> None:
+async def test_a_leader_that_resumes_is_asked(cluster: Cluster) -> None:
     states = iter([{"n1": "paused"}])
     local = replace(cluster.endpoints, absent=lambda: next(states, {}))
-
-    async def look() -> cluster_view.ClusterView:
-        async with AsyncClient(local) as client:
-            return await client.cluster_view(leader_timeout_s=60)
-
-    assert not asyncio.run(look()).stale
+    async with AsyncClient(local) as client:
+        assert not (await client.cluster_view(leader_timeout_s=60)).stale
 
 
 @pytest.mark.cluster(3)

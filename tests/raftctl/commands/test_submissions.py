@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from pathlib import Path
 from typing import Any
@@ -16,10 +15,10 @@ from raftctl.commands.submit.earlier_work import EarlierWork
 from raftctl.errors import CliError, UsageError
 
 
-def from_file(path: str) -> list[Submission] | Graph:
+async def from_file(path: str) -> list[Submission] | Graph:
     """Read a file that names earlier work only by ids, which needs no client."""
     no_client: Any = None
-    return asyncio.run(submission_file.from_file(path, EarlierWork(no_client), None))
+    return await submission_file.from_file(path, EarlierWork(no_client), None)
 
 
 def written(path: Path, text: str) -> str:
@@ -28,7 +27,7 @@ def written(path: Path, text: str) -> str:
     return str(file)
 
 
-def test_one_submission_with_everything_it_can_have(tmp_path: Path) -> None:
+async def test_one_submission_with_everything_it_can_have(tmp_path: Path) -> None:
     document = {
         "kind": "sleep",
         "args": [2],
@@ -48,7 +47,7 @@ def test_one_submission_with_everything_it_can_have(tmp_path: Path) -> None:
         "max_failures": 1,
         "request_id": "mine",
     }
-    found = from_file(written(tmp_path, json.dumps(document)))
+    found = await from_file(written(tmp_path, json.dumps(document)))
     assert found == [
         Submission(
             kind="sleep",
@@ -78,21 +77,21 @@ def test_one_submission_with_everything_it_can_have(tmp_path: Path) -> None:
         '{"kind": "noop"}\n\n{"kind": "sleep", "args": ["1"]}\n',
     ],
 )
-def test_a_list_and_lines_give_the_same_submissions(tmp_path: Path, text: str) -> None:
-    found = from_file(written(tmp_path, text))
+async def test_a_list_and_lines_give_the_same_submissions(tmp_path: Path, text: str) -> None:
+    found = await from_file(written(tmp_path, text))
     assert found == [Submission(kind="noop"), Submission(kind="sleep", args=("1",))]
 
 
-def test_the_tasks_of_a_graph_take_files_of_each_other(tmp_path: Path) -> None:
+async def test_the_tasks_of_a_graph_take_files_of_each_other(tmp_path: Path) -> None:
     first = {"id": "train", "kind": "noop", "outputs": ["model.bin"]}
     second = {"kind": "noop", "inputs": ["train:model.bin", "train", "t17:a:b", "j3:*"]}
-    found = from_file(written(tmp_path, json.dumps({"tasks": [first, second]})))
+    found = await from_file(written(tmp_path, json.dumps({"tasks": [first, second]})))
     assert isinstance(found, Graph)
     assert found.tasks[1].submission.inputs == ("#0:model.bin", "#0", "t17:a:b", "j3:*")
     assert found.tasks[1].after == ()
 
 
-def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
+async def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
     document = {
         "name": "diamond",
         "max_failures": 2,
@@ -103,7 +102,7 @@ def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
             {"kind": "noop", "after": ["left", "right"]},
         ],
     }
-    found = from_file(written(tmp_path, json.dumps(document)))
+    found = await from_file(written(tmp_path, json.dumps(document)))
     assert isinstance(found, Graph)
     assert (found.name, found.max_failures) == ("diamond", 2)
     assert found.tasks[0].submission.after == (Dependency("t9", Condition.ANY),)
@@ -141,9 +140,9 @@ def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
         ('{"tasks": [{"kind": "noop", "id": "a"}, {"kind": "noop", "id": "a"}]}', "two tasks"),
     ],
 )
-def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, message: str) -> None:
+async def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(CliError, match=message):
-        from_file(written(tmp_path, text))
+        await from_file(written(tmp_path, text))
 
 
 @pytest.mark.parametrize(
@@ -170,21 +169,21 @@ def test_other_text_is_refused_as_an_array(text: str) -> None:
         typed.array_range(text, 0)
 
 
-def test_a_file_can_list_the_indexes_of_an_array(tmp_path: Path) -> None:
-    found = from_file(written(tmp_path, '{"kind": "noop", "array": [4, 8, 15]}'))
+async def test_a_file_can_list_the_indexes_of_an_array(tmp_path: Path) -> None:
+    found = await from_file(written(tmp_path, '{"kind": "noop", "array": [4, 8, 15]}'))
     assert found == [Submission(kind="noop", array=ArrayRange.of([4, 8, 15]))]
 
 
-def test_a_file_can_list_the_values_of_an_array(tmp_path: Path) -> None:
+async def test_a_file_can_list_the_values_of_an_array(tmp_path: Path) -> None:
     text = """{"kind": "noop", "each": {"lr": [0.1, 0.01]}, "at_once": 2, "max_failures": 1}
               {"kind": "noop", "each": ["a b.png", "c.png"]}"""
-    assert from_file(written(tmp_path, text)) == [
+    assert await from_file(written(tmp_path, text)) == [
         Submission(kind="noop", array=ArrayRange.each({"lr": [0.1, 0.01]}, max_failures=1, max_running=2)),
         Submission(kind="noop", array=ArrayRange.each(["a b.png", "c.png"])),
     ]
 
 
 @pytest.mark.parametrize("each", ['"a"', "[]", '{"lr": 1}', '[1], "array": 3'])
-def test_other_values_of_an_array_are_refused(tmp_path: Path, each: str) -> None:
+async def test_other_values_of_an_array_are_refused(tmp_path: Path, each: str) -> None:
     with pytest.raises(CliError, match="each"):
-        from_file(written(tmp_path, f'{{"kind": "noop", "each": {each}}}'))
+        await from_file(written(tmp_path, f'{{"kind": "noop", "each": {each}}}'))

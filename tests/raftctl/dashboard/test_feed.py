@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from typing import Any
 
 import msgspec
 import pytest
 
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import limits
 from raftctl.dashboard import feed as feeds
 from raftctl.dashboard.feed import Feed
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 from tests.support import eventually
 
@@ -105,38 +104,35 @@ def submit(cluster: Cluster, count: int) -> list[str]:
     return [f"t{first + number}" for number in range(count)]
 
 
-def with_feed(cluster: Cluster, use: Callable[[Feed, Callable[[], Page]], Awaitable[None]]) -> None:
-    """Run `use` with a feed of the cluster, and with a function that opens a page."""
-
-    async def main(client: AsyncClient) -> None:
+@asynccontextmanager
+async def feed_of(cluster: Cluster) -> AsyncIterator[tuple[Feed, Callable[[], Page]]]:
+    """Yield a feed of the cluster, and a function that opens a page."""
+    async with client_of(cluster) as client, AsyncExitStack() as stack:
         feed = Feed(client, "farm")
-        async with AsyncExitStack() as stack:
 
-            def open_page() -> Page:
-                messages = feed.messages()
-                stack.push_async_callback(messages.aclose)
-                return Page(messages)
+        def open_page() -> Page:
+            messages = feed.messages()
+            stack.push_async_callback(messages.aclose)
+            return Page(messages)
 
-            await use(feed, open_page)
-
-    with_client(cluster, main)
+        yield feed, open_page
 
 
-def test_the_connection_of_an_idle_page_is_not_silent(
+async def test_the_connection_of_an_idle_page_is_not_silent(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "ALIVE_S", 0.01)
+    async with (
+        feed_of(cluster) as (feed, _),
+        asyncio.timeout(TIMEOUT_S),
+        aclosing(feed.messages()) as messages,
+    ):
+        while msgspec.json.decode(await anext(messages))["type"] != "alive":
+            continue
 
-    async def use(feed: Feed, _: Callable[[], Page]) -> None:
-        async with asyncio.timeout(TIMEOUT_S), aclosing(feed.messages()) as messages:
-            while msgspec.json.decode(await anext(messages))["type"] != "alive":
-                continue
 
-    with_feed(cluster, use)
-
-
-def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice(cluster: Cluster) -> None:
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+async def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice(cluster: Cluster) -> None:
+    async with feed_of(cluster) as (_, open_page):
         ids = submit(cluster, 40)
         first = open_page()
         await first.read_starts(2)
@@ -154,12 +150,10 @@ def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice(clust
             assert page.ended == {int(one[1:]): 1 for one in ids}
         assert [page.starts for page in pages] == [2, 1, 1, 1, 1]
 
-    with_feed(cluster, use)
-
 
 @pytest.mark.cluster(2)
-def test_all_pages_share_one_watch_of_a_follower(cluster: Cluster) -> None:
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+async def test_all_pages_share_one_watch_of_a_follower(cluster: Cluster) -> None:
+    async with feed_of(cluster) as (_, open_page):
         pages = [open_page() for _ in range(3)]
         [task_id] = submit(cluster, 1)
         for page in pages:
@@ -176,12 +170,10 @@ def test_all_pages_share_one_watch_of_a_follower(cluster: Cluster) -> None:
         again = open_page()
         await again.read_until(lambda: 1 in again.failed, "the next page starts the watch again")
 
-    with_feed(cluster, use)
-
 
 @pytest.mark.cluster(3)
-def test_pages_continue_when_the_follower_is_lost(cluster: Cluster) -> None:
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+async def test_pages_continue_when_the_follower_is_lost(cluster: Cluster) -> None:
+    async with feed_of(cluster) as (_, open_page):
         ids = submit(cluster, 2)
         page = open_page()
         await page.read_starts(2)
@@ -193,42 +185,36 @@ def test_pages_continue_when_the_follower_is_lost(cluster: Cluster) -> None:
         await page.read_ends(2)
         assert page.ended == {1: 1, 2: 1}
 
-    with_feed(cluster, use)
-
 
 @pytest.mark.cluster(2)
-def test_pages_continue_when_the_follower_seems_cut_off(
+async def test_pages_continue_when_the_follower_seems_cut_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a node answers, but gets no changes from the leader."""
     monkeypatch.setattr(limits, "SILENCE_S", 0.3)
     cluster.nodes["n2"].lie("Watch", changes=[pb.Change(change="leader")], next_index=0)
-
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+    async with feed_of(cluster) as (_, open_page):
         [task_id] = submit(cluster, 1)
         page = open_page()
         await page.read_starts(2)
         cluster.end(task_id)
         await page.read_ends(1)
 
-    with_feed(cluster, use)
 
-
-def test_pages_get_everything_again_if_changes_are_missing(cluster: Cluster) -> None:
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+async def test_pages_get_everything_again_if_changes_are_missing(cluster: Cluster) -> None:
+    async with feed_of(cluster) as (_, open_page):
         submit(cluster, 3)
         cluster.nodes["n1"].lie("ListAttempts", next_index=2)
         cluster.forget_changes()
         page = open_page()
         await page.read_starts(3)
 
-    with_feed(cluster, use)
 
-
-def test_attempts_of_deleted_tasks_are_forgotten(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_attempts_of_deleted_tasks_are_forgotten(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(feeds, "ATTEMPTS_KEPT", 3)
-
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+    async with feed_of(cluster) as (_, open_page):
         page = open_page()
         await page.read_starts(2)
         for task_id in submit(cluster, 3):
@@ -239,16 +225,13 @@ def test_attempts_of_deleted_tasks_are_forgotten(cluster: Cluster, monkeypatch: 
         cluster.end("t4")
         await page.read_until(lambda: page.starts == 3 and list(page.ended) == [4], "a history with one task")
 
-    with_feed(cluster, use)
 
-
-def test_a_page_that_does_not_read_gets_everything_later(
+async def test_a_page_that_does_not_read_gets_everything_later(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "MESSAGES_WAITING", 2)
     monkeypatch.setattr(feeds, "COLLECT_S", 0.0)
-
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+    async with feed_of(cluster) as (_, open_page):
         reads, waits = open_page(), open_page()
         await reads.read_starts(2)
         await waits.read_starts(1)
@@ -259,16 +242,13 @@ def test_a_page_that_does_not_read_gets_everything_later(
         assert waits.starts > 1
         assert set(waits.ended.values()) == {1}
 
-    with_feed(cluster, use)
 
-
-def test_a_page_that_does_not_read_takes_no_names_from_the_others(
+async def test_a_page_that_does_not_read_takes_no_names_from_the_others(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "MESSAGES_WAITING", 2)
     monkeypatch.setattr(feeds, "COLLECT_S", 2 * TIMEOUT_S)  # only the other page's new start sends the row
-
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+    async with feed_of(cluster) as (_, open_page):
         reads, waits = open_page(), open_page()
         await reads.read_starts(2)
         await waits.read_starts(1)
@@ -285,12 +265,10 @@ def test_a_page_that_does_not_read_takes_no_names_from_the_others(
         await reads.read_until(is_named, "the row")
         assert reads.names == {1: "noop"}
 
-    with_feed(cluster, use)
-
 
 @pytest.mark.cluster(2)
-def test_elections_are_sent_once(cluster: Cluster) -> None:
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+async def test_elections_are_sent_once(cluster: Cluster) -> None:
+    async with feed_of(cluster) as (_, open_page):
         early = open_page()
         await early.read_until(lambda: early.leaders == ["n1"], "the first election")
         cluster.lead("n2")
@@ -301,12 +279,10 @@ def test_elections_are_sent_once(cluster: Cluster) -> None:
         assert len(set(early.raft)) == len(early.raft)
         assert (sorted(late.raft), late.leaders) == (sorted(early.raft), ["n1", "n2"])
 
-    with_feed(cluster, use)
-
 
 @pytest.mark.cluster(3)
-def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: Cluster) -> None:
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+async def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: Cluster) -> None:
+    async with feed_of(cluster) as (_, open_page):
         page = open_page()
         await page.read_until(lambda: len(page.logs) == 3, "the logs")
         known, last = page.logs["n3"], cluster.index
@@ -326,13 +302,9 @@ def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: Cluster) -> No
         await late.read_starts(1)
         assert late.logs == page.logs
 
-    with_feed(cluster, use)
 
-
-def test_pages_say_that_no_node_answers(cluster: Cluster) -> None:
-    async def use(_: Feed, open_page: Callable[[], Page]) -> None:
+async def test_pages_say_that_no_node_answers(cluster: Cluster) -> None:
+    async with feed_of(cluster) as (_, open_page):
         cluster.stop("n1")
         page = open_page()
         await page.read_until(lambda: "does not answer" in page.problem, "the problem")
-
-    with_feed(cluster, use)

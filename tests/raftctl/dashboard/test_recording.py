@@ -7,17 +7,16 @@ import gzip
 import json
 import re
 from base64 import b64decode
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Iterable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.one_file import PAGE, SOURCES, joined_modules, recorded_page
 from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.server import recording_app
-from tests.raftctl.dashboard.test_feed import Page, submit, with_feed
+from tests.raftctl.dashboard.test_feed import Page, feed_of, submit
 from tests.raftctl.dashboard.test_server import HOST, PORT, TOKEN, Browser
 from tests.raftctl.harness.cluster import Cluster
 from tests.support import eventually
@@ -45,10 +44,9 @@ def known(page: Page) -> dict[str, Any]:
 
 
 @pytest.mark.cluster(2)
-def test_a_recording_has_the_same_tasks_elections_and_state(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_recording_has_the_same_tasks_elections_and_state(cluster: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "run.gz"
-
-    async def use(feed: Feed, open_page: Callable[[], Page]) -> None:
+    async with feed_of(cluster) as (feed, open_page):
         live = open_page()
         await live.read_starts(2)
         with path.open("wb") as file:
@@ -77,10 +75,8 @@ def test_a_recording_has_the_same_tasks_elections_and_state(cluster: Cluster, tm
             await asyncio.wait({recording, reading})
         assert gzip.decompress(path.read_bytes()) == b"".join(read_messages(path))
 
-    with_feed(cluster, use)
 
-
-def test_a_recording_that_ends_anywhere_can_be_read(tmp_path: Path) -> None:
+async def test_a_recording_that_ends_anywhere_can_be_read(tmp_path: Path) -> None:
     """If `raftctl record` is killed, the file ends in the middle of a message."""
     messages = [
         json.dumps({"type": "everything" if not one else "state", "now": one}).encode() + b"\n"
@@ -88,16 +84,13 @@ def test_a_recording_that_ends_anywhere_can_be_read(tmp_path: Path) -> None:
     ]
     path, ends = tmp_path / "run.gz", []
 
-    async def write() -> None:
-        async def sent() -> AsyncGenerator[bytes, None]:
-            for message in messages:
-                yield message
-                ends.append(path.stat().st_size)  # this message has been written
+    async def sent() -> AsyncGenerator[bytes, None]:
+        for message in messages:
+            yield message
+            ends.append(path.stat().st_size)  # this message has been written
 
-        with path.open("wb", buffering=0) as file:
-            await write_messages(sent(), file)
-
-    asyncio.run(write())
+    with path.open("wb", buffering=0) as file:
+        await write_messages(sent(), file)
     data = path.read_bytes()
     for size in range(ends[0], len(data)):
         path.write_bytes(data[:size])
@@ -126,14 +119,11 @@ def test_a_recording_replaces_every_name_of_the_connection() -> None:
     assert "fetch(" not in joined_modules("main.js")
 
 
-def test_only_the_address_with_the_token_shows_a_recording() -> None:
-    async def main() -> None:
-        browser = Browser(recording_app("<p>Recording</p>", PORT, TOKEN))
-        page = await browser.get(f"/page/{TOKEN}", {"host": HOST})
-        assert (page.status, page.body) == (200, b"<p>Recording</p>")
-        assert page.headers["content-security-policy"] == "frame-ancestors 'none'"
-        assert (await browser.get(f"/page/{TOKEN}", {"host": "evil.example"})).status == 403
-        for path in ("/", "/page/", "/page/wrong"):
-            assert (await browser.get(path, {"host": HOST})).status == 404
-
-    asyncio.run(main())
+async def test_only_the_address_with_the_token_shows_a_recording() -> None:
+    browser = Browser(recording_app("<p>Recording</p>", PORT, TOKEN))
+    page = await browser.get(f"/page/{TOKEN}", {"host": HOST})
+    assert (page.status, page.body) == (200, b"<p>Recording</p>")
+    assert page.headers["content-security-policy"] == "frame-ancestors 'none'"
+    assert (await browser.get(f"/page/{TOKEN}", {"host": "evil.example"})).status == 403
+    for path in ("/", "/page/", "/page/wrong"):
+        assert (await browser.get(path, {"host": HOST})).status == 404

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import pickle
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,7 +14,6 @@ import grpc
 import pytest
 from starlette.types import ASGIApp, Message
 
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Dependency, Submission
 from raftctl.dashboard.one_file import PAGE
 from raftctl.dashboard.server import Dashboard
@@ -21,7 +21,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import ArraySpec, TaskSpec
 from raftd.tasks.builtin import PYTHON_VERSION
-from tests.raftctl.conftest import with_client
+from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.faults import Failure
 
@@ -84,20 +84,16 @@ class Browser:
         return Answer(sent[0]["status"], answered, b"".join(one.get("body", b"") for one in sent[1:]))
 
 
-def with_browser(
-    cluster: Cluster, use: Callable[[Browser, list[str]], Awaitable[None]], url: str = ""
-) -> None:
-    """Run `use` with a browser, and with the list of nodes that it has killed."""
+@asynccontextmanager
+async def browser_of(cluster: Cluster, url: str = "") -> AsyncIterator[tuple[Browser, list[str]]]:
+    """Yield a browser, and the list of the nodes that it has killed."""
+    killed: list[str] = []
 
-    async def main(client: AsyncClient) -> None:
-        killed: list[str] = []
+    async def kill(name: str) -> None:
+        killed.append(name)
 
-        async def kill(name: str) -> None:
-            killed.append(name)
-
-        await use(Browser(Dashboard(client, "farm", {"kill": kill}).app(PORT, TOKEN, url)), killed)
-
-    with_client(cluster, main)
+    async with client_of(cluster) as client:
+        yield Browser(Dashboard(client, "farm", {"kill": kill}).app(PORT, TOKEN, url)), killed
 
 
 @pytest.mark.parametrize(
@@ -114,8 +110,8 @@ def with_browser(
     ],
     ids=str,
 )
-def test_requests_of_others_get_403(cluster: Cluster, headers: dict[str, str]) -> None:
-    async def use(browser: Browser, killed: list[str]) -> None:
+async def test_requests_of_others_get_403(cluster: Cluster, headers: dict[str, str]) -> None:
+    async with browser_of(cluster) as (browser, killed):
         for answer in (
             await browser.get("/messages", OWN | headers),
             await browser.get("/tasks/t1", OWN | headers),
@@ -127,11 +123,9 @@ def test_requests_of_others_get_403(cluster: Cluster, headers: dict[str, str]) -
         assert (await browser.post("/nodes/n1/kill")).status == 200
         assert killed == ["n1"]
 
-    with_browser(cluster, use)
 
-
-def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: Cluster) -> None:
-    async def use(browser: Browser, _: list[str]) -> None:
+async def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: Cluster) -> None:
+    async with browser_of(cluster) as (browser, _):
         for path in ("/", *(f"/page/{file.name}" for file in PAGE.iterdir())):
             answer = await browser.get(path, {"host": HOST})
             assert answer.status == 200
@@ -139,14 +133,11 @@ def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: Cluster
             assert answer.headers["cache-control"] == "no-cache", "an upgrade would mix old and new scripts"
             assert (await browser.get(path, {"host": "evil.example"})).status == 403
 
-    with_browser(cluster, use)
 
-
-def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Cluster) -> None:
+async def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Cluster) -> None:
     hub = {"host": "hub.example", "origin": "https://hub.example"}
     forwarded = {"x-forwarded-host": "hub.example", "forwarded": "host=hub.example;proto=https"}
-
-    async def use(browser: Browser, _: list[str]) -> None:
+    async with browser_of(cluster, "https://hub.example/user/anna") as (browser, _):
         for path, headers, status in (
             ("/tasks", {}, 200),
             ("/tasks", hub, 200),
@@ -164,17 +155,14 @@ def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Cluster) 
         for path in ("/", "/user/anna"):  # the address in the browser lacks its last slash
             assert b'<base href="/user/anna/">' in (await browser.get(path, hub)).body
 
-    with_browser(cluster, use, "https://hub.example/user/anna")
 
-
-def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Cluster) -> None:
+async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Cluster) -> None:
     cluster.submit(array=ArraySpec.each({"lr": [1, 2, 3, 4]}), owner="anna")
     cluster.submit(name="merge", owner="bob")
     for task_id in ("t2", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=f"cannot read {task_id}.csv")
     cluster.start("t1")
-
-    async def use(browser: Browser, _: list[str]) -> None:
+    async with browser_of(cluster) as (browser, _):
         for query, expected, more in (
             ("", [1, 5, 4, 3, 2], False),
             ("limit=2", [1, 5], True),
@@ -188,73 +176,52 @@ def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Cluster) -> N
             assert ([row["number"] for row in found["tasks"]], found["more"]) == (expected, more), query
         assert (await browser.get("/failures")).value["groups"] == [{"reason": "cannot read …", "count": 2}]
 
-    with_browser(cluster, use)
 
-
-def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(cluster: Cluster) -> None:
-    async def retry(client: AsyncClient) -> None:
-        await client.retry("t1")
-
+async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(cluster: Cluster) -> None:
     cluster.submit(array=ArraySpec(1, 2))
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
-    with_client(cluster, retry)
-
-    async def use(browser: Browser, _: list[str]) -> None:
+    async with client_of(cluster) as client:
+        await client.retry("t1")
+    async with browser_of(cluster) as (browser, _):
         assert (await browser.get("/selection?state=failed")).value["ids"] == ["t2"]
         assert (await browser.get("/tasks/t1")).value["replaced_by"] == "t3"
         assert (await browser.get("/jobs/j1")).value["retried"] == ["t1"]
 
-    with_browser(cluster, use)
 
-
-def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: Cluster) -> None:
-    async def submit(client: AsyncClient) -> None:
+async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         for after in ((), (), ("t1",), ("t1", "t2")):
             await client.submit(Submission("noop", after=tuple(map(Dependency, after))))
-
-    with_client(cluster, submit)
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
-
-    async def use(browser: Browser, _: list[str]) -> None:
+    async with browser_of(cluster) as (browser, _):
         [new] = (await browser.post("/retry", ["t1"])).value
         assert (new["id"], new["revived"], "t4" in new["note"]) == ("t5", 1, True)
 
-    with_browser(cluster, use)
 
-
-def test_waiting_tasks_without_records_are_counted_with_their_job(cluster: Cluster) -> None:
-    async def lower_limit(client: AsyncClient) -> None:
+async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster: Cluster) -> None:
+    async with client_of(cluster) as client:
         await client.admin.set_settings({"max_array": 3})
-
-    with_client(cluster, lower_limit)
     cluster.submit(array=ArraySpec(1, 10))
     cluster.submit()
-
-    async def use(browser: Browser, _: list[str]) -> None:
+    async with browser_of(cluster) as (browser, _):
         found = (await browser.get("/selection?state=pending")).value
         assert found == {"ids": ["t11"], "jobs": ["j1"], "count": 11}
         assert (await browser.post("/cancel", found["jobs"] + found["ids"])).value == {"count": 11}
 
-    with_browser(cluster, use)
 
-
-def test_the_result_of_a_function_is_described(cluster: Cluster) -> None:
+async def test_the_result_of_a_function_is_described(cluster: Cluster) -> None:
     cluster.propose(Submit("call", bytes(16), 0, TaskSpec("python", (PYTHON_VERSION,)), None))
     cluster.end("t1", inline=pickle.dumps({"acc": 0.93}))
-
-    async def use(browser: Browser, _: list[str]) -> None:
+    async with browser_of(cluster) as (browser, _):
         assert (await browser.get("/tasks/t1/result")).body == b"{'acc': 0.93}"
 
-    with_browser(cluster, use)
 
-
-def test_pages_cancel_and_retry_work(cluster: Cluster) -> None:
+async def test_pages_cancel_and_retry_work(cluster: Cluster) -> None:
     cluster.submit(count=3)
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit code 3")
-
-    async def use(browser: Browser, _: list[str]) -> None:
+    async with browser_of(cluster) as (browser, _):
         answer = await browser.post("/cancel", ["t1", "t2"])
         assert json.loads(answer.body) == {"count": 2}
         assert cluster.tasks["t2"].state == pb.TASK_STATE_CANCELLED
@@ -263,39 +230,31 @@ def test_pages_cancel_and_retry_work(cluster: Cluster) -> None:
         shown = json.loads((await browser.get("/tasks/t3")).body)
         assert (shown["state"], shown["reason"]) == ("failed", "exit code 3")
 
-    with_browser(cluster, use)
 
-
-def test_a_refused_retry_does_not_stop_the_others(cluster: Cluster) -> None:
+async def test_a_refused_retry_does_not_stop_the_others(cluster: Cluster) -> None:
     cluster.submit(count=3)
     for task_id in ("t1", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
-
-    async def use(browser: Browser, _: list[str]) -> None:
+    async with browser_of(cluster) as (browser, _):
         answer = await browser.post("/retry", ["t1", "t2", "t99", "t3"])
         assert (answer.status, "t2 " in json.loads(answer.body)["message"]) == (400, True)
         assert list(cluster.tasks) == ["t1", "t2", "t3", "t4", "t5"]
 
-    with_browser(cluster, use)
 
-
-def test_output_that_cannot_be_read_ends_with_the_reason(cluster: Cluster) -> None:
+async def test_output_that_cannot_be_read_ends_with_the_reason(cluster: Cluster) -> None:
     cluster.submit()
     cluster.write("t1", b"epoch 1")
     cluster.refuse(
         "Logs", Failure("not_found", "n2 has lost it", grpc.StatusCode.NOT_FOUND, after_messages=1)
     )
-
-    async def use(browser: Browser, _: list[str]) -> None:
+    async with browser_of(cluster) as (browser, _):
         answer = await browser.get("/tasks/t1/output")
         assert answer.status == 200
         assert answer.body == b"epoch 1\n[the rest cannot be read: n2 has lost it]\n"
 
-    with_browser(cluster, use)
 
-
-def test_pages_show_why_a_request_has_failed(cluster: Cluster) -> None:
-    async def use(browser: Browser, _: list[str]) -> None:
+async def test_pages_show_why_a_request_has_failed(cluster: Cluster) -> None:
+    async with browser_of(cluster) as (browser, _):
         for answer, words in (
             (await browser.get("/tasks/t99"), "t99"),
             (await browser.post("/cancel", ["t99"]), "t99"),
@@ -307,5 +266,3 @@ def test_pages_show_why_a_request_has_failed(cluster: Cluster) -> None:
         ):
             assert answer.status == 400
             assert words in json.loads(answer.body)["message"]
-
-    with_browser(cluster, use)

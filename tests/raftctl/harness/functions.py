@@ -37,7 +37,8 @@ class _Link(NoLink):
 class Functions:
     """Runs each task that the leader places. Use it as a context manager.
 
-    While the cluster holds its tasks (`Cluster.hold`), none is run: a task that the test starts is left to the test.
+    While the cluster holds its tasks (`Cluster.hold`), none is run: a task that the test starts is left
+    to the test.
     """
 
     def __init__(self, cluster: Cluster) -> None:
