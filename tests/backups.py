@@ -12,7 +12,7 @@ from raftd.scheduler.rules.machine import StateMachine
 from raftd.scheduler.state.commands import RecordBlob
 from raftd.scheduler.state.replicated import State
 from tests.blobs.fakes import FakeDirectory, FakeNetwork, hold
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 NODES = ("n1", "n2", "n3")
 
@@ -25,7 +25,7 @@ class Source:
     """
 
     def __init__(self, path: Path) -> None:
-        self.world = World(NODES)
+        self.world = SchedulerWorld(NODES)
         self.network = FakeNetwork(path / "source", NODES)
         self.late: list[RecordBlob] = []
         blobs = self.network.blobs("n1", FakeDirectory(NODES, self.world))

@@ -51,7 +51,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
 from tests.codec.formats import previous_format
 from tests.scheduler.invariants import state_hash
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 # The places that the value of a field must reach: `log` (a command in an entry), `snapshot`, `hash` (the state hash
 # that tests and the simulator compare), `packed` (the short form of an ended task), `digest` (the hash that shows
@@ -196,7 +196,7 @@ def kept_fields() -> Iterator[tuple[type[Struct], str]]:
 )
 def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: str) -> None:
     """When a task changes its state, only the fields in ``MOVED`` may change in the task, its job and its node."""
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     task_id = world.submit_after(Dependency(first), count=1).first_task_id
 

@@ -21,7 +21,7 @@ from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.blobs.ref import ref_of
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 ABOUT = About("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
 
@@ -34,7 +34,7 @@ def content(*members: bytes) -> bytes:
 
 
 BLOB = f"blobs/{ref_of(b'result').digest}"
-STATE = encode_member("state/00000000", b"".join(encode_snapshot(World().state.freeze())))
+STATE = encode_member("state/00000000", b"".join(encode_snapshot(SchedulerWorld().state.freeze())))
 WHOLE = content(
     encode_about(ABOUT),
     STATE,

@@ -19,11 +19,11 @@ from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Reply
 from raftd.storage.refusals import EntryFailed
-from tests.backup.test_recover import SUBMITTED, Cluster
+from tests.backup.test_recover import SUBMITTED, KilledCluster
 from tests.scheduler.world import START_MS, submission
 
 FAILING = SUBMITTED + 5
-"""The index of the first entry after those of ``Cluster``."""
+"""The index of the first entry after those of ``KilledCluster``."""
 
 
 def submitting(*owners: str, number: int = FORMAT) -> tuple[EntryType, bytes]:
@@ -48,9 +48,9 @@ def _bugs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "change_members", lambda *_: 1 // 0)
 
 
-def cluster_with(path: Path, failing: tuple[EntryType, bytes], *, committed: bool = True) -> Cluster:
+def cluster_with(path: Path, failing: tuple[EntryType, bytes], *, committed: bool = True) -> KilledCluster:
     """Return three members whose logs end with this entry, and a submission of bert."""
-    cluster = Cluster(path)
+    cluster = KilledCluster(path)
     entries = [Entry(1, FAILING, *failing), Entry(1, FAILING + 1, *submitting("bert"))]
     for number in (1, 2, 3):
         with cluster.running(number) as directory:
@@ -99,7 +99,7 @@ def test_everything_before_the_entry_is_recovered_with_accept_loss(
 
 
 def test_recover_says_whose_work_it_has_left_out_also_after_a_snapshot(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path)
+    cluster = KilledCluster(tmp_path)
     cluster.take_snapshot(1, FAILING - 1)
     with cluster.running(1) as directory:
         directory.log.append(HardState(1, 0, FAILING), [Entry(1, FAILING, *FAILURES["a rule"])], sync=True)

@@ -47,7 +47,7 @@ SMALL, LARGE = b"small", b"large" * SMALL_BYTES
 SUBMITTED = 8
 
 
-class Cluster:
+class KilledCluster:
     """The data directories of three members that were killed. All have the same log, with ``SUBMITTED`` tasks."""
 
     def __init__(self, path: Path, cluster_id: str = "c1", members: tuple[str, ...] = MEMBERS) -> None:
@@ -153,11 +153,11 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Cluster:
-    return Cluster(tmp_path)
+def cluster(tmp_path: Path) -> KilledCluster:
+    return KilledCluster(tmp_path)
 
 
-def test_one_disk_of_three_is_enough(cluster: Cluster) -> None:
+def test_one_disk_of_three_is_enough(cluster: KilledCluster) -> None:
     found = cluster.recover(1)
     last = cluster.entries[-1].index
     assert (found.index, found.commit_index, found.last_date_ms) == (last, last - 1, DATE_MS)
@@ -172,21 +172,21 @@ def test_one_disk_of_three_is_enough(cluster: Cluster) -> None:
     assert "Never start n2, n3 again" in found.text()
 
 
-def test_another_file_is_not_replaced(cluster: Cluster) -> None:
+def test_another_file_is_not_replaced(cluster: KilledCluster) -> None:
     (cluster.path / "a.backup").write_text("my thesis")
     with pytest.raises(Rejected, match="is not a backup"):
         cluster.recover(1)
     assert (cluster.path / "a.backup").read_text() == "my thesis"
 
 
-def test_a_dry_run_finds_the_same_and_writes_nothing(cluster: Cluster) -> None:
+def test_a_dry_run_finds_the_same_and_writes_nothing(cluster: KilledCluster) -> None:
     found = recover([cluster.stores[2]], None)
     assert replace(cluster.recover(3), backup=None) == found
     assert found.tasks_without_files == ("t1", "t2")
     assert "missing: t1, t2" in found.text()
 
 
-def test_files_come_from_all_directories_and_damaged_copies_are_not_used(cluster: Cluster) -> None:
+def test_files_come_from_all_directories_and_damaged_copies_are_not_used(cluster: KilledCluster) -> None:
     large = cluster.stores[0] / "blobs" / "pinned" / ref_of(LARGE).digest
     large.write_bytes(b"x" + LARGE[1:])
     cluster.destroy(2, 3)  # so that there is no majority
@@ -195,34 +195,34 @@ def test_files_come_from_all_directories_and_damaged_copies_are_not_used(cluster
     assert cluster.recover(1, 2, 3).tasks_without_files == ()
 
 
-def test_a_normal_start_is_enough_if_a_majority_is_intact(cluster: Cluster) -> None:
+def test_a_normal_start_is_enough_if_a_majority_is_intact(cluster: KilledCluster) -> None:
     with pytest.raises(StorageError, match="n1, n3 are intact, and a majority"):
         cluster.recover(1, 3)
     (cluster.stores[0] / "incarnation.json").unlink()  # the node would not start
     assert cluster.recover(1, 3).unusable.keys() == {"n1"}
 
 
-def test_force_overrules_an_intact_majority(cluster: Cluster) -> None:
+def test_force_overrules_an_intact_majority(cluster: KilledCluster) -> None:
     with pytest.raises(StorageError) as refused:
         recover(cluster.stores, None)
     assert "--force" in refused.value.try_
     assert recover(cluster.stores, None, force=True).counts.pending == SUBMITTED
 
 
-def test_moved_directories_can_start_only_if_all_members_can_answer(cluster: Cluster) -> None:
+def test_moved_directories_can_start_only_if_all_members_can_answer(cluster: KilledCluster) -> None:
     copies = [cluster.move(number) for number in (1, 2, 3)]
     with pytest.raises(StorageError, match="nothing has to be recovered"):
         recover(copies, None)
     assert recover(copies[1:], None).unusable.keys() == {"n2", "n3"}
 
 
-def test_an_old_copy_does_not_count_for_the_majority(cluster: Cluster) -> None:
+def test_an_old_copy_does_not_count_for_the_majority(cluster: KilledCluster) -> None:
     with cluster.running(3) as directory:
         directory.starts.note(2, Start(1, 77))
     assert cluster.recover(2, 3).unusable.keys() == {"n2"}
 
 
-def test_a_learner_does_not_count_for_the_majority(cluster: Cluster) -> None:
+def test_a_learner_does_not_count_for_the_majority(cluster: KilledCluster) -> None:
     added = MembershipChange(MembershipChangeKind.ADD_LEARNER, 4, "n4", "127.0.0.1:7004")
     cluster.change_members(1, added, committed=True)
     learners = [cluster.path / "n4"]
@@ -231,7 +231,7 @@ def test_a_learner_does_not_count_for_the_majority(cluster: Cluster) -> None:
 
 
 def test_only_a_committed_removal_changes_the_majority(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, members=MEMBERS[:2])
+    cluster = KilledCluster(tmp_path, members=MEMBERS[:2])
     removal = MembershipChange(MembershipChangeKind.REMOVE, 2, "n2", "127.0.0.1:7002")
     cluster.change_members(1, removal, committed=False)
     assert cluster.recover(1).lost_nodes == ("n2",)
@@ -241,7 +241,7 @@ def test_only_a_committed_removal_changes_the_majority(tmp_path: Path) -> None:
         cluster.recover(1)
 
 
-def test_another_end_of_the_log_is_named_unless_it_is_proven_wrong(cluster: Cluster) -> None:
+def test_another_end_of_the_log_is_named_unless_it_is_proven_wrong(cluster: KilledCluster) -> None:
     last = cluster.entries[-1].index
     with cluster.running(2) as directory:
         directory.log.append(HardState(2, 0, last - 1), [Entry(2, last, EntryType.NORMAL, b"")], sync=True)
@@ -254,7 +254,7 @@ def test_another_end_of_the_log_is_named_unless_it_is_proven_wrong(cluster: Clus
     assert (found.counts.pending, found.other_logs) == (SUBMITTED, {})
 
 
-def test_copies_of_nodes_that_were_killed_are_no_majority(cluster: Cluster) -> None:
+def test_copies_of_nodes_that_were_killed_are_no_majority(cluster: KilledCluster) -> None:
     """A node refuses such a copy, because votes may be missing in it. So only a recovery can help."""
     copies = [shutil.copytree(store, cluster.path / "copies" / store.parent.name) for store in cluster.stores]
     found = recover(copies, None)
@@ -262,8 +262,8 @@ def test_copies_of_nodes_that_were_killed_are_no_majority(cluster: Cluster) -> N
     assert "n1 cannot start from this directory" in found.text()
 
 
-def test_directories_must_be_stopped_members_of_one_cluster(cluster: Cluster) -> None:
-    other = Cluster(cluster.path / "other", "c2")
+def test_directories_must_be_stopped_members_of_one_cluster(cluster: KilledCluster) -> None:
+    other = KilledCluster(cluster.path / "other", "c2")
     with pytest.raises(WrongIdentity, match="different clusters"):
         recover([cluster.stores[0], other.stores[1]], None)
     shutil.copytree(cluster.stores[0], cluster.path / "copy")
@@ -279,7 +279,7 @@ def test_directories_must_be_stopped_members_of_one_cluster(cluster: Cluster) ->
     running.close()
 
 
-def test_what_is_lost_on_all_disks_must_be_accepted(cluster: Cluster) -> None:
+def test_what_is_lost_on_all_disks_must_be_accepted(cluster: KilledCluster) -> None:
     for number in (1, 2):
         cluster.destroy(number, 3)
     with pytest.raises(StorageError, match=r"which entry 10 is valid, .* entries 10 to 12 are lost"):
@@ -290,19 +290,19 @@ def test_what_is_lost_on_all_disks_must_be_accepted(cluster: Cluster) -> None:
     assert "entries 10 to 12 are lost" in found.text()
 
 
-def test_errors_name_the_file(cluster: Cluster) -> None:
+def test_errors_name_the_file(cluster: KilledCluster) -> None:
     with pytest.raises(StorageError, match=r"missing/a\.backup cannot be written: No such file"):
         recover([cluster.stores[0]], cluster.path / "missing" / "a.backup")
 
 
-def test_a_damaged_end_must_be_accepted(cluster: Cluster) -> None:
+def test_a_damaged_end_must_be_accepted(cluster: KilledCluster) -> None:
     cluster.destroy(1, 5)
     with pytest.raises(StorageError, match="the end of the log of n1 is damaged"):
         cluster.recover(1)
     assert cluster.recover(1, accept_loss=True).counts.pending == SUBMITTED - 1
 
 
-def test_a_damaged_snapshot_is_replaced_by_the_log_of_another_node(cluster: Cluster) -> None:
+def test_a_damaged_snapshot_is_replaced_by_the_log_of_another_node(cluster: KilledCluster) -> None:
     cluster.destroy(2, 5)
     snapshot = cluster.take_snapshot(1, 7)
     whole = cluster.recover(1)
@@ -314,7 +314,7 @@ def test_a_damaged_snapshot_is_replaced_by_the_log_of_another_node(cluster: Clus
 
 
 def test_a_snapshot_of_a_node_with_a_wrong_state_is_used_only_if_nothing_else_is_left(
-    cluster: Cluster,
+    cluster: KilledCluster,
 ) -> None:
     cluster.take_snapshot(1, 7, missing=1)
     directory = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)
@@ -343,7 +343,7 @@ def test_blocks_that_cannot_be_read_are_damage(tmp_path: Path, monkeypatch: pyte
 
 
 def test_files_that_cannot_be_opened_do_not_prevent_a_recovery(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: KilledCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     damaged = str(cluster.stores[1])
     open_read, listdir = RealFileSystem.open_read, RealFileSystem.listdir

@@ -29,7 +29,7 @@ from raftd.scheduler.state.commands import Command, RecordBlob
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 if TYPE_CHECKING:
     from raftd.node.member import Member
@@ -143,8 +143,8 @@ class FakeDirectory:
         entry_count: how many entries the nodes have added to the log.
     """
 
-    def __init__(self, voters: Sequence[str], world: World | None = None) -> None:
-        self.world = world or World(voters)
+    def __init__(self, voters: Sequence[str], world: SchedulerWorld | None = None) -> None:
+        self.world = world or SchedulerWorld(voters)
         self.older: dict[str, BlobRecord | None] = {}
         self.down: set[str] = set()
         self.entry_count = 0

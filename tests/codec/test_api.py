@@ -16,7 +16,7 @@ from raftd.scheduler.state.commands import GraphEdge, GraphTask
 from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import Attempt, Condition, Dependency, FencingToken, TaskSpec, TaskState
-from tests.scheduler.world import World, graph, submission
+from tests.scheduler.world import SchedulerWorld, graph, submission
 
 DATES = Dates()
 
@@ -33,7 +33,7 @@ PAGE_BYTES = 100_000
 
 
 def test_a_listed_task_contains_its_attempts_and_the_names_of_its_environment_variables() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     job = world.accept(
         submission("r1", TaskSpec("noop", env=(("LIGHT", "dim"), (SURROUNDINGS_VARIABLE, "key"))))
     )
@@ -50,7 +50,7 @@ def test_a_listed_task_contains_its_attempts_and_the_names_of_its_environment_va
 
 
 def test_the_size_of_a_page_is_limited() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", args=("x" * 20_000,))
     tasks = [world.state.tasks[world.accept(submission(f"r{n}", spec)).first_task_id] for n in range(9)]
     left, told = list(tasks), []
@@ -64,14 +64,14 @@ def test_the_size_of_a_page_is_limited() -> None:
 
 
 def test_a_task_larger_than_a_page_has_its_own_page() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     huge = world.state.tasks[world.accept(submission("r", TaskSpec("noop", args=("x" * 500,)))).first_task_id]
     assert encode_page([huge, huge], 100, DATES) == ([encode_task(huge, DATES)], True)
     assert encode_page([], 100, DATES) == ([], False)
 
 
 def test_a_reserved_task_is_pending_with_a_reserved_attempt() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     head, task_id = world.submit(), world.submit()
     world.occupy(head)
     world.reserve(task_id)
@@ -124,7 +124,7 @@ def test_a_task_of_a_graph_has_no_array_and_no_request_id(task: pb.Submission) -
 
 
 def test_encoded_tasks_have_their_dependencies_and_jobs_their_type() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, job = world.submit(), world.submit_array(1)
     after = (Dependency(first), Dependency(job.job_id or 0, job=True, condition=Condition.ANY))
     waiting = encode_task(world.task(world.submit_after(*after).first_task_id), DATES)

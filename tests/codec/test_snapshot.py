@@ -25,15 +25,15 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from tests.codec.test_entries import golden
 from tests.scheduler import invariants
-from tests.scheduler.world import GENESIS, World, submission
+from tests.scheduler.world import GENESIS, SchedulerWorld, submission
 
 CRASHED = Attempt(
     1, "n1", 0, 1, FencingToken(1, 1), 1, outcome=AttemptOutcome.CRASHED, reason="x" * MAX_REASON_CHARS
 )
 
 
-def busy_world() -> World:
-    world = World(["n1", "n2", "n3"], slots=2, settings=Settings(max_queue=12_345, crash_limit=4))
+def busy_world() -> SchedulerWorld:
+    world = SchedulerWorld(["n1", "n2", "n3"], slots=2, settings=Settings(max_queue=12_345, crash_limit=4))
     job = world.submit_array(6, max_failures=3, retries=1)
     world.run(job.task_ids[0])
     world.run(job.task_ids[1], AttemptOutcome.FAILED)
@@ -113,12 +113,12 @@ def test_the_parts_can_be_cut_at_any_byte(size: int) -> None:
 
 def test_equal_states_have_equal_bytes() -> None:
     """Nodes compare digests of these bytes, so the bytes must not depend on which tasks share a spec object."""
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     task_ids = [world.submit(), world.submit()]
     for slot, task_id in enumerate(task_ids):
         world.occupy(task_id, "n1", slot)
     world.apply(*[SetPriority(3, task_id) for task_id in task_ids])  # now both have the same spec object
-    restored = World()
+    restored = SchedulerWorld()
     restored.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     for replica in (world, restored):
         for task_id in task_ids:
@@ -127,7 +127,7 @@ def test_equal_states_have_equal_bytes() -> None:
 
 
 def test_shared_specs_are_stored_once() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", payload=b"p" * 100_000)
     job = world.accept(submission("job", spec, ArraySpec(0, 999)))
     slices = list(encode_snapshot(world.state.freeze()))
@@ -137,7 +137,7 @@ def test_shared_specs_are_stored_once() -> None:
 
 
 def test_the_size_of_slices_is_limited() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     for part in range(3):
         world.accept(submission(f"job-{part}", TaskSpec("noop"), ArraySpec(0, 999)))
     for number in range(20):

@@ -56,7 +56,7 @@ class Outcome:
 
 
 @dataclasses.dataclass(frozen=True)
-class Cluster:
+class ProcessCluster:
     """A local cluster that a test controls with ``raftctl`` commands.
 
     Attributes:
@@ -203,7 +203,7 @@ class Cluster:
         return marked_with("XDG_STATE_HOME", [str(self.home)])
 
 
-ClusterFactory = Callable[..., Cluster]
+ClusterFactory = Callable[..., ProcessCluster]
 
 
 def shell(body: str) -> tuple[str, ...]:
@@ -232,8 +232,10 @@ def home() -> Iterator[Path]:
 def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFactory]:
     """Creates clusters: ``cluster()`` has three nodes, ``cluster(5, "--slots", "2")`` five, ``cluster(0)`` none yet."""
 
-    def make(size: int = 3, *options: str, name: str = "test", extra_path: tuple[Path, ...] = ()) -> Cluster:
-        made = Cluster(name, home, extra_path)
+    def make(
+        size: int = 3, *options: str, name: str = "test", extra_path: tuple[Path, ...] = ()
+    ) -> ProcessCluster:
+        made = ProcessCluster(name, home, extra_path)
         if size:
             made.run("cluster", "up", "-n", str(size), *options)
         return made
@@ -252,54 +254,54 @@ def patient(tmp_path: Path) -> tuple[str, str]:
 
 
 @contextlib.contextmanager
-def patient_cluster(size: int) -> Iterator[Cluster]:
+def patient_cluster(size: int) -> Iterator[ProcessCluster]:
     """A cluster with a long election timeout (``PATIENT``), for the tests of one file."""
     with new_home() as home:
         (home / "patient.toml").write_text(PATIENT)
-        made = Cluster("test", home)
+        made = ProcessCluster("test", home)
         made.run("cluster", "up", "-n", str(size), "--config", str(home / "patient.toml"))
         yield made
 
 
 @contextlib.contextmanager
-def plain_cluster(size: int) -> Iterator[Cluster]:
+def plain_cluster(size: int) -> Iterator[ProcessCluster]:
     """A cluster with the default settings, for the tests of one file.
 
     Each file starts its own nodes. That takes less CPU time than keeping an idle cluster until the last test.
     """
     with new_home() as home:
-        made = Cluster("test", home)
+        made = ProcessCluster("test", home)
         made.run("cluster", "up", "-n", str(size))
         yield made
 
 
 @pytest.fixture(scope="module")
-def shared_five() -> Iterator[Cluster]:
+def shared_five() -> Iterator[ProcessCluster]:
     """Five nodes for all tests of one file. Tests use them through `five`, which restores them after each test."""
     with plain_cluster(5) as made:
         yield made
 
 
 @pytest.fixture
-def five(request: pytest.FixtureRequest, shared_five: Cluster) -> Iterator[Cluster]:
+def five(request: pytest.FixtureRequest, shared_five: ProcessCluster) -> Iterator[ProcessCluster]:
     """Five running, idle nodes; they are restored after the test."""
     yield from lend(request, shared_five)
 
 
 @pytest.fixture(scope="module")
-def shared_pair() -> Iterator[Cluster]:
+def shared_pair() -> Iterator[ProcessCluster]:
     """Two nodes for all tests of one file. With more slots, each program would start more interpreters."""
     with plain_cluster(2) as made:
         yield made
 
 
 @pytest.fixture
-def pair(request: pytest.FixtureRequest, shared_pair: Cluster) -> Iterator[Cluster]:
+def pair(request: pytest.FixtureRequest, shared_pair: ProcessCluster) -> Iterator[ProcessCluster]:
     """Two running, idle nodes; they are restored after the test."""
     yield from lend(request, shared_pair)
 
 
-def lend(request: pytest.FixtureRequest, shared: Cluster) -> Iterator[Cluster]:
+def lend(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:
     """Give a shared cluster to one test; afterwards heal it, start its nodes and cancel its tasks."""
     yield shared
     if request.node.stash.get(_failed, False):
@@ -321,7 +323,7 @@ def lend(request: pytest.FixtureRequest, shared: Cluster) -> Iterator[Cluster]:
 
 def take_down(home: Path) -> None:
     """Take down every cluster of a state directory; fail if one of their processes is left."""
-    any_cluster = Cluster("test", home)
+    any_cluster = ProcessCluster("test", home)
     down = any_cluster.run("cluster", "down", "--all", "--purge", code=None)
     left = wait_gone(any_cluster.processes(), 5)
     for identity in left:
@@ -359,7 +361,7 @@ def by_hand() -> Iterator[RunByHand]:
     """Starts a member without raftctl, with its output in a file, and stops it after the test."""
     started = []
 
-    def run(cluster: Cluster, data: Path, said: Path, address: str) -> "subprocess.Popen[bytes]":
+    def run(cluster: ProcessCluster, data: Path, said: Path, address: str) -> "subprocess.Popen[bytes]":
         own, file = join_file.read(cluster.join_file), said.with_suffix(".join")
         name = json.loads((data / "identity.json").read_text())["name"]
         join_file.write(file, own.for_new_member(name, address, own.members), replace=True)

@@ -23,7 +23,7 @@ from typing import Any
 import pytest
 
 from raftctl import Future, RaftExecutor
-from tests.e2e.conftest import Cluster, new_home
+from tests.e2e.conftest import ProcessCluster, new_home
 from tests.support import wait_until
 
 PACKAGE = "test.test_concurrent_futures"
@@ -61,7 +61,7 @@ except ModuleNotFoundError as missing:
 @pytest.fixture(scope="module", autouse=True)
 def _on_a_cluster() -> Iterator[None]:
     with new_home() as home, pytest.MonkeyPatch.context() as patch:
-        made = Cluster("cpython", home)
+        made = ProcessCluster("cpython", home)
         made.run("cluster", "up", "-n", "3", "--slots", "2")
         patch.setenv("XDG_STATE_HOME", str(home))
         patch.setenv("RAFTCTL_CLUSTER", made.name)

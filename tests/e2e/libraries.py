@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftctl import RaftExecutor
-from tests.e2e.conftest import Cluster
+from tests.e2e.conftest import ProcessCluster
 
 
 def train(seed: int) -> tuple[list[int], int]:
@@ -30,7 +30,7 @@ def train(seed: int) -> tuple[list[int], int]:
 
 
 def test_pytorch_trains_in_functions_of_a_program_that_uses_it_too(
-    five: Cluster, monkeypatch: pytest.MonkeyPatch
+    five: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch
 
@@ -61,7 +61,7 @@ if __name__ == "__main__":
 """
 
 
-def test_settings_and_changed_models_stay_in_interpreters(five: Cluster, tmp_path: Path) -> None:
+def test_settings_and_changed_models_stay_in_interpreters(five: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(SETTINGS)
     env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
     shown = subprocess.check_output([sys.executable, tmp_path / "program.py"], env=env, text=True)

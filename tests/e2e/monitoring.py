@@ -5,7 +5,7 @@ import re
 import urllib.request
 from typing import Any
 
-from tests.e2e.conftest import ROOT, Cluster
+from tests.e2e.conftest import ROOT, ProcessCluster
 
 PAGE = ROOT / "docs" / "monitoring.md"
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
@@ -18,7 +18,7 @@ def read_url(url: str) -> str:
         return str(answer.read().decode())
 
 
-def metrics_urls(cluster: Cluster) -> dict[str, str]:
+def metrics_urls(cluster: ProcessCluster) -> dict[str, str]:
     """Return the address of each node's metrics."""
     return {node["id"]: node["metrics"] for node in cluster.json("cluster", "info")["nodes"]}
 

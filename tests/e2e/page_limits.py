@@ -20,7 +20,7 @@ import pytest
 from raftctl.dashboard.access import TOKEN_HEADER
 from scripts._bench.processes import cpu_ms, descendants
 from tests.browser import Page, browser, find_chromium
-from tests.e2e.conftest import Cluster, patient_cluster
+from tests.e2e.conftest import ProcessCluster, patient_cluster
 from tests.e2e.test_dashboard import TIMEOUT_S, killed_at_the_end, loaded_files
 
 pytestmark = [pytest.mark.browser, pytest.mark.nightly]
@@ -37,7 +37,7 @@ PICTURES = 50
 class Opened:
     """The page of a cluster, and the processes of its browser."""
 
-    cluster: Cluster
+    cluster: ProcessCluster
     address: str
     page: Page
     browser_pids: list[int]

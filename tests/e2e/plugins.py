@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import Cluster, lend, plain_cluster
+from tests.e2e.conftest import ProcessCluster, lend, plain_cluster
 from tests.e2e.test_documents import Command, follow, recipe
 from tests.support import wait_until
 
@@ -74,7 +74,7 @@ SWEEP = ("train.py", "-m", "hydra/launcher=raft", "hydra.sweep.dir=runs")
 class Program:
     """Python with these arguments, in the background."""
 
-    def __init__(self, cluster: Cluster, directory: Path, words: tuple[str, ...]) -> None:
+    def __init__(self, cluster: ProcessCluster, directory: Path, words: tuple[str, ...]) -> None:
         self._output = directory / "output"
         with self._output.open("w") as file:
             self.process = subprocess.Popen(
@@ -98,7 +98,7 @@ Start = Callable[..., Program]
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[Cluster]:
+def shared() -> Iterator[ProcessCluster]:
     with plain_cluster(3) as made:
         made.run("cluster", "restart", "--slots", "2")
         for node in made.nodes():
@@ -107,7 +107,7 @@ def shared() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def three(request: pytest.FixtureRequest, shared: Cluster) -> Iterator[Cluster]:
+def three(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:
     """Three nodes, each with two slots and two GPUs, and without tasks."""
     shared.run("task", "purge", "--older-than", "0s")
     yield from lend(request, shared)
@@ -122,7 +122,7 @@ def work(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def start(three: Cluster, work: Path) -> Iterator[Start]:
+def start(three: ProcessCluster, work: Path) -> Iterator[Start]:
     programs: list[Program] = []
 
     def run(*words: str) -> Program:
@@ -140,7 +140,7 @@ def wait_started(work: Path, count: int) -> None:
     wait_until(lambda: len(list(work.glob("started-*"))) == count, DEADLINE_S, f"{count} jobs have started")
 
 
-def kill_leader_with_a_job(cluster: Cluster, work: Path) -> dict[str, Any]:
+def kill_leader_with_a_job(cluster: ProcessCluster, work: Path) -> dict[str, Any]:
     """Kill a node that leads and runs a task. Let all jobs end, and return that task."""
     task = cluster.tasks("--state", "running", "--name", "part")[:1] or cluster.tasks("--state", "running")
     node = task[0]["attempts"][-1]["node"]
@@ -152,14 +152,14 @@ def kill_leader_with_a_job(cluster: Cluster, work: Path) -> dict[str, Any]:
     return task[0]
 
 
-def logs_named_in(cluster: Cluster, text: str) -> str:
+def logs_named_in(cluster: ProcessCluster, text: str) -> str:
     """Run the command ``raftctl logs`` that a text suggests, and return its output."""
     with cluster.start("logs", text.partition("try: raftctl logs ")[2].split()[0]) as command:
         return "".join(command.communicate())
 
 
 def test_a_workflow_survives_its_leader_and_names_the_job_that_failed(
-    three: Cluster, work: Path, start: Start
+    three: ProcessCluster, work: Path, start: Start
 ) -> None:
     snakemake = start(*SNAKEMAKE, "--keep-going", "all", "broken")
     wait_started(work, 2)
@@ -180,7 +180,7 @@ def test_a_workflow_survives_its_leader_and_names_the_job_that_failed(
 
 
 def test_the_recipe_for_snakemake_is_as_documented(
-    three: Cluster, work: Path, monkeypatch: pytest.MonkeyPatch
+    three: ProcessCluster, work: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PASSWORD", SECRET)
     monkeypatch.setenv("XDG_CACHE_HOME", str(three.home))
@@ -190,7 +190,7 @@ def test_the_recipe_for_snakemake_is_as_documented(
     assert [task["state"] for task in three.tasks()] == ["succeeded"] * 3
 
 
-def test_ctrl_c_cancels_a_workflow(three: Cluster, work: Path, start: Start) -> None:
+def test_ctrl_c_cancels_a_workflow(three: ProcessCluster, work: Path, start: Start) -> None:
     snakemake = start(*SNAKEMAKE, "--", "all", "huge")
     wait_started(work, 2)
     wait_until(lambda: "No node can run huge" in snakemake.text(), DEADLINE_S, "a warning")
@@ -201,7 +201,7 @@ def test_ctrl_c_cancels_a_workflow(three: Cluster, work: Path, start: Start) -> 
 
 
 def test_a_sweep_survives_its_leader_and_names_the_job_that_failed(
-    three: Cluster, work: Path, start: Start
+    three: ProcessCluster, work: Path, start: Start
 ) -> None:
     sweep = start(*SWEEP, "+lr=1,-1,2,3")
     wait_started(work, 4)
@@ -216,7 +216,7 @@ def test_a_sweep_survives_its_leader_and_names_the_job_that_failed(
     assert "lr=-1" in logs_named_in(three, text)
 
 
-def test_each_job_of_a_sweep_gets_a_gpu_of_its_own(three: Cluster, work: Path, start: Start) -> None:
+def test_each_job_of_a_sweep_gets_a_gpu_of_its_own(three: ProcessCluster, work: Path, start: Start) -> None:
     sweep = start(*SWEEP, "+lr=range(6)", "hydra.launcher.gpus=1", "hydra.launcher.limits={db:6}")
     wait_started(work, 6)
     (work / "go").touch()
@@ -225,7 +225,7 @@ def test_each_job_of_a_sweep_gets_a_gpu_of_its_own(three: Cluster, work: Path, s
     assert gpus == [f"{node} {gpu}" for node in sorted(three.nodes()) for gpu in (0, 1)]
 
 
-def test_ctrl_c_cancels_a_sweep(three: Cluster, work: Path, start: Start) -> None:
+def test_ctrl_c_cancels_a_sweep(three: ProcessCluster, work: Path, start: Start) -> None:
     sweep = start(*SWEEP, "+lr=1,2,3", "hydra.launcher.limits={db:1}")
     wait_started(work, 1)
     sweep.process.send_signal(signal.SIGINT)
@@ -237,6 +237,6 @@ def test_ctrl_c_cancels_a_sweep(three: Cluster, work: Path, start: Start) -> Non
 @pytest.mark.parametrize(
     "option", ["hydra.launcher.mem=8", "hydra.launcher.gpus=1.5", "+hydra.launcher.gpu=1"]
 )
-def test_a_wrong_option_of_a_sweep_submits_nothing(three: Cluster, start: Start, option: str) -> None:
+def test_a_wrong_option_of_a_sweep_submits_nothing(three: ProcessCluster, start: Start, option: str) -> None:
     assert "Traceback" not in start(*SWEEP, "+lr=1", option).end(1)
     assert three.tasks() == []

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.e2e.conftest import Cluster, ClusterFactory
+from tests.e2e.conftest import ClusterFactory, ProcessCluster
 from tests.e2e.monitoring import ALERTS, PAGE, dashboard_queries, metrics_urls, read_url
 from tests.support import free_port, wait_until
 
@@ -91,7 +91,7 @@ class Prometheus:
 
 
 @contextmanager
-def watching(cluster: Cluster, directory: Path) -> Iterator[Prometheus]:
+def watching(cluster: ProcessCluster, directory: Path) -> Iterator[Prometheus]:
     """Run a Prometheus for this cluster."""
     addresses = [re.sub("http://(.*)/metrics", r"\1", url) for url in metrics_urls(cluster).values()]
     prometheus = Prometheus(directory, addresses)
@@ -143,7 +143,7 @@ def check_dashboard(prometheus: Prometheus) -> None:
         assert found["result"] or "certificate" in query, f"no data for {query}"
 
 
-def check_alerts(made: Cluster, prometheus: Prometheus) -> None:
+def check_alerts(made: ProcessCluster, prometheus: Prometheus) -> None:
     """Fill a disk and kill the leader. Both alerts must fire, and end after the repair."""
     addresses = {name: url.split("/")[2] for name, url in metrics_urls(made).items()}
     disk_full = ("RaftdDiskFull", addresses[FULL])

@@ -2,7 +2,7 @@
 
 import os
 
-from tests.e2e.conftest import Cluster, ClusterFactory, shell
+from tests.e2e.conftest import ClusterFactory, ProcessCluster, shell
 from tests.support import wait_until
 
 
@@ -25,7 +25,7 @@ def test_a_new_cluster_finishes_the_work_of_a_deleted_one(cluster: ClusterFactor
     old.run("cluster", "down")
     (old.home / "go").touch()
 
-    new = Cluster("new", old.home)
+    new = ProcessCluster("new", old.home)
     new.run("cluster", "up", "--from", "a.backup", "-n", "2")
     assert "raftctl node uncordon --all" in new.run("status").stdout
     assert {task["state"] for task in new.tasks() if task["task_id"] not in (done, returning)} == {"pending"}

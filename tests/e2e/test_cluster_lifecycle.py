@@ -16,19 +16,19 @@ from pathlib import Path
 import pytest
 
 from raftctl.discovery.process import ProcessIdentity, identify, is_alive
-from tests.e2e.conftest import Cluster, ClusterFactory, lend, patient_cluster
+from tests.e2e.conftest import ClusterFactory, ProcessCluster, lend, patient_cluster
 from tests.support import free_port, wait_until
 
 
 @pytest.fixture(scope="module")
-def shared_three() -> Iterator[Cluster]:
+def shared_three() -> Iterator[ProcessCluster]:
     """Three nodes for all tests of this file that leave them unchanged."""
     with patient_cluster(3) as made:
         yield made
 
 
 @pytest.fixture
-def three(request: pytest.FixtureRequest, shared_three: Cluster) -> Iterator[Cluster]:
+def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Iterator[ProcessCluster]:
     """The shared three nodes; they are repaired after the test."""
     yield from lend(request, shared_three)
 
@@ -50,7 +50,7 @@ def swapped(one: Path, other: Path) -> Iterator[None]:
         swap()
 
 
-def identities(cluster: Cluster) -> dict[str, ProcessIdentity]:
+def identities(cluster: ProcessCluster) -> dict[str, ProcessIdentity]:
     found = {}
     for path in cluster.directory.glob("*/pid.json"):
         read = json.loads(path.read_text())
@@ -77,7 +77,7 @@ def test_up_creates_a_ready_cluster_and_down_deletes_it(
     assert made.run("cluster", "down").stdout.startswith("nothing to delete")
 
 
-def test_a_second_up_starts_nothing_and_another_size_is_refused(three: Cluster) -> None:
+def test_a_second_up_starts_nothing_and_another_size_is_refused(three: ProcessCluster) -> None:
     before = identities(three)
     again = three.run("cluster", "up", "-n", "3")
     assert "already running" in again.stdout
@@ -88,12 +88,12 @@ def test_a_second_up_starts_nothing_and_another_size_is_refused(three: Cluster) 
     assert identities(three) == before
 
 
-def test_the_files_of_a_cluster_are_private(three: Cluster) -> None:
+def test_the_files_of_a_cluster_are_private(three: ProcessCluster) -> None:
     assert stat.S_IMODE(three.join_file.stat().st_mode) == 0o600
     assert stat.S_IMODE(three.directory.stat().st_mode) == 0o700
 
 
-def test_stop_and_start_keep_tasks_and_results(three: Cluster) -> None:
+def test_stop_and_start_keep_tasks_and_results(three: ProcessCluster) -> None:
     task = three.json("submit", "noop", "--wait")
     stopped = three.run("cluster", "stop")
     assert "n1, n2, n3" in stopped.stdout
@@ -104,7 +104,9 @@ def test_stop_and_start_keep_tasks_and_results(three: Cluster) -> None:
     assert three.json("task", "info", task["task_id"])["state"] == "succeeded"
 
 
-def check_events_of_election(cluster: Cluster, victim: str, leader: str, killed_after: datetime) -> None:
+def check_events_of_election(
+    cluster: ProcessCluster, victim: str, leader: str, killed_after: datetime
+) -> None:
     """Check that `events` shows the killed leader, the votes and the new leader, in this order and with true times."""
     shown = [
         json.loads(line)
@@ -122,7 +124,7 @@ def check_events_of_election(cluster: Cluster, victim: str, leader: str, killed_
     assert times[-1] <= datetime.now(UTC)
 
 
-def test_a_killed_node_stays_down_until_it_is_started(three: Cluster) -> None:
+def test_a_killed_node_stays_down_until_it_is_started(three: ProcessCluster) -> None:
     pids = {name: three.pid(name) for name in three.nodes()}
     before = datetime.now(UTC)
     [victim] = three.json("kill", "leader")["killed"]
@@ -158,7 +160,7 @@ def test_slow_elections_can_be_watched_and_interrupt_no_task(cluster: ClusterFac
     assert len(made.task(task_id)["attempts"]) == 1, "no lease ended during the election"
 
 
-def test_a_paused_leader_is_replaced_and_follows_when_resumed(three: Cluster) -> None:
+def test_a_paused_leader_is_replaced_and_follows_when_resumed(three: ProcessCluster) -> None:
     paused = "n1"  # the node that a client asks first
     three.run("raft", "transfer-leader", paused)
     three.run("node", "pause", "leader")
@@ -169,13 +171,13 @@ def test_a_paused_leader_is_replaced_and_follows_when_resumed(three: Cluster) ->
     wait_until(lambda: three.nodes()[paused]["raft_role"] == "follower", 20, f"{paused} to follow")
 
 
-def test_a_stopped_node_cannot_be_paused(three: Cluster) -> None:
+def test_a_stopped_node_cannot_be_paused(three: ProcessCluster) -> None:
     three.run("node", "stop", "n1")
     refused = three.run("node", "pause", "n1", code=4)
     assert "raftctl node start n1" in refused.stderr
 
 
-def test_the_error_for_an_unknown_name_lists_the_known_names(three: Cluster) -> None:
+def test_the_error_for_an_unknown_name_lists_the_known_names(three: ProcessCluster) -> None:
     assert "n1" in three.run("kill", "n7", code=3).stderr
     assert "n1" in three.run("node", "info", "n7", code=3).stderr
     assert "there is no local cluster 'other'" in three.run("node", "list", "-c", "other", code=3).stderr
@@ -206,7 +208,7 @@ def test_the_other_nodes_start_despite_used_ports_and_a_damaged_store(cluster: C
     assert made.task(task["task_id"])["state"] == "succeeded"
 
 
-def test_a_second_raftd_on_the_same_directory_is_refused(three: Cluster) -> None:
+def test_a_second_raftd_on_the_same_directory_is_refused(three: ProcessCluster) -> None:
     leader, pid = three.leader(), three.pid("n1")
     ended = subprocess.run(
         [
@@ -233,7 +235,7 @@ def test_a_second_raftd_on_the_same_directory_is_refused(three: Cluster) -> None
     assert three.nodes()["n1"]["process"] == "running"
 
 
-def test_an_emptied_directory_and_that_of_another_node_are_refused(three: Cluster) -> None:
+def test_an_emptied_directory_and_that_of_another_node_are_refused(three: ProcessCluster) -> None:
     three.run("node", "stop", "n1", "n2")
     own, empty = three.directory / "n1" / "data", three.directory / "n1" / "empty"
     empty.mkdir()
@@ -281,7 +283,7 @@ def test_a_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
 
 
 @pytest.mark.nightly  # test_quorum.py isolates a leader, too
-def test_a_partition_is_created_shown_and_healed(three: Cluster) -> None:
+def test_a_partition_is_created_shown_and_healed(three: ProcessCluster) -> None:
     leader = three.leader()
     others = sorted({"n1", "n2", "n3"} - {leader})
     found = three.json("isolate", leader)
@@ -292,7 +294,7 @@ def test_a_partition_is_created_shown_and_healed(three: Cluster) -> None:
     wait_until(lambda: three.nodes()[leader]["raft_role"] == "follower", 30, f"{leader} to follow")
 
 
-def test_a_cut_has_one_direction_and_survives_a_restart(three: Cluster) -> None:
+def test_a_cut_has_one_direction_and_survives_a_restart(three: ProcessCluster) -> None:
     three.run("chaos", "cut", "n2", "n3")
     assert three.json("status")["cuts"] == [{"from": "n2", "to": "n3"}]
     three.run("kill", "n2")
@@ -302,7 +304,7 @@ def test_a_cut_has_one_direction_and_survives_a_restart(three: Cluster) -> None:
 
 
 @pytest.mark.nightly  # tests/raftctl/commands/test_faults.py has a faster test of this
-def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: Cluster) -> None:
+def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: ProcessCluster) -> None:
     three.run("partition", "n3", "n1,n2")
     three.run("kill", "n3")
     three.run("heal")
@@ -325,7 +327,7 @@ def test_two_clusters_can_run_and_use_selects_the_default_one(cluster: ClusterFa
     assert [row["name"] for row in one.json("cluster", "list")] == ["one", "other"]
     assert one.json("cluster", "info")["cluster_id"] != other.json("cluster", "info")["cluster_id"]
     one.run("cluster", "use", "nowhere", code=3)
-    bare = Cluster("", one.home)
+    bare = ProcessCluster("", one.home)
     for chosen in (one, other):
         one.run("cluster", "use", chosen.name)
         assert bare.json("cluster", "info")["cluster"] == chosen.name
@@ -333,7 +335,7 @@ def test_two_clusters_can_run_and_use_selects_the_default_one(cluster: ClusterFa
     assert other.status()["leader"] == "n1"
 
 
-def test_cluster_wait_waits_for_a_condition(three: Cluster) -> None:
+def test_cluster_wait_waits_for_a_condition(three: ProcessCluster) -> None:
     for condition in ("leader", "healthy", "idle"):
         assert three.json("cluster", "wait", "--for", condition)["condition"] == condition
     three.run("cluster", "wait", "--for", "rain", code=2)
@@ -344,7 +346,7 @@ def test_cluster_wait_waits_for_a_condition(three: Cluster) -> None:
     three.run("cluster", "wait", "--for", "leader")
 
 
-def test_logs_of_a_node_are_shown_and_followed(three: Cluster) -> None:
+def test_logs_of_a_node_are_shown_and_followed(three: ProcessCluster) -> None:
     assert three.run("node", "logs", "n1").stdout
     with three.start("node", "logs", "-f", "n1") as following:
         assert following.stdout is not None
@@ -353,13 +355,13 @@ def test_logs_of_a_node_are_shown_and_followed(three: Cluster) -> None:
         assert following.wait(10) == 130
 
 
-def test_a_node_runs_in_its_own_session(three: Cluster) -> None:
+def test_a_node_runs_in_its_own_session(three: ProcessCluster) -> None:
     """A node must not get signals from the terminal in which it was started, such as that of Ctrl-C."""
     assert os.getsid(three.pid("n1")) == three.pid("n1")
 
 
 @pytest.mark.nightly  # tests/raftctl/commands/test_bench.py has faster tests of this, without raftd
-def test_a_benchmark_kills_the_leader_and_starts_it_again(three: Cluster) -> None:
+def test_a_benchmark_kills_the_leader_and_starts_it_again(three: ProcessCluster) -> None:
     before = three.tasks()
     found = three.json("bench", "commit", "array", "--kill-leader", "--duration", "1s", "--timeout", "60s")
     assert [one["name"] for one in found["measurements"]] == ["commit", "array", "failover"]

@@ -11,14 +11,14 @@ import pytest
 from raftd.base.filesystem import RealFileSystem
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.storage.snapshot_files import open_snapshots
-from tests.e2e.conftest import PATIENT, Cluster, ClusterFactory
+from tests.e2e.conftest import PATIENT, ClusterFactory, ProcessCluster
 from tests.e2e.writes import isolate_amid_writes
 from tests.support import wait_until
 
 SECTOR_BYTES = 512
 
 
-def segments(cluster: Cluster, node: str) -> list[Path]:
+def segments(cluster: ProcessCluster, node: str) -> list[Path]:
     """Return the files of a node's log, oldest first."""
     return sorted((cluster.directory / node / "data").rglob("*.wal"))
 
@@ -111,7 +111,7 @@ def test_a_node_that_lost_acknowledged_entries_is_refused_and_replaced(
     wait_until(lambda: made.run("status", "--check", code=None).code == 0, 30, "the cluster is whole again")
 
 
-def change_state(cluster: Cluster, node: str) -> None:
+def change_state(cluster: ProcessCluster, node: str) -> None:
     """Change the state in the snapshot of a stopped node. All checksums stay valid."""
     cluster_id = int(cluster.status()["cluster_id"], 16)
     files = open_snapshots(RealFileSystem(), str(cluster.directory / node / "data" / "snapshots"), cluster_id)

@@ -16,7 +16,7 @@ from raftctl.dashboard.recording import read_messages
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from tests.browser import Page, browser, find_chromium
-from tests.e2e.conftest import Cluster, new_home
+from tests.e2e.conftest import ProcessCluster, new_home
 from tests.support import wait_until
 
 pytestmark = pytest.mark.browser
@@ -30,10 +30,10 @@ NUMBERS = (
 
 
 @pytest.fixture(scope="module")
-def three() -> Iterator[Cluster]:
+def three() -> Iterator[ProcessCluster]:
     """Three nodes with two slots each."""
     with new_home() as home:
-        made = Cluster("test", home)
+        made = ProcessCluster("test", home)
         made.run("cluster", "up", "-n", "3", "--slots", "2")
         yield made
 
@@ -60,14 +60,14 @@ def noting_browser(home: Path) -> Iterator[Path]:
 
 
 @pytest.fixture(scope="module")
-def page(three: Cluster) -> Iterator[Page]:
+def page(three: ProcessCluster) -> Iterator[Page]:
     """The page of the cluster."""
     with page_of(three) as opened:
         yield opened
 
 
 @contextmanager
-def page_of(cluster: Cluster) -> Iterator[Page]:
+def page_of(cluster: ProcessCluster) -> Iterator[Page]:
     """Open the page of a cluster, as ``--open`` opens it.
 
     Afterwards, Ctrl-C ends the server, although the page is still open.
@@ -117,7 +117,7 @@ def confirm(page: Page) -> str:
     return page.press("#yes")
 
 
-def test_work_goes_on_while_the_leader_is_killed(three: Cluster, page: Page, tmp_path: Path) -> None:
+def test_work_goes_on_while_the_leader_is_killed(three: ProcessCluster, page: Page, tmp_path: Path) -> None:
     # The tasks wait for a file, so that none ends before the page has shown the job.
     go = tmp_path / "go"
     three.run(
@@ -152,7 +152,7 @@ ENTRIES = """Object.fromEntries([...document.querySelectorAll('#logs tr')].map(r
 @pytest.mark.nightly  # the elections take seconds
 def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
     with new_home() as home:
-        cluster = Cluster("test", home)
+        cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "3", "--slots", "2", "--slow")
         with page_of(cluster) as page:
             cluster.run("submit", "--array", "0-199", "sleep", "1")
@@ -202,7 +202,7 @@ def recorded(path: Path) -> tuple[list[int], set[int]]:
 
 
 @pytest.mark.nightly  # it starts a second browser; tests/raftctl/dashboard has faster tests of recordings
-def test_a_recording_shows_the_same_without_a_server(three: Cluster, page: Page) -> None:
+def test_a_recording_shows_the_same_without_a_server(three: ProcessCluster, page: Page) -> None:
     path = three.home / "run.gz"
     with three.start("record", str(path)) as recorder, killed_at_the_end(recorder):
         [before, *_] = wait_until(lambda: recorded(path)[0], TIMEOUT_S, "a state in the recording")
@@ -235,7 +235,7 @@ def test_a_recording_shows_the_same_without_a_server(three: Cluster, page: Page)
         assert replayed.errors == []
 
 
-def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: Cluster, page: Page) -> None:
+def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: ProcessCluster, page: Page) -> None:
     three.run(
         "submit", "--name", "tries-again", "--retries", "1", "--backoff", "exp:1h..1h", "shell", "--", "false"
     )
@@ -250,7 +250,7 @@ def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: Cluster, page:
 
 
 @pytest.mark.nightly  # tests/raftctl/dashboard shows the same without a browser
-def test_a_retry_says_how_many_tasks_have_come_back(three: Cluster, page: Page) -> None:
+def test_a_retry_says_how_many_tasks_have_come_back(three: ProcessCluster, page: Page) -> None:
     failing = three.submit("shell", "--", "false")
     dependent = three.submit("--after", failing, "noop")
     page.run(f"location.hash = '{dependent}'")
@@ -278,7 +278,7 @@ def test_streams_are_requested_so_that_the_proxy_of_jupyter_passes_them_on(page:
 def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Path) -> None:
     repaired = tmp_path / "repaired"
     with new_home() as home:
-        cluster = Cluster("test", home)
+        cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "1", "--slots", "4")
         cluster.run("submit", "--array", "1-7000", "noop")
         for number, reason in enumerate(
@@ -315,7 +315,9 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
 
 @pytest.mark.nightly  # it starts another browser and server
 @pytest.mark.parametrize(("role", "expected"), [("submitter", ["Cancel own"]), ("viewer", [])])
-def test_buttons_that_would_be_refused_are_not_shown(three: Cluster, role: str, expected: list[str]) -> None:
+def test_buttons_that_would_be_refused_are_not_shown(
+    three: ProcessCluster, role: str, expected: list[str]
+) -> None:
     program, path = find_chromium(), f"{role}.join"
     assert program is not None
     three.run("cluster", "invite", role, "--role", role)

@@ -12,11 +12,11 @@ import pytest
 from raftctl import Client
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, Cluster, ClusterFactory, RunByHand, says
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, ClusterFactory, ProcessCluster, RunByHand, says
 from tests.support import free_port, put_back, wait_until
 
 
-def files(cluster: Cluster, node: str) -> Path:
+def files(cluster: ProcessCluster, node: str) -> Path:
     """Return a node's data directory."""
     return cluster.directory / node / "data"
 
@@ -67,7 +67,7 @@ def test_a_cluster_that_was_moved_to_another_disk_starts_with_moved(cluster: Clu
     )
 
 
-def put_copy_back(made: Cluster, node: str) -> None:
+def put_copy_back(made: ProcessCluster, node: str) -> None:
     """Replace a node's data directory by the copy that was made beside it."""
     data = files(made, node)
     shutil.rmtree(data)

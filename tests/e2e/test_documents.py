@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ROOT, Cluster
+from tests.e2e.conftest import ROOT, ProcessCluster
 
 COMMAND_TIMEOUT_S = 120
 
@@ -80,7 +80,7 @@ def pattern_of(output: str) -> re.Pattern[str]:
 
 def follow(done: Iterable[File | Command], home: Path, directory: Path) -> None:
     """Create the files and type the commands, and check what the commands print."""
-    environment = Cluster("default", home).environment
+    environment = ProcessCluster("default", home).environment
     environment["PATH"] = os.pathsep.join((str(Path(sys.executable).parent), environment["PATH"]))
     for step in done:
         if isinstance(step, File):
@@ -120,7 +120,7 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
     assert checks == "scripts/demo\nscripts/test\n"  # scripts/nightly and .ci/run type these two
     assert not any("#" in block for block in blocks), "an interactive zsh has no comments"
 
-    environment = Cluster("default", home).environment
+    environment = ProcessCluster("default", home).environment
     del environment["PYTHONPATH"]
     environment["PATH"] = os.pathsep.join((str(Path(sys.executable).resolve().parent), environment["PATH"]))
     ended = subprocess.run(

@@ -13,24 +13,24 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.security.join_file import read
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, Cluster, says
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster, says
 from tests.support import free_port, free_ports, wait_until
 
 Start = Callable[..., tuple["subprocess.Popen[bytes]", Path]]
 
 
 @pytest.fixture
-def farm(home: Path) -> Cluster:
+def farm(home: Path) -> ProcessCluster:
     """Commands in a directory for join files."""
-    return Cluster("farm", home)
+    return ProcessCluster("farm", home)
 
 
-def prepare(farm: Cluster, size: int) -> None:
+def prepare(farm: ProcessCluster, size: int) -> None:
     """Write the join files of a new cluster. No member is started."""
     farm.run("cluster", "prepare", "farm", *(f"127.0.0.1:{port}" for port in free_ports(size)))
 
 
-def wait_until_ready(farm: Cluster, file: str) -> None:
+def wait_until_ready(farm: ProcessCluster, file: str) -> None:
     def is_ready() -> bool:
         return farm.run("--join-file", file, "status", "--check", code=None).code == 0
 
@@ -38,7 +38,7 @@ def wait_until_ready(farm: Cluster, file: str) -> None:
 
 
 @pytest.fixture
-def start(farm: Cluster) -> Iterator[Start]:
+def start(farm: ProcessCluster) -> Iterator[Start]:
     """Starts a node with its join file. Returns its process, and a file with what it prints."""
     started: list[subprocess.Popen[bytes]] = []
 
@@ -65,7 +65,9 @@ def start(farm: Cluster) -> Iterator[Start]:
         process.wait(COMMAND_TIMEOUT_S)
 
 
-def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(farm: Cluster, start: Start) -> None:
+def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(
+    farm: ProcessCluster, start: Start
+) -> None:
     def stores() -> dict[str, Path]:
         return {path.parent.name: path.parent for path in farm.home.glob("raftd/farm-*/*/identity.json")}
 
@@ -130,7 +132,7 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(farm: Cluster
 
 
 @pytest.mark.nightly  # test_encryption.py invites both, and tests/app/test_worker_server.py has the refusals
-def test_workers_and_persons_join_by_invitation(farm: Cluster, start: Start) -> None:
+def test_workers_and_persons_join_by_invitation(farm: ProcessCluster, start: Start) -> None:
     prepare(farm, 1)
     start("n1")
     wait_until_ready(farm, "n1.join")

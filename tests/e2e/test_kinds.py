@@ -15,7 +15,7 @@ import pytest
 from raftctl import Client, Submission
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.context import current_context
-from tests.e2e.conftest import Cluster, new_home, shell
+from tests.e2e.conftest import ProcessCluster, new_home, shell
 from tests.support import wait_until
 from tests.tasks.example import install
 
@@ -30,21 +30,21 @@ task_processes = 10
 
 
 @pytest.fixture(scope="module")
-def three() -> Iterator[Cluster]:
+def three() -> Iterator[ProcessCluster]:
     """Three nodes with the example package, resource limits, and all opt-in kinds allowed."""
     with new_home() as home:
         (home / "settings.toml").write_text(SETTINGS)
-        made = dataclasses.replace(Cluster("test", home), extra_path=(install(home / "site"),))
+        made = dataclasses.replace(ProcessCluster("test", home), extra_path=(install(home / "site"),))
         made.run("cluster", "up", "-n", "3", "--config", str(home / "settings.toml"))
         yield made
 
 
-def result_of(cluster: Cluster, task: str, file: Path) -> bytes:
+def result_of(cluster: ProcessCluster, task: str, file: Path) -> bytes:
     cluster.run("task", "result", task, "-o", str(file))
     return file.read_bytes()
 
 
-def test_an_installed_package_offers_its_kinds(three: Cluster, tmp_path: Path) -> None:
+def test_an_installed_package_offers_its_kinds(three: ProcessCluster, tmp_path: Path) -> None:
     task = three.run("submit", "-q", "--wait", "count-primes", "--", "0", "3000").stdout.strip()
     assert json.loads(result_of(three, task, tmp_path / "one")) == {"from": 0, "to": 3000, "primes": 430}
     refused = three.run("submit", "count-primes", "--", "3", "2", code=2)
@@ -64,7 +64,7 @@ def test_an_installed_package_offers_its_kinds(three: Cluster, tmp_path: Path) -
 
 
 def test_a_function_runs_only_on_nodes_that_allow_it(
-    three: Cluster, tmp_path: Path, monkeypatch: Any
+    three: ProcessCluster, tmp_path: Path, monkeypatch: Any
 ) -> None:
     def product(one: int, two: int) -> tuple[int, str]:
         context = current_context()
@@ -94,7 +94,7 @@ def test_a_function_runs_only_on_nodes_that_allow_it(
         ("exec head -c 2000000 /dev/zero > large", "task_file_bytes"),
     ],
 )
-def test_an_attempt_over_a_limit_is_stopped(three: Cluster, body: str, setting: str) -> None:
+def test_an_attempt_over_a_limit_is_stopped(three: ProcessCluster, body: str, setting: str) -> None:
     three.run("submit", "--wait", "--timeout", "80s", *shell(body), code=5)
     [newest, *_] = sorted(three.tasks(), key=lambda task: -int(task["task_id"][1:]))
     [attempt] = three.task(newest["task_id"])["attempts"]

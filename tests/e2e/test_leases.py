@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftctl.discovery.process import ProcessIdentity, is_alive, marked_with
-from tests.e2e.conftest import Cluster, shell
+from tests.e2e.conftest import ProcessCluster, shell
 from tests.support import wait_until
 
 
@@ -37,7 +37,7 @@ def attempt_pid(directory: Path, attempt: int) -> int:
     )
 
 
-def slots_of(cluster: Cluster, node: str) -> tuple[ProcessIdentity, ...]:
+def slots_of(cluster: ProcessCluster, node: str) -> tuple[ProcessIdentity, ...]:
     """Return the processes of a node's slots and their supervisor. An environment variable marks all of them."""
     marked = marked_with("RAFTD_SLOT_OF", [cluster.of_raft()[node]["store_id"]])
     return tuple(
@@ -52,7 +52,7 @@ def token(attempt: dict[str, Any]) -> tuple[int, int]:
 
 
 def test_the_attempt_of_a_paused_node_ends_before_the_task_runs_elsewhere(
-    five: Cluster, tmp_path: Path
+    five: ProcessCluster, tmp_path: Path
 ) -> None:
     """There are two tasks, because raftd kills attempts in two ways.
 
@@ -88,7 +88,7 @@ def test_the_attempt_of_a_paused_node_ends_before_the_task_runs_elsewhere(
     five.run("cluster", "wait", "--for", "healthy", "--timeout", "30s")
 
 
-def test_running_attempts_survive_a_change_of_leader(five: Cluster, tmp_path: Path) -> None:
+def test_running_attempts_survive_a_change_of_leader(five: ProcessCluster, tmp_path: Path) -> None:
     leader = five.leader()
     until = f"while [ ! -e {tmp_path}/go ]; do sleep 0.1; done"
     body = f"echo $$ >> {tmp_path}/$RAFTD_ARRAY_INDEX; {until}"
@@ -109,7 +109,9 @@ def test_running_attempts_survive_a_change_of_leader(five: Cluster, tmp_path: Pa
             assert len(pids) == 1, "a task on a node that still runs was not started again"
 
 
-def test_cancel_kills_the_process_tree_of_a_task_that_ignores_sigterm(five: Cluster, tmp_path: Path) -> None:
+def test_cancel_kills_the_process_tree_of_a_task_that_ignores_sigterm(
+    five: ProcessCluster, tmp_path: Path
+) -> None:
     child_body = f'trap "" TERM; echo $$ > {tmp_path}/1; sleep 60'
     task = five.submit(*shell(f"trap '' TERM; sh -c '{child_body}' & wait; sleep 60"))
     five.wait_running(task)
@@ -120,7 +122,7 @@ def test_cancel_kills_the_process_tree_of_a_task_that_ignores_sigterm(five: Clus
     wait_until(lambda: not alive(child), 30, "its child is gone")
 
 
-def test_the_task_of_a_killed_node_runs_again_after_the_lease(five: Cluster, tmp_path: Path) -> None:
+def test_the_task_of_a_killed_node_runs_again_after_the_lease(five: ProcessCluster, tmp_path: Path) -> None:
     task = five.submit(*says_its_process(tmp_path))
     node = five.wait_running(task)["node"]
     first = attempt_pid(tmp_path, 1)
@@ -135,7 +137,7 @@ def test_the_task_of_a_killed_node_runs_again_after_the_lease(five: Cluster, tmp
 @pytest.mark.nightly  # the task must run for four minutes before its lease is long enough
 @pytest.mark.timeout(600)
 def test_a_long_attempt_survives_a_cut_that_is_longer_than_the_lease_of_its_node(
-    five: Cluster, tmp_path: Path
+    five: ProcessCluster, tmp_path: Path
 ) -> None:
     leader = five.leader()
     five.run(

@@ -13,7 +13,7 @@ from secrets import token_hex
 
 import pytest
 
-from tests.e2e.conftest import Cluster, plain_cluster
+from tests.e2e.conftest import ProcessCluster, plain_cluster
 from tests.e2e.test_surroundings import elsewhere, files_that_contain
 
 POOLS = {
@@ -29,14 +29,14 @@ BOTH = pytest.mark.parametrize("kind", ["cluster", pytest.param("pool", marks=py
 
 
 @pytest.fixture(scope="module")
-def single() -> Iterator[Cluster]:
+def single() -> Iterator[ProcessCluster]:
     """A cluster with one slot."""
     with plain_cluster(1) as made:
         yield made
 
 
 @pytest.fixture
-def run(single: Cluster, tmp_path: Path) -> Run:
+def run(single: ProcessCluster, tmp_path: Path) -> Run:
     """Runs a program, which must succeed. `words` are the arguments of Python."""
 
     def run(
@@ -319,7 +319,9 @@ with Pool() as pool:
 
 
 @BOTH
-def test_objects_of_the_program_and_of_its_managers_arrive(run: Run, kind: str, single: Cluster) -> None:
+def test_objects_of_the_program_and_of_its_managers_arrive(
+    run: Run, kind: str, single: ProcessCluster
+) -> None:
     key = token_hex(10)
     run(CLASSES, "my program.py", key[::-1], kind=kind)
     assert not files_that_contain(key, single.directory)

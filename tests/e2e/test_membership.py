@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client as NamedClient
-from tests.e2e.conftest import PATIENT, Cluster, ClusterFactory, RunByHand, says, shell
+from tests.e2e.conftest import PATIENT, ClusterFactory, ProcessCluster, RunByHand, says, shell
 from tests.e2e.writes import writing
 from tests.support import wait_until
 
@@ -24,7 +24,7 @@ def settings(tmp_path: Path) -> str:
     return str(file)
 
 
-def leads(cluster: Cluster) -> tuple[str, int]:
+def leads(cluster: ProcessCluster) -> tuple[str, int]:
     """Wait until a majority follows a leader; return its name and term."""
 
     def known() -> tuple[str, int] | None:
@@ -37,7 +37,7 @@ def leads(cluster: Cluster) -> tuple[str, int]:
     return wait_until(known, 30, "a leader") or ("", 0)
 
 
-def events(cluster: Cluster, node: str, in_term: int) -> list[str]:
+def events(cluster: ProcessCluster, node: str, in_term: int) -> list[str]:
     """Return the lines of a node's trace for one term."""
     lines = (cluster.directory / node / TRACE).read_text().splitlines()
     return [line["event"] for line in map(json.loads, lines) if line["term"] == in_term]
@@ -89,7 +89,7 @@ def test_blobs_of_removed_nodes_are_copied_to_the_remaining_ones(
         assert client.blob_get(ref.digest) == b"a result " * 10_000
 
 
-def run_on(cluster: Cluster, node: str) -> str:
+def run_on(cluster: ProcessCluster, node: str) -> str:
     """Run a task on this node, wait until another node has a copy of its output, and return its id."""
     cluster.run("node", "label", node, "place=here")
     task = cluster.submit("--require", "place=here", *shell("echo one >&2; echo two >&2"))

@@ -10,17 +10,17 @@ from msgspec.structs import replace
 
 from raftctl import Client
 from raftd.errors import Unauthenticated
-from tests.e2e.conftest import Cluster, new_home, shell
+from tests.e2e.conftest import ProcessCluster, new_home, shell
 
 ELSEWHERE = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ {sys.executable} -m raftctl"
 """``raftctl`` without the files of the local cluster, as on another machine."""
 
 
 @pytest.fixture(scope="module")
-def shared_pair() -> Iterator[Cluster]:
+def shared_pair() -> Iterator[ProcessCluster]:
     """The cluster for the fixture `pair`: a member and a worker with one slot each."""
     with new_home() as home:
-        made = Cluster("test", home)
+        made = ProcessCluster("test", home)
         made.run("cluster", "up", "-n", "1", "--workers", "1")
         for node in ("n1", "w1"):
             made.run("node", "label", node, f"at={node}")
@@ -28,7 +28,7 @@ def shared_pair() -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("node", ["n1", "w1"])
-def test_a_task_is_a_user_of_its_cluster_until_it_ends(pair: Cluster, node: str) -> None:
+def test_a_task_is_a_user_of_its_cluster_until_it_ends(pair: ProcessCluster, node: str) -> None:
     script = f"""
         echo $RAFTCTL_TOKEN > token
         {ELSEWHERE} submit -q shell -- true && ! {ELSEWHERE} settings max_queue=5"""
@@ -64,7 +64,7 @@ with RaftExecutor(require=node) as executor:
 """
 
 
-def test_functions_that_call_functions_end_on_a_worker_with_one_slot(pair: Cluster) -> None:
+def test_functions_that_call_functions_end_on_a_worker_with_one_slot(pair: ProcessCluster) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", RECURSION, "w1"],
         cwd=pair.home,
@@ -77,7 +77,7 @@ def test_functions_that_call_functions_end_on_a_worker_with_one_slot(pair: Clust
     assert (ended.stdout, ended.returncode) == ("3\n", 0), ended.stderr
 
 
-def test_a_program_that_waits_for_a_task_ends_on_a_member_with_one_slot(pair: Cluster) -> None:
+def test_a_program_that_waits_for_a_task_ends_on_a_member_with_one_slot(pair: ProcessCluster) -> None:
     raftctl = f"{sys.executable} -m raftctl submit --require at=n1"
     task_id = pair.submit(
         "--wait",

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.e2e.conftest import Cluster, ClusterFactory
+from tests.e2e.conftest import ClusterFactory, ProcessCluster
 from tests.operations import rows
 from tests.support import wait_until
 
 pytestmark = pytest.mark.nightly
 
 
-def type_row(cluster: Cluster, situation: str, node: str) -> None:
+def type_row(cluster: ProcessCluster, situation: str, node: str) -> None:
     """Type the commands of a row, for this node."""
     for command in rows()[situation].commands:
         program, *words = command.replace("n2", node).split()

@@ -19,7 +19,7 @@ from raftd.security import join_file
 from raftd.security.certificates import create_signer, validity_of
 from raftd.security.encryption import Owner
 from tests.certificates import certified
-from tests.e2e.conftest import Cluster, ClusterFactory
+from tests.e2e.conftest import ClusterFactory, ProcessCluster
 from tests.e2e.test_encryption import CAPTURE
 from tests.hosts import network
 from tests.support import wait_until
@@ -65,7 +65,7 @@ def impostors(*ports: int, tls: ssl.SSLContext | None = None) -> Iterator[list[I
         yield servers
 
 
-def forged(cluster: Cluster, node: str, directory: Path) -> ssl.SSLContext:
+def forged(cluster: ProcessCluster, node: str, directory: Path) -> ssl.SSLContext:
     """Return TLS with a certificate that has all the names of a member, but was signed with another key."""
     cluster_id = int(join_file.read(cluster.join_file).cluster_id, 16)
     owner = Owner(int(cluster.nodes()[node]["store_id"], 16), cluster_id)

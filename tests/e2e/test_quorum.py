@@ -5,25 +5,25 @@ from functools import partial
 
 import pytest
 
-from tests.e2e.conftest import Cluster, patient_cluster
+from tests.e2e.conftest import ProcessCluster, patient_cluster
 from tests.e2e.writes import isolate_amid_writes
 from tests.support import wait_until
 
 
 @pytest.fixture(scope="module")
-def shared_five() -> Iterator[Cluster]:
+def shared_five() -> Iterator[ProcessCluster]:
     """The cluster for the fixture `five`. Its leader stays leader when the machine is busy."""
     with patient_cluster(5) as made:
         yield made
 
 
-def has_tasks(cluster: Cluster, name: str, count: int) -> bool:
+def has_tasks(cluster: ProcessCluster, name: str, count: int) -> bool:
     """Return whether one node knows of this many tasks. It answers from its own state, without asking the leader."""
     status = cluster.status("--stale", "--address", cluster.nodes()[name]["address"])
     return bool(status["pending"] + status["running"] + status["succeeded"] == count)
 
 
-def test_without_a_quorum_nothing_is_accepted_and_nothing_acknowledged_is_lost(five: Cluster) -> None:
+def test_without_a_quorum_nothing_is_accepted_and_nothing_acknowledged_is_lost(five: ProcessCluster) -> None:
     before = five.status()["succeeded"]
     job = five.submit("sleep", "0.2", "--array", "0-9")
     # A follower learns of a commit slightly later than the leader.
@@ -53,7 +53,7 @@ def test_without_a_quorum_nothing_is_accepted_and_nothing_acknowledged_is_lost(f
     assert [task["state"] for task in tasks] == ["succeeded"] * 10
 
 
-def test_each_queued_task_ends_once_after_all_nodes_were_killed(five: Cluster) -> None:
+def test_each_queued_task_ends_once_after_all_nodes_were_killed(five: ProcessCluster) -> None:
     """A task may lose an attempt, but its record must show exactly one end."""
     before = five.status()["succeeded"]
     job = five.submit("sleep", "0.05", "--array", "0-299")
@@ -74,7 +74,7 @@ def test_each_queued_task_ends_once_after_all_nodes_were_killed(five: Cluster) -
         assert [attempt["number"] for attempt in task["attempts"]] == list(range(1, len(outcomes) + 1))
 
 
-def test_an_isolated_leader_answers_no_requests_and_its_entries_are_replaced(five: Cluster) -> None:
+def test_an_isolated_leader_answers_no_requests_and_its_entries_are_replaced(five: ProcessCluster) -> None:
     old = five.leader()
     alone = ("--address", five.nodes()[old]["address"], "--timeout", "2s")
     term = five.of_raft()[old]["term"]
@@ -111,7 +111,7 @@ def test_an_isolated_leader_answers_no_requests_and_its_entries_are_replaced(fiv
 
 
 @pytest.mark.nightly  # simulated clusters have such cuts in every run of scripts/test
-def test_cuts_in_one_direction_lose_nothing(five: Cluster) -> None:
+def test_cuts_in_one_direction_lose_nothing(five: ProcessCluster) -> None:
     """First a follower can hear the leader but not answer it, then another can answer but not hear it."""
     leader = five.leader()
     dumb, deaf = [name for name in five.nodes() if name != leader][:2]
@@ -133,7 +133,7 @@ def test_cuts_in_one_direction_lose_nothing(five: Cluster) -> None:
     assert five.status()["leader"] == leader
 
 
-def test_a_former_leader_is_uncordoned_by_its_name(five: Cluster) -> None:
+def test_a_former_leader_is_uncordoned_by_its_name(five: ProcessCluster) -> None:
     """Cordon the leader, then change the leader. Now ``node uncordon leader`` would mean the wrong node."""
     cordoned = five.leader()
     five.run("node", "cordon", "leader")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Cluster, ClusterFactory
+from tests.e2e.conftest import ClusterFactory, ProcessCluster
 from tests.e2e.test_documents import Command, follow, recipe
 from tests.support import wait_until
 
@@ -60,4 +60,4 @@ def test_a_colleague_gets_one_gpu_for_each_task(
     )
     follow(recipe("A shared machine with GPUs"), home, tmp_path)
     assert {(tmp_path / f"{rate}.gpu").read_text() for rate in (0.1, 0.01)} <= {"4\n", "5\n"}
-    assert [task["owner"] for task in Cluster("default", home).tasks()] == ["anna", "anna"]
+    assert [task["owner"] for task in ProcessCluster("default", home).tasks()] == ["anna", "anna"]

@@ -3,7 +3,7 @@
 import hashlib
 import shutil
 
-from tests.e2e.conftest import Cluster, ClusterFactory, shell
+from tests.e2e.conftest import ClusterFactory, ProcessCluster, shell
 from tests.support import wait_until
 
 FRAME = bytes(1_000_000)
@@ -32,7 +32,7 @@ def test_the_work_survives_the_loss_of_two_disks(cluster: ClusterFactory) -> Non
     assert made["text"] == planned["text"]
     assert (made["lost_nodes"], made["tasks_without_files"], made["missing_names"]) == (lost, [], [])
 
-    new = Cluster("new", old.home)
+    new = ProcessCluster("new", old.home)
     new.run("cluster", "up", "--from", "left.backup", "-n", "1")
     tasks = new.tasks()
     assert {task["task_id"]: task["args"] for task in tasks} == before

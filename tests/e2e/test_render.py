@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ROOT, Cluster, ClusterFactory
+from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
 from tests.e2e.test_documents import Command, follow, steps
 from tests.support import wait_until
 
@@ -16,7 +16,9 @@ FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64"
 
 # Only nightly, because other tests of every run already render (test_workers.py) and kill a leader (test_sdk.py).
 @pytest.mark.nightly
-def test_a_picture_is_the_same_after_nodes_were_killed_and_isolated(five: Cluster, tmp_path: Path) -> None:
+def test_a_picture_is_the_same_after_nodes_were_killed_and_isolated(
+    five: ProcessCluster, tmp_path: Path
+) -> None:
     before = five.status()["succeeded"]
 
     def tiles() -> int:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, Cluster, patient_cluster
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster, patient_cluster
 from tests.support import wait_until
 
 RUN = (sys.executable, "-m", "raftctl", "run")
@@ -60,13 +60,13 @@ y
 
 
 @pytest.fixture(scope="module")
-def three() -> Iterator[Cluster]:
+def three() -> Iterator[ProcessCluster]:
     """Three nodes for all tests of this file."""
     with patient_cluster(3) as made:
         yield made
 
 
-def start(cluster: Cluster, *words: str) -> "subprocess.Popen[bytes]":
+def start(cluster: ProcessCluster, *words: str) -> "subprocess.Popen[bytes]":
     """Start ``raftctl run``, and wait until the program has written the line `ready`."""
     running = subprocess.Popen(
         [*RUN, *words],
@@ -87,13 +87,13 @@ def end(running: "subprocess.Popen[bytes]") -> tuple[int, bytes, str]:
     return running.returncode, out, err.decode()
 
 
-def state(cluster: Cluster) -> str:
+def state(cluster: ProcessCluster) -> str:
     """Return the state of the newest task."""
     found: str = cluster.task("last")["state"]
     return found
 
 
-def test_a_program_has_the_streams_and_the_exit_status_of_a_local_one(three: Cluster) -> None:
+def test_a_program_has_the_streams_and_the_exit_status_of_a_local_one(three: ProcessCluster) -> None:
     ran = subprocess.run(
         ["bash", "-c", STREAMS],
         check=False,
@@ -106,7 +106,7 @@ def test_a_program_has_the_streams_and_the_exit_status_of_a_local_one(three: Clu
     wait_until(lambda: state(three) == "cancelled", 30, "nobody reads the output of `yes`")
 
 
-def test_four_tasks_share_two_gpus(three: Cluster) -> None:
+def test_four_tasks_share_two_gpus(three: ProcessCluster) -> None:
     three.run("node", "label", "n1", "gpus=4,6")
     words = ("--array", "1-4", "--gpus", "1", "--env", "CUDA_VISIBLE_DEVICES=7")
     # mkdir fails if two tasks have the same GPU at the same time.
@@ -115,7 +115,7 @@ def test_four_tasks_share_two_gpus(three: Cluster) -> None:
     assert set(printed) <= {"4", "6"}
 
 
-def test_interrupts_reach_the_program(three: Cluster) -> None:
+def test_interrupts_reach_the_program(three: ProcessCluster) -> None:
     running = start(
         three, "sh", "-c", "trap 'echo saved; exit 4' INT; echo ready; while :; do sleep 0.1; done"
     )
@@ -128,7 +128,7 @@ def test_interrupts_reach_the_program(three: Cluster) -> None:
     assert state(three) == "cancelled", "it does not run again"
 
 
-def test_the_program_goes_on_without_its_command(three: Cluster, tmp_path: Path) -> None:
+def test_the_program_goes_on_without_its_command(three: ProcessCluster, tmp_path: Path) -> None:
     """The program waits for a file, and the file is created only when the command has ended."""
     script = f"echo ready; until [ -e {tmp_path}/go ]; do sleep 0.1; done; echo done"
     # A node keeps at most 256 MiB for a client. It must know that the client is gone, or this program would wait.
@@ -156,7 +156,7 @@ def test_the_program_goes_on_without_its_command(three: Cluster, tmp_path: Path)
         assert three.run("logs", "-f", one).stdout == "ready\ndone\n"
 
 
-def test_a_program_runs_again_if_its_node_is_killed(three: Cluster, tmp_path: Path) -> None:
+def test_a_program_runs_again_if_its_node_is_killed(three: ProcessCluster, tmp_path: Path) -> None:
     """Its output is printed once, although two attempts have written it. This test is the last one of this file."""
     script = (
         f"echo $$ >>{tmp_path}/runs; echo ready; until [ -s {tmp_path}/go ]; do sleep 0.1; done; echo done"

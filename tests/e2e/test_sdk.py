@@ -22,7 +22,7 @@ import pytest
 from raftctl import Client, RaftExecutor
 from raftctl.client import errors, pickling
 from raftctl.client.models import OutputStream, Submission
-from tests.e2e.conftest import ROOT, Cluster, ClusterFactory, plain_cluster
+from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster, plain_cluster
 from tests.support import wait_until
 
 DEADLINE_S = 120
@@ -32,14 +32,14 @@ _PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```output\n(.*?)^```", re.MULTI
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[Cluster]:
+def shared() -> Iterator[ProcessCluster]:
     """Two nodes for tests that do not change them. With more slots, each program would start more interpreters."""
     with plain_cluster(2) as made:
         yield made
 
 
 @pytest.fixture
-def client(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+def client(shared: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A client that finds the cluster through the environment, like a user's program."""
     monkeypatch.setenv("XDG_STATE_HOME", str(shared.home))
     monkeypatch.setenv("RAFTCTL_CLUSTER", shared.name)
@@ -47,7 +47,7 @@ def client(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]
         yield made
 
 
-def python(cluster: Cluster, *arguments: str) -> str:
+def python(cluster: ProcessCluster, *arguments: str) -> str:
     """Run Python with access to the cluster and return its stdout. Warnings are errors."""
     ended = subprocess.run(
         [sys.executable, "-W", "error", *arguments],
@@ -69,7 +69,7 @@ def programs() -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("number", range(len(programs())))
-def test_the_documented_programs_print_the_documented_output(shared: Cluster, number: int) -> None:
+def test_the_documented_programs_print_the_documented_output(shared: ProcessCluster, number: int) -> None:
     program, output = programs()[number]
     assert python(shared, "-c", program) == output
 
@@ -86,14 +86,14 @@ def test_every_documented_program_has_its_output_beside_it() -> None:
         ("pipeline.py", "1 1\n2 4\n3 9\n"),
     ],
 )
-def test_the_examples_work(shared: Cluster, tmp_path: Path, example: str, output: str) -> None:
+def test_the_examples_work(shared: ProcessCluster, tmp_path: Path, example: str, output: str) -> None:
     files = [tmp_path / "one.txt", tmp_path / "two.txt"]
     files[0].write_text("a node runs a task\n")
     files[1].write_text("A log task\n")
     assert python(shared, str(EXAMPLES / example), *map(str, files)) == output
 
 
-def test_raftctl_joblib_says_that_joblib_is_missing(shared: Cluster) -> None:
+def test_raftctl_joblib_says_that_joblib_is_missing(shared: ProcessCluster) -> None:
     program = "\n".join(
         (
             "import sys",
@@ -127,7 +127,7 @@ if __name__ == "__main__":
     ids=["Ctrl-C", "not closed"],
 )
 def test_nothing_is_left_of_the_cluster_of_a_program(home: Path, then: str, code: int) -> None:
-    made = Cluster("unused", home)
+    made = ProcessCluster("unused", home)
     ended = subprocess.run(
         [sys.executable, "-c", OWN_CLUSTER.format(then=then)],
         capture_output=True,

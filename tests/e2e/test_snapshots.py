@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import PATIENT, Cluster, ClusterFactory
+from tests.e2e.conftest import PATIENT, ClusterFactory, ProcessCluster
 from tests.e2e.writes import writing
 from tests.support import wait_until
 
@@ -25,7 +25,7 @@ def settings(tmp_path: Path) -> str:
     return str(file)
 
 
-def wait_level(cluster: Cluster) -> None:
+def wait_level(cluster: ProcessCluster) -> None:
     """Wait until all nodes have applied the same index."""
 
     def level() -> bool:

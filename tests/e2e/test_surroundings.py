@@ -18,7 +18,7 @@ from raftctl import Client, RaftExecutor
 from raftctl.cli.dispatch import run
 from raftctl.client.models import Accepted, ArrayRange, Graph, GraphEdge, GraphTask, Submission
 from tests.e2e import pools
-from tests.e2e.conftest import ROOT, Cluster, ClusterFactory
+from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
 from tests.slot.test_projects import UV
 
 DOCUMENT = ROOT / "docs" / "sdk.md"
@@ -26,7 +26,7 @@ DOCUMENT = ROOT / "docs" / "sdk.md"
 
 @pytest.mark.parametrize("title", [title for title in pools.CASES if title != pools.LARGE])
 def test_a_program_does_on_the_cluster_what_the_documentation_says(
-    pair: Cluster, monkeypatch: pytest.MonkeyPatch, title: str
+    pair: ProcessCluster, monkeypatch: pytest.MonkeyPatch, title: str
 ) -> None:
     for name in ("XDG_STATE_HOME", "RAFTCTL_CLUSTER"):
         monkeypatch.setenv(name, pair.environment[name])
@@ -38,7 +38,7 @@ def test_a_program_does_on_the_cluster_what_the_documentation_says(
 
 
 def test_a_shell_task_has_the_directory_and_environment_of_its_submitter(
-    pair: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / "some data"
     directory.mkdir()
@@ -90,7 +90,7 @@ with RaftExecutor(inherit_env=["SECRET"]) as executor:
 """
 
 
-def elsewhere(cluster: Cluster, home: Path) -> dict[str, str]:
+def elsewhere(cluster: ProcessCluster, home: Path) -> dict[str, str]:
     """Return the environment of a program on another machine: it knows only the join file of the cluster."""
     return {
         **cluster.environment,
@@ -101,7 +101,7 @@ def elsewhere(cluster: Cluster, home: Path) -> dict[str, str]:
 
 
 def test_functions_on_another_machine_find_the_modules_of_their_program(
-    pair: Cluster, tmp_path: Path
+    pair: ProcessCluster, tmp_path: Path
 ) -> None:
     """Simulate a program on another machine: the cluster cannot use the program's files.
 
@@ -195,7 +195,7 @@ def train(x): return x * ARGS.lr
 # False only nightly: the test before this one also simulates another machine.
 @pytest.mark.parametrize("is_local", [True, pytest.param(False, marks=pytest.mark.nightly)])
 def test_functions_see_the_main_program_as_in_a_process_pool(
-    pair: Cluster, tmp_path: Path, is_local: bool
+    pair: ProcessCluster, tmp_path: Path, is_local: bool
 ) -> None:
     (tmp_path / "my-program.py").write_text(PROGRAM)  # this name cannot be imported
     (tmp_path / "options.py").write_text(OPTIONS)
@@ -253,7 +253,7 @@ def files_that_contain(text: str, directory: Path) -> set[Path]:
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
-    pair: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
+    pair: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
 ) -> None:
     secret = token_hex(10)
     monkeypatch.setenv("INHERITED", secret)

@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from raftctl import Backoff, Client, Submission
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.user import user_name
-from tests.e2e.conftest import Cluster, lend, plain_cluster, shell
+from tests.e2e.conftest import ProcessCluster, lend, plain_cluster, shell
 from tests.e2e.test_leases import token
 from tests.support import wait_until
 
@@ -24,19 +24,19 @@ DATA = bytes(range(256)) * 4_096
 
 
 @pytest.fixture(scope="module")
-def shared_three() -> Iterator[Cluster]:
+def shared_three() -> Iterator[ProcessCluster]:
     """Three nodes with one slot each, for all tests of this file."""
     with plain_cluster(3) as made:
         yield made
 
 
 @pytest.fixture
-def three(request: pytest.FixtureRequest, shared_three: Cluster) -> Iterator[Cluster]:
+def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Iterator[ProcessCluster]:
     """The three nodes; they are restored after the test."""
     yield from lend(request, shared_three)
 
 
-def test_twenty_simultaneous_submissions_of_one_request_create_one_task(three: Cluster) -> None:
+def test_twenty_simultaneous_submissions_of_one_request_create_one_task(three: ProcessCluster) -> None:
     words = ("submit", "noop", "--request-id", "twenty", "--timeout", "60s")
     with ThreadPoolExecutor(20) as pool:
         answers = list(pool.map(lambda _: three.json(*words), range(20)))
@@ -47,7 +47,7 @@ def test_twenty_simultaneous_submissions_of_one_request_create_one_task(three: C
     assert "twenty" in conflict.stderr
 
 
-def test_a_task_from_submission_to_its_output_and_result(three: Cluster, tmp_path: Path) -> None:
+def test_a_task_from_submission_to_its_output_and_result(three: ProcessCluster, tmp_path: Path) -> None:
     words = ("--stdin", "-", "--wait", "--env", "A=1", "-o", "json")
     body = "echo out; echo err >&2; cat; printenv A"
     task = three.run("submit", *words, *shell(body), stdin="typed\n").json()["task_id"]
@@ -65,7 +65,7 @@ def test_a_task_from_submission_to_its_output_and_result(three: Cluster, tmp_pat
 
 
 def test_files_are_passed_on_although_the_node_that_made_them_was_killed(
-    three: Cluster, tmp_path: Path
+    three: ProcessCluster, tmp_path: Path
 ) -> None:
     gate = three.submit(*shell(f"until [ -e {tmp_path}/open ]; do sleep 0.1; done"))
     node = three.wait_running(gate)["node"]
@@ -82,7 +82,7 @@ def test_files_are_passed_on_although_the_node_that_made_them_was_killed(
     assert three.run("task", "result", third).stdout.split() == ["1000", "2000"]
 
 
-def test_failures_are_reported_and_retried(three: Cluster, tmp_path: Path) -> None:
+def test_failures_are_reported_and_retried(three: ProcessCluster, tmp_path: Path) -> None:
     failed = three.run("submit", "--wait", *shell("exit 3"), code=5)
     assert "exit status 3" in failed.stdout + failed.stderr
     words = ("--retries", "2", "--backoff", "exp:10ms..20ms", "--wait", "-o", "json")
@@ -94,7 +94,7 @@ def test_failures_are_reported_and_retried(three: Cluster, tmp_path: Path) -> No
     assert "time" in late.stdout + late.stderr
 
 
-def test_pending_and_running_tasks_can_be_cancelled(three: Cluster) -> None:
+def test_pending_and_running_tasks_can_be_cancelled(three: ProcessCluster) -> None:
     job = three.submit("sleep", "60", "--array", "0-9")
     wait_until(lambda: three.status()["running"] == 3, 20, "every slot is taken")
     three.run("task", "cancel", *[task["task_id"] for task in three.tasks("--job", job)])
@@ -102,7 +102,7 @@ def test_pending_and_running_tasks_can_be_cancelled(three: Cluster) -> None:
     assert {task["state"] for task in three.tasks("--job", job)} == {"cancelled"}
 
 
-def test_a_label_selects_a_node_and_cannot_forge_a_line(three: Cluster) -> None:
+def test_a_label_selects_a_node_and_cannot_forge_a_line(three: ProcessCluster) -> None:
     shown = three.run("node", "label", "n3", "gpu=yes", "note=new\nline").stdout
     assert shown == "n3: gpu=yes note=new\\nline\n"
     task = three.json("submit", "noop", "--require", "gpu=yes", "--wait")
@@ -112,7 +112,7 @@ def test_a_label_selects_a_node_and_cannot_forge_a_line(three: Cluster) -> None:
     assert {event["by"] for event in events if event["change"] == "node_updated"} == {user_name()}
 
 
-def test_priority_comes_before_the_order_of_submission(three: Cluster) -> None:
+def test_priority_comes_before_the_order_of_submission(three: ProcessCluster) -> None:
     hold = three.submit("sleep", "600", "--array", "0-2")
     wait_until(lambda: three.status()["running"] == 3, 20, "every slot is taken")
     ids = [three.submit("noop", "--priority", str(priority)) for priority in (0, 5, 9, 5)]
@@ -142,7 +142,7 @@ def test_priority_comes_before_the_order_of_submission(three: Cluster) -> None:
     ],
 )
 def test_invalid_input_has_the_documented_exit_code(
-    shared_three: Cluster, words: tuple[str, ...], code: int, said: str
+    shared_three: ProcessCluster, words: tuple[str, ...], code: int, said: str
 ) -> None:
     refused = shared_three.run(*words, code=code)
     assert refused.stderr.startswith("error: ")
@@ -151,7 +151,7 @@ def test_invalid_input_has_the_documented_exit_code(
 
 
 def test_a_payload_over_the_limit_is_refused_without_other_effects(
-    three: Cluster, monkeypatch: pytest.MonkeyPatch
+    three: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(three.home))
     with Client(three.name) as client:
@@ -164,7 +164,7 @@ def test_a_payload_over_the_limit_is_refused_without_other_effects(
 
 
 def test_the_client_returns_a_task_with_all_attempts_and_its_result(
-    three: Cluster, monkeypatch: pytest.MonkeyPatch
+    three: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(three.home))
     with Client(three.name) as client:
@@ -179,7 +179,7 @@ def test_the_client_returns_a_task_with_all_attempts_and_its_result(
         assert client.result(accepted.task_id) == b"made by attempt 2"
 
 
-def test_a_client_without_generated_code_uses_reflection(three: Cluster) -> None:
+def test_a_client_without_generated_code_uses_reflection(three: ProcessCluster) -> None:
     leader = three.leader()
     follower = next(node for name, node in three.nodes().items() if name != leader)
     signed = [("authorization", f"Bearer {three.token}")]
@@ -206,7 +206,7 @@ def test_a_client_without_generated_code_uses_reflection(three: Cluster) -> None
             call("raftd.v1.Scheduler", "Status", {})
 
 
-def test_the_output_of_a_superseded_attempt_is_kept_and_marked(three: Cluster) -> None:
+def test_the_output_of_a_superseded_attempt_is_kept_and_marked(three: ProcessCluster) -> None:
     words = ("--retries", "1", "--backoff", "exp:10ms..10ms", "--wait", "-o", "json")
     body = "echo attempt $RAFTD_ATTEMPT; test $RAFTD_ATTEMPT = 2"
     task_id = three.run("submit", *words, *shell(body)).json()["task_id"]
@@ -217,7 +217,7 @@ def test_the_output_of_a_superseded_attempt_is_kept_and_marked(three: Cluster) -
     assert "attempt 1 is not the current one" in first.stderr
 
 
-def test_a_named_file_is_stored_fetched_repaired_and_removed(three: Cluster, tmp_path: Path) -> None:
+def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessCluster, tmp_path: Path) -> None:
     source, target = tmp_path / "a scene.bin", tmp_path / "copy.bin"
     source.write_bytes(DATA)
     digest = three.json("blob", "put", str(source), "--name", "scenes/city-1")["digest"]
@@ -249,7 +249,7 @@ def test_a_named_file_is_stored_fetched_repaired_and_removed(three: Cluster, tmp
     three.run("blob", "stat", digest, code=3)
 
 
-def test_a_job_shows_its_failures_while_it_runs_and_afterwards(three: Cluster, tmp_path: Path) -> None:
+def test_a_job_shows_its_failures_while_it_runs_and_afterwards(three: ProcessCluster, tmp_path: Path) -> None:
     body = f"[ {{}} != 1 ] || {{ echo 'no row 1' >&2; exit 1; }}; until [ -e {tmp_path}/go ]; do sleep 0.05; done"
     job_id = three.run("submit", "--array", "0-2", "-q", *shell(body)).stdout.strip()
 

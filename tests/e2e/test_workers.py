@@ -8,25 +8,25 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Cluster, ClusterFactory, lend, new_home, shell
+from tests.e2e.conftest import ClusterFactory, ProcessCluster, lend, new_home, shell
 from tests.support import wait_until
 
 
 @pytest.fixture(scope="module")
-def shared_mixed() -> Iterator[Cluster]:
+def shared_mixed() -> Iterator[ProcessCluster]:
     with new_home() as home:
-        made = Cluster("test", home)
+        made = ProcessCluster("test", home)
         made.run("cluster", "up", "-n", "3", "--workers", "2")
         yield made
 
 
 @pytest.fixture
-def mixed(request: pytest.FixtureRequest, shared_mixed: Cluster) -> Iterator[Cluster]:
+def mixed(request: pytest.FixtureRequest, shared_mixed: ProcessCluster) -> Iterator[ProcessCluster]:
     """Three members and two workers; they are restored after the test."""
     yield from lend(request, shared_mixed)
 
 
-def drain_members(cluster: Cluster) -> list[str]:
+def drain_members(cluster: ProcessCluster) -> list[str]:
     """Submit tasks that keep the members' slots busy, and return their ids. All later tasks then run on workers."""
     held: list[str] = []
     while True:
@@ -41,12 +41,12 @@ def drain_members(cluster: Cluster) -> list[str]:
     return held
 
 
-def until(cluster: Cluster, name: str) -> tuple[str, ...]:
+def until(cluster: ProcessCluster, name: str) -> tuple[str, ...]:
     """Return the arguments that submit a task which runs until the test creates a file with this name."""
     return shell(f"while [ ! -e '{cluster.home}/{name}' ]; do sleep 0.1; done; echo done")
 
 
-def test_workers_continue_after_a_change_of_leader_and_can_be_restarted(mixed: Cluster) -> None:
+def test_workers_continue_after_a_change_of_leader_and_can_be_restarted(mixed: ProcessCluster) -> None:
     assert mixed.run("cluster", "up", "-n", "3", "--workers", "2").stdout.startswith("test: already running")
     conflict = mixed.run("cluster", "up", "-n", "3", "--workers", "1", code=6)
     assert "2 workers, not 1" in conflict.stderr
@@ -79,7 +79,7 @@ def test_workers_continue_after_a_change_of_leader_and_can_be_restarted(mixed: C
 
 
 def test_workers_without_options_end_when_idle_and_leave_no_trace(
-    mixed: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    mixed: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(mixed.home)
     temporary = tmp_path / "t m p"
@@ -122,7 +122,7 @@ def test_a_worker_finds_the_leader_after_all_its_first_members_were_replaced(
 
 
 @pytest.mark.nightly  # test_render.py renders, and the test above runs tasks on workers
-def test_a_frame_can_be_rendered_by_workers_only(mixed: Cluster) -> None:
+def test_a_frame_can_be_rendered_by_workers_only(mixed: ProcessCluster) -> None:
     drain_members(mixed)
     size = ("--width", "32", "--height", "16", "--samples", "1", "--tiles", "2x2")
     made = mixed.json("render", *size, "--timeout", "180s")

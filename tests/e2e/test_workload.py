@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Cluster, new_home
+from tests.e2e.conftest import ProcessCluster, new_home
 from tests.e2e.workload.job import Sizes, run_job
 from tests.e2e.workload.run import PLUGIN, Plan, run
 
@@ -19,16 +19,16 @@ A run injects as many of them as its time allows.
 
 
 @pytest.fixture(scope="module")
-def shared_five() -> Iterator[Cluster]:
+def shared_five() -> Iterator[ProcessCluster]:
     """The cluster for the fixture `five`. Its nodes offer the task kinds of the workload."""
     with new_home() as home:
-        made = Cluster("test", home, (PLUGIN,))
+        made = ProcessCluster("test", home, (PLUGIN,))
         made.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s")
         yield made
 
 
 @pytest.mark.timeout(600)
-def test_answers_to_clients_stay_true_while_nodes_fail(five: Cluster, tmp_path: Path) -> None:
+def test_answers_to_clients_stay_true_while_nodes_fail(five: ProcessCluster, tmp_path: Path) -> None:
     """This test is the first one of this file, because the audit expects only the tasks of its own clients."""
     report = run(Plan(SEED, for_s=12), five, tmp_path / "run")
     print(report)
@@ -38,7 +38,7 @@ def test_answers_to_clients_stay_true_while_nodes_fail(five: Cluster, tmp_path: 
 @pytest.mark.nightly  # test_dashboard.py checks the counts of a job after its leader was killed
 @pytest.mark.timeout(600)
 def test_reports_about_a_job_and_a_graph_are_true_while_a_leader_is_killed(
-    five: Cluster, tmp_path: Path
+    five: ProcessCluster, tmp_path: Path
 ) -> None:
     report = run_job(Sizes(job_count=500, graph_count=60, kills_at=(0.3,)), five, tmp_path / "run")
     print(report)

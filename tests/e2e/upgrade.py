@@ -14,7 +14,7 @@ import pytest
 
 from raftd.base.formats import FORMAT
 from tests.codec.formats import describe
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ROOT, Cluster, ClusterFactory
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, ROOT, ClusterFactory, ProcessCluster
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -60,7 +60,7 @@ print(rounds)
 class Installed:
     """One version of the project, which is used on a cluster."""
 
-    def __init__(self, cluster: Cluster, source: Path) -> None:
+    def __init__(self, cluster: ProcessCluster, source: Path) -> None:
         self._cluster = cluster
         self._source = source
         self._environment = {**cluster.environment, "PYTHONPATH": str(source)}
@@ -103,7 +103,7 @@ class Installed:
 
 
 @contextmanager
-def working(cluster: Cluster, *versions: Installed) -> Iterator[None]:
+def working(cluster: ProcessCluster, *versions: Installed) -> Iterator[None]:
     """Submit programs, files and functions with each of these versions until the end. Nothing may be lost or fail."""
     stop = cluster.home / "stop"
     clients = []

@@ -21,7 +21,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.encryption import open_channel
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, Cluster
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster
 from tests.support import eventually, wait_until
 
 ACKNOWLEDGED = ""
@@ -41,7 +41,7 @@ class Writer:
         cluster: the cluster to which it submits.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ProcessCluster) -> None:
         self._cluster = cluster
         self._endpoints = cluster.endpoints()
         self._acknowledged: dict[str, str] = {}
@@ -114,7 +114,7 @@ class Writer:
 
 
 @contextmanager
-def writing(cluster: Cluster) -> Iterator[Writer]:
+def writing(cluster: ProcessCluster) -> Iterator[Writer]:
     """Run a `Writer` during the block."""
     writer = Writer(cluster)
     writer.start()
@@ -140,7 +140,7 @@ class WritesAmidCut:
     appended_alone: frozenset[str]
 
 
-def isolate_amid_writes(cluster: Cluster, leader: str, payload: bytes = b"") -> WritesAmidCut:
+def isolate_amid_writes(cluster: ProcessCluster, leader: str, payload: bytes = b"") -> WritesAmidCut:
     """Submit tasks with `payload` to a leader, isolate it meanwhile, and stop when it refuses a submission."""
     address = cluster.nodes()[leader]["address"]
     isolating = cluster.start("isolate", leader)
@@ -157,7 +157,7 @@ def isolate_amid_writes(cluster: Cluster, leader: str, payload: bytes = b"") -> 
 
 
 async def _write_until_refused(
-    cluster: Cluster, address: str, payload: bytes
+    cluster: ProcessCluster, address: str, payload: bytes
 ) -> tuple[set[str], dict[str, str]]:
     """Submit tasks to a node until it is isolated and refuses one.
 

@@ -10,7 +10,7 @@ from raftd.scheduler.state.commands import Command
 from raftd.scheduler.state.model import ReceivedFile, TaskSpec
 from tests.generated.history import GeneratedHistory, small_limits
 from tests.generated.values import declared_in
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import EFFORT
 
 COUNT = 40
@@ -23,12 +23,12 @@ REFUSED = {(TaskSpec, name) for name in ("received", "schedule_id", "scheduled_d
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with Cluster(1) as made:
+def cluster() -> Iterator[ThreadedCluster]:
+    with ThreadedCluster(1) as made:
         yield made
 
 
-def accepted_in(cluster: Cluster, seed: int) -> set[tuple[type, str]]:
+def accepted_in(cluster: ThreadedCluster, seed: int) -> set[tuple[type, str]]:
     """Run and check one history. Return the fields that were set in its accepted commands."""
 
     async def run() -> set[tuple[type, str]]:
@@ -45,7 +45,7 @@ def accepted_in(cluster: Cluster, seed: int) -> set[tuple[type, str]]:
 
 
 @pytest.mark.timeout(1_200)
-def test_the_first_histories_are_right_and_use_every_field(cluster: Cluster) -> None:
+def test_the_first_histories_are_right_and_use_every_field(cluster: ThreadedCluster) -> None:
     never = declared_in(Command) - REFUSED
     for seed in range(10 * COUNT):
         never -= accepted_in(cluster, seed)
@@ -57,7 +57,7 @@ def test_the_first_histories_are_right_and_use_every_field(cluster: Cluster) -> 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(7_200)
-def test_further_histories_are_right(cluster: Cluster) -> None:
+def test_further_histories_are_right(cluster: ThreadedCluster) -> None:
     first = Random().getrandbits(32)
     for seed in range(first, first + COUNT * EFFORT):
         accepted_in(cluster, seed)

@@ -32,7 +32,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replies import Refused, TaskChanged
 from tests.base.test_cron import AUTUMN, BERLIN, SPRING, ms
-from tests.scheduler.world import GENESIS, World, graph, resubmission, submission
+from tests.scheduler.world import GENESIS, SchedulerWorld, graph, resubmission, submission
 from tests.support import EFFORT
 
 MINUTE = 60_000
@@ -46,7 +46,7 @@ def new_schedule(cron: str, date_ms: int = NOON, invitation: str = "", **fields:
     return replace(submission("schedule", spec), schedule=first, payload_holders=("n1",))
 
 
-class Scheduled(World):
+class Scheduled(SchedulerWorld):
     """A world with the schedule t1.
 
     Attributes:
@@ -185,7 +185,7 @@ def test_a_run_is_created_although_the_queue_is_full_and_finds_the_payload_of_it
 
 
 def test_many_schedules_that_are_due_together_are_fired_in_several_plans() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.apply(*[replace(new_schedule("* * * * *"), request_id=f"r{number}") for number in range(60)])
     first = {command.task_id or 0 for command in due(world.state, NOON + MINUTE, 0, frozenset())}
     second = {command.task_id or 0 for command in due(world.state, NOON + MINUTE, 0, first)}

@@ -16,14 +16,14 @@ from raftd.scheduler.state.attach import AttachUp, AttemptLease
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import AttemptOutcome, Health, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted
-from tests.node.cluster import Cluster, Member
+from tests.node.cluster import Member, MemberCluster
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import submit
 from tests.scheduler.world import submission
 from tests.support import eventually
 
 
-def set_lease(cluster: Cluster, lease_ms: int) -> None:
+def set_lease(cluster: MemberCluster, lease_ms: int) -> None:
     """Set the lease in every node's replicated settings, as a SetSettings command would do."""
     for member in cluster.members:
         member.state.settings = replace(member.state.settings, lease_ms=lease_ms)
@@ -36,7 +36,7 @@ async def submitted(member: Member, request_id: str) -> int:
 
 
 async def test_a_task_runs_on_an_attached_executor_and_its_end_is_recorded() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n2", 2).attach(leader)
         await eventually(lambda: "n2" in leader.state.nodes, 10, "registration")
@@ -52,7 +52,7 @@ async def test_a_task_runs_on_an_attached_executor_and_its_end_is_recorded() -> 
 
 async def test_a_large_result_is_stored_before_its_task_ends() -> None:
     """The log contains only a reference to it."""
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         store = cluster.wire.small_blobs
         executor = FakeExecutor("n2", 2, slots=2).attach(leader)
@@ -80,7 +80,7 @@ async def test_a_large_result_is_stored_before_its_task_ends() -> None:
 
 
 async def test_nothing_is_placed_on_a_node_that_has_not_answered_the_welcome() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         ready = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
@@ -96,7 +96,7 @@ async def test_nothing_is_placed_on_a_node_that_has_not_answered_the_welcome() -
 
 
 async def test_heartbeats_are_renewed_only_while_a_quorum_follows() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: 1 in executor.renewals, 10, "a renewal")
@@ -108,7 +108,7 @@ async def test_heartbeats_are_renewed_only_while_a_quorum_follows() -> None:
 
 
 async def test_the_task_of_a_silent_node_runs_elsewhere_after_its_lease() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         set_lease(cluster, 2_000)
         leader.leadership.begin(leader.node.status().term)
@@ -157,7 +157,7 @@ def a_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
 
 
 async def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         set_lease(cluster, 60_000)  # longer than this test waits
         leader.leadership.begin(leader.node.status().term)
@@ -188,7 +188,7 @@ async def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
 
 
 async def test_a_temporary_worker_takes_no_name_and_leaves_nothing_behind() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         lasting = a_worker(101).attach(leader)
         lasting.say(AttachUp(leaving=True, stopped=True))
@@ -205,7 +205,7 @@ async def test_a_temporary_worker_takes_no_name_and_leaves_nothing_behind() -> N
 
 
 async def test_the_time_limit_of_a_worker_is_corrected_when_it_connects_again() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         worker = a_worker(101)
         for left_ms in (7_200_000, 3_600_000):
@@ -220,7 +220,7 @@ async def test_the_time_limit_of_a_worker_is_corrected_when_it_connects_again() 
 
 async def test_a_worker_that_leaves_while_it_has_a_task_keeps_its_lease() -> None:
     """It may not have killed the task yet."""
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         old = a_worker(101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
@@ -234,7 +234,7 @@ async def test_a_worker_that_leaves_while_it_has_a_task_keeps_its_lease() -> Non
 
 
 async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         set_lease(cluster, 2_000)
         leader.leadership.begin(leader.node.status().term)
@@ -268,7 +268,7 @@ async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once(
 
 
 async def test_of_two_workers_that_register_with_one_name_only_one_gets_tasks() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         second = a_worker(102).attach(leader, silent=True)
         await eventually(lambda: second.welcomed, 10, "the welcome")
@@ -286,7 +286,7 @@ async def test_of_two_workers_that_register_with_one_name_only_one_gets_tasks() 
 
 
 async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         set_lease(cluster, 2_000)
         leader.leadership.begin(leader.node.status().term)
@@ -335,7 +335,7 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
 
 
 async def test_a_new_leader_sends_a_reattached_executor_its_attempts() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("w1", 101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
@@ -354,7 +354,7 @@ async def test_a_new_leader_sends_a_reattached_executor_its_attempts() -> None:
 
 
 async def test_cancelling_a_running_task_asks_its_executor_to_stop() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
@@ -370,7 +370,7 @@ async def test_cancelling_a_running_task_asks_its_executor_to_stop() -> None:
 
 
 async def test_executors_of_other_stores_are_refused() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         wrong_store = FakeExecutor("n1", 77).attach(leader)
@@ -386,7 +386,7 @@ async def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(leadership, "LOOKS_PER_REST_MS", 1)
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")

@@ -53,7 +53,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replies import Accepted
 from tests.codec.formats import previous_format
-from tests.node.cluster import Cluster, Member
+from tests.node.cluster import Member, MemberCluster
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import a_submit
 from tests.support import eventually
@@ -110,7 +110,7 @@ async def running(member: Member, executor: FakeExecutor, count: int = 1, **spec
     ids=lambda changes: next(iter(changes)),
 )
 async def test_an_invalid_hello_is_refused_before_it_is_in_the_log(changes: dict[str, Any]) -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         before = leader.node.status().last_index
         assert isinstance(await refusal(leader, replace(HELLO, **changes)), InvalidRequest)
@@ -124,7 +124,7 @@ def test_every_role_can_attach(role: str) -> None:
 
 
 async def test_the_state_machine_accepts_every_checked_hello() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         widest = replace(
             HELLO,
@@ -137,7 +137,7 @@ async def test_the_state_machine_accepts_every_checked_hello() -> None:
 
 
 async def test_an_executor_with_a_wrong_identity_does_not_replace_the_real_one() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         member = await attached(leader, "n1", 1)
         worker = await attached(leader, "w1", 101)
@@ -157,7 +157,7 @@ async def test_an_executor_with_a_wrong_identity_does_not_replace_the_real_one()
 
 
 async def test_an_executor_is_attached_only_after_its_own_answer() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         known = await attached(leader, "n1", 1)
         await known.detach()
@@ -178,7 +178,7 @@ async def test_an_executor_is_attached_only_after_its_own_answer() -> None:
 
 
 async def test_a_leaving_executor_gets_no_tasks_but_can_report_ends() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         leaving = await attached(leader, "n1", 1)
         [ran] = await running(leader, leaving)
@@ -203,7 +203,7 @@ async def test_a_leaving_executor_gets_no_tasks_but_can_report_ends() -> None:
 
 
 async def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         assert leader.sessions.silence_ms("n1") is None, "a node without messages has no time"
         executor = await attached(leader, "n1", 1)
@@ -225,7 +225,7 @@ async def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended()
 
 
 async def test_progress_reports_are_limited_in_number_and_size() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = await attached(leader, "n1", 1, slots=4)
         tokens = [assignment.token for assignment in await running(leader, executor, 4)]
@@ -247,7 +247,7 @@ async def test_progress_reports_are_limited_in_number_and_size() -> None:
 
 
 async def test_ends_of_any_size_are_answered() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = await attached(leader, "n1", 1, slots=3)
         first, second, third = await running(leader, executor, 3)
@@ -271,7 +271,7 @@ async def test_ends_of_any_size_are_answered() -> None:
 
 
 async def test_only_the_node_of_an_attempt_can_report_its_end() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         honest = await attached(leader, "n1", 1)
         forger = await attached(leader, "w1", 101, slots=0)
@@ -305,7 +305,7 @@ def an_end(
 
 
 async def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         executor = await attached(leader, "w1", 101)
         session = leader.sessions.session("w1")
@@ -325,7 +325,7 @@ async def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> 
 async def test_an_unexpected_error_ends_only_its_stream_and_is_logged(
     error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
 
         async def incoming() -> AsyncIterator[AttachUp]:
@@ -346,7 +346,7 @@ async def test_an_unexpected_error_ends_only_its_stream_and_is_logged(
 
 
 async def test_a_stream_ends_although_the_executor_reads_nothing() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         never = asyncio.Event()
 
@@ -378,7 +378,7 @@ async def test_the_queue_for_an_executor_that_does_not_read_is_limited() -> None
 )
 async def test_large_assignments_are_split_into_valid_messages(large: dict[str, Any]) -> None:
     """40 large tasks are assigned at once. Together, they do not fit into one message."""
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         first = await attached(leader, "n1", 1, slots=40)
         sizes: list[int] = []
@@ -445,7 +445,7 @@ async def test_messages_are_merged_without_changing_their_meaning() -> None:
 
 
 async def test_a_second_worker_with_the_same_data_directory_is_refused() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         member = await cluster.leader()
         first = replace(HELLO, store_id=9, name="w1", role="worker", start=77)
         assert await refusal(member, first) is None
@@ -458,7 +458,7 @@ async def test_a_second_worker_with_the_same_data_directory_is_refused() -> None
 
 
 async def test_the_log_records_a_lack_of_memory_before_the_node_is_lost() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = await attached(leader, "n1", 1)
         for sequence in (2, 3):
@@ -478,7 +478,7 @@ def two_formats() -> Iterator[None]:
 
 @pytest.mark.usefixtures("two_formats")
 async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         for member in cluster.members:
             member.state.format = FORMAT - 1
@@ -512,7 +512,7 @@ async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
 
 @pytest.mark.usefixtures("two_formats")
 async def test_a_new_format_waits_for_workers_that_are_not_connected_at_the_moment() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         worker = await attached(leader, "w1", 101)
         await running(leader, worker)

@@ -12,7 +12,7 @@ from raftd.node.applier import EffectsListener
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.scheduler.state.model import AttemptOutcome, TaskState
 from tests.certificates import simulated_node
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 
 def test_a_value_belongs_to_the_first_bucket_whose_limit_it_does_not_exceed() -> None:
@@ -81,7 +81,7 @@ def test_a_heartbeat_of_an_earlier_leadership_does_not_count() -> None:
 
 
 def test_starts_and_ends_of_tasks_are_counted_by_the_leader_only() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     nodes = Leader(), Leader()
     nodes[1].leads = False
     leader, follower = (node.measured for node in nodes)

@@ -275,7 +275,7 @@ class Member:
         assert not self.fatal, self.fatal
 
 
-class Cluster:
+class MemberCluster:
     """Members that can be stopped and started again; an async context manager."""
 
     def __init__(self, size: int, *, tick_ms: int = TICK_MS, snapshot_config: Settings | None = None) -> None:

@@ -10,14 +10,14 @@ from raftd.errors import Unavailable
 from raftd.node.blob_directory import AppliedDirectory
 from raftd.scheduler.state.commands import RecordBlob
 from raftd.scheduler.state.model import BlobRef
-from tests.node.cluster import Cluster
+from tests.node.cluster import MemberCluster
 from tests.support import eventually
 
 REF = BlobRef("ab" * 32, 200_000)
 
 
 async def test_a_follower_finds_a_blob_whose_entry_it_has_not_applied_yet() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         await cluster.agree()
         follower = next(member for member in cluster.members if member is not leader)

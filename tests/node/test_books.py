@@ -51,7 +51,7 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
-from tests.node.cluster import Cluster
+from tests.node.cluster import MemberCluster
 from tests.scheduler.test_merging import numbered
 from tests.support import eventually
 
@@ -410,7 +410,7 @@ def test_a_member_has_the_address_with_which_it_last_registered() -> None:
 
 
 async def test_the_leader_watch_reports_the_next_leader() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         local = structs.replace(follower.parts.local, address="elsewhere:1")

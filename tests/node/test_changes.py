@@ -29,7 +29,7 @@ from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Accepted
 from raftd.storage.refusals import DamagedLog, StorageFull
-from tests.node.cluster import Cluster, Member
+from tests.node.cluster import Member, MemberCluster
 from tests.node.snapshot_files import BytesReader
 from tests.node.test_node import propose_somewhere, register
 from tests.scheduler import invariants
@@ -38,7 +38,7 @@ from tests.support import eventually
 EAGER = Config(Path(), snapshot_entries=10, snapshot_log_bytes=1 << 40, kept_entries=3)
 
 
-async def submit_many(cluster: Cluster, prefix: str, count: int) -> list[int]:
+async def submit_many(cluster: MemberCluster, prefix: str, count: int) -> list[int]:
     """Submit this many tasks, each in its own log entry; return their ids."""
     ids = []
     for number in range(count):
@@ -53,7 +53,7 @@ def holds(member: Member, task_ids: list[int]) -> bool:
     return all(task_id in member.state.tasks for task_id in task_ids)
 
 
-def hashes(cluster: Cluster) -> set[str]:
+def hashes(cluster: MemberCluster) -> set[str]:
     return {invariants.state_hash(member.state) for member in cluster.members}
 
 
@@ -61,7 +61,7 @@ def hashes(cluster: Cluster) -> set[str]:
 
 
 async def test_a_snapshot_compacts_the_log_except_for_its_last_entries() -> None:
-    async with Cluster(3, snapshot_config=EAGER) as cluster:
+    async with MemberCluster(3, snapshot_config=EAGER) as cluster:
         await submit_many(cluster, "r", 25)
         await cluster.agree()
 
@@ -77,7 +77,7 @@ async def test_a_snapshot_compacts_the_log_except_for_its_last_entries() -> None
 
 
 async def test_a_node_restarts_from_its_snapshot_and_the_rest_of_its_log() -> None:
-    async with Cluster(3, snapshot_config=EAGER) as cluster:
+    async with MemberCluster(3, snapshot_config=EAGER) as cluster:
         ids = await submit_many(cluster, "r", 25)
         follower = next(member for member in cluster.members if not member.node.leads)
         await eventually(lambda: follower.view.first_index > 5, 20, "a compacted log")
@@ -93,7 +93,7 @@ async def test_a_node_restarts_from_its_snapshot_and_the_rest_of_its_log() -> No
 
 @pytest.mark.parametrize("break_after", [None, 0])
 async def test_a_follower_that_lacks_compacted_entries_gets_a_snapshot(break_after: int | None) -> None:
-    async with Cluster(3, snapshot_config=EAGER) as cluster:
+    async with MemberCluster(3, snapshot_config=EAGER) as cluster:
         await submit_many(cluster, "r", 3)
         follower = next(member for member in cluster.members if not member.node.leads)
         await follower.stop()
@@ -120,7 +120,7 @@ async def test_a_follower_that_lacks_compacted_entries_gets_a_snapshot(break_aft
 
 
 async def test_a_node_with_a_damaged_snapshot_stops_instead_of_sending_it() -> None:
-    async with Cluster(3, snapshot_config=EAGER) as cluster:
+    async with MemberCluster(3, snapshot_config=EAGER) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         await follower.stop()
@@ -140,7 +140,7 @@ async def test_a_node_with_a_damaged_snapshot_stops_instead_of_sending_it() -> N
 
 
 async def test_repeated_requests_return_the_same_snapshot() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         await submit_many(cluster, "r", 4)
         leader = await cluster.leader()
         first, same = await asyncio.gather(leader.snapshots.take_snapshot(), leader.snapshots.take_snapshot())
@@ -150,7 +150,7 @@ async def test_repeated_requests_return_the_same_snapshot() -> None:
 
 
 async def test_a_snapshot_that_cannot_be_written_is_tried_again() -> None:
-    async with Cluster(1, snapshot_config=EAGER) as cluster:
+    async with MemberCluster(1, snapshot_config=EAGER) as cluster:
         leader = await cluster.leader()
         leader.files.full = True
         await submit_many(cluster, "r", 12)
@@ -168,7 +168,7 @@ async def test_a_snapshot_that_cannot_be_written_is_tried_again() -> None:
 
 async def test_a_snapshot_that_is_due_while_a_node_stops_is_taken_after_its_restart() -> None:
     """A node that is stopping takes no snapshots, but can still apply entries that a slow disk has just written."""
-    async with Cluster(1, snapshot_config=EAGER) as cluster:
+    async with MemberCluster(1, snapshot_config=EAGER) as cluster:
         member = await cluster.leader()
         await member.snapshots.close()
         submitting = asyncio.ensure_future(submit_many(cluster, "r", 25))
@@ -192,7 +192,7 @@ async def test_a_snapshot_that_is_due_while_a_node_stops_is_taken_after_its_rest
 # --- members ------------------------------------------------------------------------------------------------------
 
 
-async def add(cluster: Cluster, store_id: int, **options: Any) -> Member:
+async def add(cluster: MemberCluster, store_id: int, **options: Any) -> Member:
     member = cluster.join(store_id)
     leader = await cluster.leader()
     await leader.membership.add(
@@ -210,7 +210,7 @@ def standing(member: Member) -> dict[str, Standing]:
     return {record.name: record.standing for record in member.state.members}
 
 
-async def votes(cluster: Cluster, *names: str) -> None:
+async def votes(cluster: MemberCluster, *names: str) -> None:
     """Wait until the voters are exactly these members, and each of them knows it."""
 
     def agreed() -> bool:
@@ -225,7 +225,7 @@ async def votes(cluster: Cluster, *names: str) -> None:
 
 @pytest.mark.parametrize("compacted", [False, True])
 async def test_a_cluster_grows_from_one_to_three_and_shrinks_again(compacted: bool) -> None:
-    async with Cluster(1, snapshot_config=EAGER if compacted else None) as cluster:
+    async with MemberCluster(1, snapshot_config=EAGER if compacted else None) as cluster:
         ids = await submit_many(cluster, "r", 30 if compacted else 3)
         await add(cluster, 2)
         await votes(cluster, "n1", "n2")
@@ -247,7 +247,7 @@ async def test_a_cluster_grows_from_one_to_three_and_shrinks_again(compacted: bo
 
 
 async def test_a_learner_stays_one_until_it_is_promoted() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         learner = await add(cluster, 2, learner=True)
         await eventually(lambda: "n2" in standing(learner), 20, "it has the log")
@@ -264,7 +264,7 @@ async def test_a_learner_stays_one_until_it_is_promoted() -> None:
 
 
 async def test_a_voter_or_the_leader_is_replaced_in_one_step() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         ids = await submit_many(cluster, "r", 3)
         old = await cluster.leader()
         others = {f"n{store}" for store in cluster.voters} - {old.name}
@@ -277,7 +277,7 @@ async def test_a_voter_or_the_leader_is_replaced_in_one_step() -> None:
 
 
 async def test_a_member_is_not_replaced_while_it_has_the_only_copy_of_a_blob() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         old, other = {f"n{store}" for store in cluster.voters} - {leader.name}
         upkeep = leader.upkeep
@@ -298,7 +298,7 @@ async def test_a_member_is_not_replaced_while_it_has_the_only_copy_of_a_blob() -
 
 
 async def test_removed_stores_and_invalid_changes_are_refused() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         gone = next(member for member in cluster.members if member is not leader)
         await leader.membership.remove(gone.name, timeout=10)
@@ -318,7 +318,7 @@ async def test_removed_stores_and_invalid_changes_are_refused() -> None:
 
 
 async def test_a_second_membership_change_waits_for_the_first() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         results = await asyncio.gather(
             *(
@@ -339,7 +339,7 @@ async def test_a_second_membership_change_waits_for_the_first() -> None:
 
 
 async def test_the_leadership_is_transferred_to_a_given_or_any_voter() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         await submit_many(cluster, "r", 3)
         leader = await cluster.leader()
         target = next(member for member in cluster.members if member is not leader)
@@ -354,7 +354,7 @@ async def test_the_leadership_is_transferred_to_a_given_or_any_voter() -> None:
 
 
 async def test_a_transfer_to_an_isolated_node_fails_and_the_leader_continues() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         target = next(member for member in cluster.members if member is not leader)
         cluster.wire.isolate(target.store_id)
@@ -367,7 +367,7 @@ async def test_a_transfer_to_an_isolated_node_fails_and_the_leader_continues() -
 
 
 async def test_a_single_voter_cannot_transfer_the_leadership() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         with pytest.raises(InvalidChange):
             await leader.membership.transfer("", timeout=10)
@@ -387,7 +387,7 @@ async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_su
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftd.node.role.RETRY_ELECTIONS", 1 << 20)
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         await submit_many(cluster, "r", 2)
         full = await cluster.leader()
         full.node.storage_full(True)
@@ -410,7 +410,7 @@ async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_su
 
 
 async def test_a_leader_with_a_stalled_disk_loses_only_the_leadership() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         ids = await submit_many(cluster, "r", 2)
         stuck = await cluster.leader()
         blocked = stuck.directory.log.append
@@ -429,7 +429,7 @@ async def test_a_leader_with_a_stalled_disk_loses_only_the_leadership() -> None:
 
 
 async def test_proposals_are_refused_without_effect_during_a_transfer() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
         target = next(member for member in cluster.members if member is not leader)

@@ -15,7 +15,7 @@ from raftd.errors import Unavailable
 from raftd.node.comparison import Comparison
 from raftd.scheduler.state.commands import Command, CompareStates
 from raftd.storage.refusals import WrongState
-from tests.node.cluster import Cluster, Member
+from tests.node.cluster import Member, MemberCluster
 from tests.node.test_node import propose_somewhere
 from tests.support import eventually
 
@@ -48,9 +48,9 @@ class Comparisons(dict[int, Comparison]):
 @asynccontextmanager
 async def compared(
     size: int, but: Collection[int] = (), every_s: float = 0
-) -> AsyncIterator[tuple[Cluster, Comparisons]]:
+) -> AsyncIterator[tuple[MemberCluster, Comparisons]]:
     """Run a cluster with one task, whose members compare their states, except those with the store ids ``but``."""
-    async with Cluster(size) as cluster, asyncio.TaskGroup() as tasks:
+    async with MemberCluster(size) as cluster, asyncio.TaskGroup() as tasks:
         comparisons = Comparisons(tasks)
         for member in cluster.members:
             if member.store_id not in but:
@@ -61,7 +61,7 @@ async def compared(
         comparisons.stop()
 
 
-async def propose(cluster: Cluster, command: Command) -> None:
+async def propose(cluster: MemberCluster, command: Command) -> None:
     """Propose a command until a leader has applied it."""
     while True:
         leader = await cluster.leader()
@@ -72,7 +72,7 @@ async def propose(cluster: Cluster, command: Command) -> None:
         return
 
 
-async def compare(cluster: Cluster) -> None:
+async def compare(cluster: MemberCluster) -> None:
     """Let all members compare their states now."""
     await propose(cluster, CompareStates())
 

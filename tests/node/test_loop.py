@@ -24,7 +24,7 @@ from raftd.raft.types import LostEntries
 from raftd.scheduler.state.commands import Cancel, NodeLost
 from raftd.scheduler.state.model import Health
 from raftd.scheduler.state.replies import Accepted, Effect, Refused
-from tests.node.cluster import Cluster, Member
+from tests.node.cluster import Member, MemberCluster
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import a_submit, register, submit
 from tests.support import eventually
@@ -38,7 +38,7 @@ def later_term(member: Member) -> AppendEntriesReply:
 
 
 async def test_a_read_in_the_turn_in_which_the_leadership_is_lost_is_refused() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
 
         async def ask() -> int:
@@ -53,7 +53,7 @@ async def test_a_read_in_the_turn_in_which_the_leadership_is_lost_is_refused() -
 
 
 async def test_a_proposal_in_the_turn_in_which_the_leadership_is_lost_is_not_appended() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         before = leader.node.status().last_index
 
@@ -69,7 +69,7 @@ async def test_a_proposal_in_the_turn_in_which_the_leadership_is_lost_is_not_app
 
 async def test_a_stall_within_a_turn_does_not_expire_leases() -> None:
     """The process may be paused between reading the clock and checking the leases."""
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1)
         executor.keeps_beating = True
@@ -88,7 +88,7 @@ async def test_a_stall_within_a_turn_does_not_expire_leases() -> None:
 
 
 async def test_a_leader_that_was_paused_for_longer_than_a_lease_follows_the_new_leader() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         old = await cluster.leader()
         executor = FakeExecutor("w1", 101)
         executor.keeps_beating = True
@@ -109,7 +109,7 @@ async def test_a_leader_that_was_paused_for_longer_than_a_lease_follows_the_new_
 
 
 async def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
-    async with Cluster(3, tick_ms=200) as cluster:
+    async with MemberCluster(3, tick_ms=200) as cluster:
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
         waiting = [
@@ -127,7 +127,7 @@ async def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
 
 
 async def test_a_cancelled_caller_does_not_affect_others_in_the_same_entry() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
         gone = asyncio.create_task(submit(leader, "gone"))
@@ -142,7 +142,7 @@ async def test_a_cancelled_caller_does_not_affect_others_in_the_same_entry() -> 
 
 
 async def test_a_proposal_that_was_not_appended_has_a_known_outcome() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         with pytest.raises(DeadlinePassed):
             await leader.node.propose([a_submit("late")], timeout=0)
@@ -151,7 +151,7 @@ async def test_a_proposal_that_was_not_appended_has_a_known_outcome() -> None:
 
 
 async def test_only_the_proposal_that_is_too_large_is_refused() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
         # The size is wrong on purpose, so that both commands would be put into one entry.
@@ -162,7 +162,7 @@ async def test_only_the_proposal_that_is_too_large_is_refused() -> None:
 
 
 async def test_reads_of_an_earlier_term_of_leadership_fail() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
         reading = asyncio.create_task(leader.node.read_barrier(timeout=30))
@@ -175,7 +175,7 @@ async def test_reads_of_an_earlier_term_of_leadership_fail() -> None:
 
 async def test_a_restarted_leader_reads_only_what_it_has_applied() -> None:
     """A single node leads at once, before it has applied its log. So a read must wait until the log is applied."""
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         first = await cluster.leader()
         await first.node.propose([register()], timeout=10)
         replies = [await submit(first, f"r{number}") for number in range(50)]
@@ -190,7 +190,7 @@ async def test_a_restarted_leader_reads_only_what_it_has_applied() -> None:
 
 async def test_long_applies_are_interrupted_for_other_work() -> None:
     """A small entry can contain an array of 10,000 tasks. Applying twenty of them must not cause an election."""
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         first = await cluster.leader()
         await first.node.propose([register()], timeout=10)
         for number in range(10):
@@ -219,7 +219,7 @@ async def test_long_applies_are_interrupted_for_other_work() -> None:
 
 
 async def test_a_refused_plan_is_not_repeated_in_every_turn() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
@@ -235,7 +235,7 @@ async def test_a_refused_plan_is_not_repeated_in_every_turn() -> None:
 
 
 async def test_the_end_of_an_attempt_does_not_wait_for_earlier_submissions() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         term = leader.node.status().term
         flood = [
@@ -254,7 +254,7 @@ async def test_the_end_of_an_attempt_does_not_wait_for_earlier_submissions() -> 
 
 async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """The disk has finished the write, but the event loop was busy and has not processed the notification yet."""
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         note_durable, submit_write = leader.node.durable, leader.storage.submit
         written = threading.Event()
@@ -278,7 +278,7 @@ async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.Monk
 
 
 async def test_submissions_are_refused_before_upkeep_if_much_data_is_uncommitted() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         quota = leader.raw.state.quota
         used = quota.limit_bytes * 4 // 5
@@ -293,7 +293,7 @@ async def test_submissions_are_refused_before_upkeep_if_much_data_is_uncommitted
 
 
 async def test_a_node_that_lost_acknowledged_entries_informs_the_leader_and_ends() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         for member in cluster.members[1:]:
             await member.stop()
         (victim,) = cluster.members
@@ -313,7 +313,7 @@ async def test_a_node_that_lost_acknowledged_entries_informs_the_leader_and_ends
 
 async def test_a_leader_sends_heartbeats_at_once_after_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     """The stall does not count as time. But the followers have heard nothing meanwhile, and may soon campaign."""
-    async with Cluster(3, tick_ms=100) as cluster:
+    async with MemberCluster(3, tick_ms=100) as cluster:
         leader = await cluster.leader()
         sent: list[Message] = []
         send = cluster.wire.send
@@ -338,7 +338,7 @@ async def test_time_that_passed_before_a_message_arrived_does_not_count_after_it
     If it counted these ticks after the message, it would campaign too early, although the leader is alive.
     """
     tick_ms = 1_000_000  # no tick passes unless the test moves the clock
-    async with Cluster(3, tick_ms=tick_ms) as cluster:
+    async with MemberCluster(3, tick_ms=tick_ms) as cluster:
 
         def leading_after_a_tick() -> Member | None:
             for member in cluster.members:

@@ -3,7 +3,7 @@
 import time
 
 from raftd.node.clock import LoopLag, SystemClock, Ticks
-from tests.node.cluster import Cluster
+from tests.node.cluster import MemberCluster
 from tests.support import eventually, wait_until
 
 
@@ -21,7 +21,7 @@ def test_the_maximum_delay_is_reported_for_two_windows() -> None:
 
 
 async def test_a_node_reports_that_its_loop_is_late() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         node = (await cluster.leader()).node
         until_s = time.monotonic() + 0.6  # an idle loop wakes up every 450 ms
         wait_until(lambda: time.monotonic() > until_s, 10, "the whole process to be blocked for 600 ms")

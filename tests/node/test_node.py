@@ -12,7 +12,7 @@ from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Expire, RegisterNode, Submit
 from raftd.scheduler.state.model import NodeRole, TaskSpec
 from raftd.scheduler.state.replies import Accepted, Reply
-from tests.node.cluster import Cluster, Member
+from tests.node.cluster import Member, MemberCluster
 from tests.support import eventually
 
 
@@ -30,7 +30,7 @@ async def submit(member: Member, request_id: str) -> Reply:
     return reply
 
 
-async def propose_somewhere(cluster: Cluster, request_id: str) -> Reply:
+async def propose_somewhere(cluster: MemberCluster, request_id: str) -> Reply:
     """Retry under the same request id until a leader answers, as the SDK does."""
     while True:
         leader = await cluster.leader()
@@ -42,7 +42,7 @@ async def propose_somewhere(cluster: Cluster, request_id: str) -> Reply:
 
 
 async def test_one_node_accepts_a_task() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
         reply = await submit(leader, "a")
@@ -51,7 +51,7 @@ async def test_one_node_accepts_a_task() -> None:
 
 
 async def test_simultaneous_proposals_share_entries_and_each_caller_gets_its_reply() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
         before = leader.node.status().last_index
@@ -63,7 +63,7 @@ async def test_simultaneous_proposals_share_entries_and_each_caller_gets_its_rep
 
 
 async def test_a_follower_refuses_proposals_and_answers_reads() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         with pytest.raises(Unavailable):
@@ -82,7 +82,7 @@ async def test_a_follower_refuses_proposals_and_answers_reads() -> None:
 
 
 async def test_a_leader_knows_on_which_nodes_clients_wait_for_changes() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
 
@@ -97,7 +97,7 @@ async def test_a_leader_knows_on_which_nodes_clients_wait_for_changes() -> None:
 
 
 async def test_acknowledged_tasks_survive_the_loss_of_the_leader() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         replies = [await propose_somewhere(cluster, f"r{i}") for i in range(5)]
         leader = await cluster.leader()
         await leader.stop()
@@ -111,7 +111,7 @@ async def test_acknowledged_tasks_survive_the_loss_of_the_leader() -> None:
 
 
 async def test_a_request_repeated_after_a_failover_creates_one_task() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         first = await propose_somewhere(cluster, "same")
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
@@ -124,7 +124,7 @@ async def test_a_request_repeated_after_a_failover_creates_one_task() -> None:
 
 
 async def test_an_isolated_leader_steps_down_and_confirms_nothing() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         await propose_somewhere(cluster, "before")
         old = await cluster.leader()
         cluster.wire.isolate(old.store_id)
@@ -142,7 +142,7 @@ async def test_an_isolated_leader_steps_down_and_confirms_nothing() -> None:
 
 
 async def test_everything_restarts_from_its_log() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         replies = [await propose_somewhere(cluster, f"r{i}") for i in range(20)]
         for member in cluster.members:
             await member.stop()
@@ -155,7 +155,7 @@ async def test_everything_restarts_from_its_log() -> None:
 
 
 async def test_a_value_that_cannot_be_encoded_is_refused_without_other_effects() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
         bad = leader.node.propose([Expire(1 << 80)], timeout=10)
@@ -165,7 +165,7 @@ async def test_a_value_that_cannot_be_encoded_is_refused_without_other_effects()
 
 
 async def test_without_a_quorum_requests_fail_in_time_and_work_again_later() -> None:
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         others = [member for member in cluster.members if member is not leader]
         await leader.node.propose([register()], timeout=10)

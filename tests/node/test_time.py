@@ -10,7 +10,7 @@ import pytest
 from raftd.errors import OutcomeUnknown
 from raftd.leader.leases import ClientLeases
 from raftd.node.clock import STAMP_EVERY_MS
-from tests.node.cluster import Cluster, Member
+from tests.node.cluster import Member, MemberCluster
 from tests.node.test_node import a_submit, register
 from tests.support import eventually
 
@@ -24,7 +24,7 @@ def _is_stamped(member: Member, time_ms: int) -> bool:
 
 async def test_an_idle_cluster_keeps_its_time_over_a_restart() -> None:
     """If the only node restarts after half an hour, a delay of one hour must not start again."""
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register(), a_submit("a", delay_ms=3_600_000)], timeout=10)
         began_ms = leader.cluster_clock.now_ms()
@@ -39,7 +39,7 @@ async def test_an_idle_cluster_keeps_its_time_over_a_restart() -> None:
 
 
 async def test_no_entries_are_written_for_the_time_if_no_task_needs_it() -> None:
-    async with Cluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         applied = leader.applier.last_applied
         leader.clock.shift_ms += STAMP_EVERY_MS
@@ -61,7 +61,7 @@ def test_a_client_is_gone_when_it_has_been_silent_for_the_timeout() -> None:
 
 async def test_a_new_leader_loses_no_time_over_an_entry_of_the_old_one() -> None:
     """The old leader is cut off with an entry that the next one commits seconds later."""
-    async with Cluster(3) as cluster:
+    async with MemberCluster(3) as cluster:
         old = await cluster.leader()
         await old.node.propose([register()], timeout=10)
         await cluster.agree()

@@ -16,7 +16,7 @@ from tests.raft.peer import Peer
 SETTLE_LIMIT = 100_000
 
 
-class Cluster:
+class CoreCluster:
     """A simulated cluster: the voters 1..n, and learners. ``Oracle`` checks everything that they do."""
 
     def __init__(
@@ -79,7 +79,7 @@ class Cluster:
 
     # Events.
 
-    def elect(self, node: NodeId) -> "Cluster":
+    def elect(self, node: NodeId) -> "CoreCluster":
         """Let the node campaign and win, then deliver everything."""
         self[node].campaign()
         self.settle()

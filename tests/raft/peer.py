@@ -70,7 +70,7 @@ Observer = Callable[["Peer", Ready], None]
 
 
 class Peer:
-    """A Raft core with its disk. Messages go to `sent`, or to the network if the peer belongs to a ``Cluster``."""
+    """A Raft core with its disk. Messages go to `sent`, or to the network if the peer belongs to a ``CoreCluster``."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Records the steps of a ``Cluster``, for transcripts (``scenario``) and pictures (``diagrams``)."""
+"""Records the steps of a ``CoreCluster``, for transcripts (``scenario``) and pictures (``diagrams``)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raftd.raft.types import (
     NodeId,
     ReadContext,
 )
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.peer import Peer
 
 
@@ -80,7 +80,7 @@ class Note:
 Step = Arrived | Traced | Committed | Wrote | Answered | Note
 
 
-class Recorded(Cluster):
+class Recorded(CoreCluster):
     """A cluster that records its steps."""
 
     def __init__(self, voters: int, **settings: Any) -> None:

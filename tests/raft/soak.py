@@ -11,7 +11,7 @@ from random import Random
 
 from raftd.raft.messages import AppendEntries, Message
 from raftd.raft.types import NodeId, ProposalDropped, Role
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.peer import Peer
 
 FAULTS = (
@@ -59,7 +59,7 @@ class Soak:
         self.busy = busy
         voters = random.choice((1, 2, 3) if busy else (1, 2, 3, 3, 3, 4, 5, 5, 5))
         learners = (voters + 1,) if random.random() < 0.25 else ()
-        self.cluster = Cluster(
+        self.cluster = CoreCluster(
             voters,
             learners=learners,
             seed=seed,

@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Callable
 
 from raftd.raft.messages import Message
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 
 
-def counted(cluster: Cluster, work: Callable[[], None]) -> Counter[str]:
+def counted(cluster: CoreCluster, work: Callable[[], None]) -> Counter[str]:
     """Return how many messages of each type arrive during ``work``."""
     counts: Counter[str] = Counter()
 
@@ -21,13 +21,13 @@ def counted(cluster: Cluster, work: Callable[[], None]) -> Counter[str]:
     return counts
 
 
-def commits(cluster: Cluster) -> list[int]:
+def commits(cluster: CoreCluster) -> list[int]:
     return [peer.commit for peer in cluster.peers.values()]
 
 
-def idle_cluster(voters: int = 3) -> Cluster:
+def idle_cluster(voters: int = 3) -> CoreCluster:
     """Return a cluster that node 1 leads, and in which every node knows the commit index, which is 1."""
-    cluster = Cluster(voters).elect(1)
+    cluster = CoreCluster(voters).elect(1)
     cluster.tick()
     assert set(commits(cluster)) == {1}
     return cluster
@@ -115,7 +115,7 @@ def test_only_answers_to_heartbeats_that_bring_nothing_new_can_wait() -> None:
 
 def test_acknowledgements_of_a_committed_entry_can_wait() -> None:
     """On five nodes, two of the four answers commit the entry. The leader need not wake up for the other two."""
-    cluster = Cluster(5).elect(1)
+    cluster = CoreCluster(5).elect(1)
     cluster.settle()
     leader = cluster[1]
     leader.propose(b"x")
@@ -146,7 +146,7 @@ def test_a_leader_awaits_its_own_disk_only_if_that_can_commit_or_apply_something
     assert leader.raw.awaits_disk(), "the entry is committed, and can be applied when it is on disk"
 
 
-def beat(cluster: Cluster) -> list[Message]:
+def beat(cluster: CoreCluster) -> list[Message]:
     """Let node 1 send a heartbeat, and return the answers without delivering them."""
     cluster[1].tick()
     heartbeats, cluster.network = cluster.network, []

@@ -6,7 +6,7 @@ import pytest
 
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply, TimeoutNow
 from raftd.raft.types import Configuration, Entry, EntryType, HardState, InvariantViolation, Role
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.memory_log import log_of
 from tests.raft.peer import Peer
 
@@ -100,7 +100,7 @@ def test_a_repeated_acknowledgement_waits_for_the_writes_before_it() -> None:
 
 
 def test_a_leader_sends_entries_while_it_writes_them_but_counts_itself_only_afterwards() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     leader = cluster[1]
     leader.write_through = False
     cluster.crash(3)
@@ -113,7 +113,7 @@ def test_a_leader_sends_entries_while_it_writes_them_but_counts_itself_only_afte
 
 
 def test_entries_commit_without_the_leaders_disk_but_are_not_applied_there() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     leader = cluster[1]
     leader.write_through = False
     cluster.propose(1, b"x")
@@ -192,7 +192,7 @@ def test_entries_that_were_replaced_before_they_were_written_are_not_acknowledge
 
 
 def test_a_restart_keeps_term_vote_commit_and_log() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"x", b"y")
     cluster.tick(1)
     cluster.crash(1, 2, 3)
@@ -237,7 +237,7 @@ def test_a_committed_entry_is_never_replaced() -> None:
 
 
 def test_a_leader_whose_own_disk_stalls_steps_down_in_its_term() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster[1].write_through = False
     cluster.propose(1, b"x")
     # The other nodes have committed the entry. Only the leader's own unfinished write shows that its disk has failed.
@@ -253,7 +253,7 @@ def test_a_leader_whose_disk_stalls_when_it_writes_that_a_change_is_committed_st
 
     If the write never ends, another node must become the leader to complete the change.
     """
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     leader = cluster[1]
     leader.write_through = False
     leader.change("-1")
@@ -269,7 +269,7 @@ def test_a_leader_whose_disk_stalls_when_it_writes_that_a_change_is_committed_st
 
 
 def test_the_check_for_a_stalled_disk_can_be_disabled() -> None:
-    cluster = Cluster(3, disk_stall_ticks=0).elect(1)
+    cluster = CoreCluster(3, disk_stall_ticks=0).elect(1)
     cluster[1].write_through = False
     cluster.propose(1, b"x")
     cluster.tick(40)
@@ -361,7 +361,7 @@ def test_a_node_with_a_stalled_disk_does_not_take_over_the_leadership() -> None:
 
 def test_a_follower_answers_heartbeats_while_it_writes_a_snapshot() -> None:
     """The leader needs the follower's answers for a quorum, even while the follower's disk is slow."""
-    cluster = Cluster(3, disk_stall_ticks=0).elect(1)
+    cluster = CoreCluster(3, disk_stall_ticks=0).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"a", b"b")
     cluster[1].take_snapshot()
@@ -375,7 +375,7 @@ def test_a_follower_answers_heartbeats_while_it_writes_a_snapshot() -> None:
 
 
 def test_a_follower_with_a_stalled_disk_does_not_collect_answers() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster[3].write_through = False
     cluster.propose(1, b"a")
     cluster.propose(1, b"b")
@@ -395,7 +395,7 @@ def test_a_follower_with_a_stalled_disk_does_not_collect_answers() -> None:
 
 
 def test_a_follower_with_a_stalled_disk_does_not_get_the_same_entries_for_ever() -> None:
-    cluster = Cluster(3, max_inflight_bytes=300).elect(1)
+    cluster = CoreCluster(3, max_inflight_bytes=300).elect(1)
     cluster[3].write_through = False
     cluster.propose(1, b"a" * 200)
     cluster.tick(2)

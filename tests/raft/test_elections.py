@@ -8,7 +8,7 @@ import pytest
 from raftd.raft.election import ELECTION_LASTS_TICKS
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply
 from raftd.raft.types import NO_NODE, Configuration, EntryType, HardState, Role
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.memory_log import log_of
 from tests.raft.peer import Peer
 
@@ -100,7 +100,7 @@ def test_a_pre_candidate_has_no_leader_and_does_not_protect_one() -> None:
 
 
 def test_an_isolated_node_returns_without_increasing_the_term() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(3)
     cluster.tick(50)
     assert cluster[3].role is Role.PRE_CANDIDATE
@@ -112,7 +112,7 @@ def test_an_isolated_node_returns_without_increasing_the_term() -> None:
 
 
 def test_a_candidate_with_a_short_log_is_refused_and_does_not_increase_the_term() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"x")
     cluster.crash(1)
@@ -128,9 +128,9 @@ def test_a_candidate_with_a_short_log_is_refused_and_does_not_increase_the_term(
 
 def test_a_node_with_a_leader_ignores_candidates_and_keeps_its_term() -> None:
     for pre_vote in (True, False):
-        cluster = Cluster(3, pre_vote=pre_vote).elect(1)
+        cluster = CoreCluster(3, pre_vote=pre_vote).elect(1)
         requests = cluster[2].campaign()
-        assert not requests  # ``Cluster`` has moved them to ``cluster.network``
+        assert not requests  # ``CoreCluster`` has moved them to ``cluster.network``
         sent = [message for message in cluster.network if isinstance(message, RequestVote)]
         assert {message.receiver for message in sent} == {1, 3}
         cluster.network.clear()
@@ -142,20 +142,20 @@ def test_a_node_with_a_leader_ignores_candidates_and_keeps_its_term() -> None:
 
 
 def test_voters_accept_a_transfer_although_they_hear_the_leader() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster[3].step(RequestVote(2, 3, 2, 1, 1, transfer=True))
     assert cluster.network == [RequestVoteReply(3, 2, 2, granted=True)]
 
 
 def test_without_a_quorum_the_leader_steps_down_in_its_term() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(1)
     cluster.tick(20, only=[1])
     assert (cluster[1].role, cluster[1].term, cluster[1].leader) == (Role.FOLLOWER, 1, 0)
 
 
 def test_a_leader_stays_with_just_a_quorum() -> None:
-    cluster = Cluster(5).elect(1)
+    cluster = CoreCluster(5).elect(1)
     cluster.crash(4, 5)
     cluster.tick(60)
     assert cluster.leaders() == [1]
@@ -189,7 +189,7 @@ def test_a_node_does_not_campaign_with_an_unapplied_configuration() -> None:
 
 def test_a_node_with_a_higher_term_than_the_leader_makes_it_step_down() -> None:
     """Otherwise the node could never join: the others refuse its pre-votes, and it refuses appends of an older term."""
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.crash(3)
     cluster[3].disk.hard_state = HardState(7, 3, 0)  # it campaigned in term 7 while it was cut off
     cluster.restart(3)
@@ -228,7 +228,7 @@ def test_late_pre_votes_do_not_count_in_the_election() -> None:
 
 
 def test_a_follower_that_gets_no_messages_does_not_disturb_the_others() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.cut(1, 3)
     cluster.tick(100)
     assert cluster.leaders() == [1]
@@ -239,7 +239,7 @@ def test_a_follower_that_gets_no_messages_does_not_disturb_the_others() -> None:
 
 
 def test_a_leader_that_receives_nothing_is_replaced() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.cut(2, 1)
     cluster.cut(3, 1)
     cluster.tick(20)
@@ -249,7 +249,7 @@ def test_a_leader_that_receives_nothing_is_replaced() -> None:
 
 
 def test_a_leader_that_can_send_nothing_is_replaced() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.cut(1, 2)
     cluster.cut(1, 3)
     cluster.tick(40)
@@ -261,7 +261,7 @@ def test_a_leader_that_can_send_nothing_is_replaced() -> None:
 
 
 def test_a_lost_leader_is_replaced_within_two_timeouts() -> None:
-    cluster = Cluster(5).elect(3)
+    cluster = CoreCluster(5).elect(3)
     cluster.propose(3, b"x")
     cluster.crash(3)
     cluster.tick(20)
@@ -284,7 +284,7 @@ def test_a_pre_candidate_that_votes_for_another_stops_campaigning() -> None:
 def test_a_candidate_that_cannot_win_does_not_delay_the_others() -> None:
     """Only an append of the leader or a granted vote resets the timer (the paper, §5.2), not a later term."""
     logs = {1: log_of(1, 1), 2: log_of(1, 1), 3: log_of(1)}
-    cluster = Cluster(3, logs=logs, pre_vote=False)
+    cluster = CoreCluster(3, logs=logs, pre_vote=False)
     cluster.tick(9, only=[1])
     for _ in range(5):
         cluster[3].campaign()
@@ -332,7 +332,7 @@ def test_a_late_pre_vote_for_an_earlier_term_does_not_count() -> None:
 
 
 def test_voters_that_notice_the_end_of_the_leader_late_answer_then() -> None:
-    cluster = Cluster(5).elect(1)
+    cluster = CoreCluster(5).elect(1)
     cluster.crash(1)
     cluster[2].raw.report_ended(1)
     cluster.settle()
@@ -344,7 +344,7 @@ def test_voters_that_notice_the_end_of_the_leader_late_answer_then() -> None:
 
 
 def test_a_node_that_notices_the_end_of_the_leader_late_does_not_compete_with_one_that_campaigns() -> None:
-    cluster = Cluster(5).elect(1)
+    cluster = CoreCluster(5).elect(1)
     cluster.crash(1)
     for node in (3, 4):
         cluster[node].raw.report_ended(1)
@@ -370,7 +370,7 @@ def test_a_request_for_a_pre_vote_is_forgotten_when_the_leader_is_heard() -> Non
     and has stopped its campaign. When the leader crashes later, node 2 must not grant the old request, but campaign
     itself.
     """
-    cluster = Cluster(5).elect(1)
+    cluster = CoreCluster(5).elect(1)
     cluster[2].step(RequestVote(3, 2, 2, 1, 1, pre_vote=True))
     cluster.tick()
     cluster.crash(1)
@@ -380,7 +380,7 @@ def test_a_request_for_a_pre_vote_is_forgotten_when_the_leader_is_heard() -> Non
 
 def test_a_node_that_has_just_granted_a_pre_vote_does_not_compete() -> None:
     """Otherwise two candidates could split the votes, and the next election would begin after a whole timeout."""
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.crash(1)
     cluster[3].raw.report_ended(1)
     cluster.tick(only=[3])  # node 3 would campaign at the next tick
@@ -392,7 +392,7 @@ def test_a_node_that_has_just_granted_a_pre_vote_does_not_compete() -> None:
 
 
 def test_the_next_follower_takes_its_turn_if_the_first_one_lacks_entries() -> None:
-    cluster = Cluster(5).elect(1)
+    cluster = CoreCluster(5).elect(1)
     cluster.isolate(2)
     cluster.propose(1, b"x")
     cluster.heal()
@@ -404,7 +404,7 @@ def test_the_next_follower_takes_its_turn_if_the_first_one_lacks_entries() -> No
 
 
 def test_the_end_of_a_follower_changes_nothing() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     for node in (1, 2):
         cluster[node].raw.report_ended(3)
     cluster.tick()
@@ -413,7 +413,7 @@ def test_the_end_of_a_follower_changes_nothing() -> None:
 
 
 def test_a_leader_that_was_stalled_sends_heartbeats_at_the_next_tick() -> None:
-    cluster = Cluster(3, heartbeat_ticks=8, election_ticks=20).elect(1)
+    cluster = CoreCluster(3, heartbeat_ticks=8, election_ticks=20).elect(1)
     leader, follower = cluster[1].unwatched(), cluster[2].unwatched()
     while not leader.tick():
         continue  # until it has sent heartbeats
@@ -426,7 +426,7 @@ def test_a_leader_that_was_stalled_sends_heartbeats_at_the_next_tick() -> None:
 
 def test_a_leader_with_a_quorum_ignores_vote_requests_at_every_tick() -> None:
     """It checks the quorum only when it sends heartbeats, which can be later than an election timeout."""
-    cluster = Cluster(3, heartbeat_ticks=4, election_ticks=10).elect(1)
+    cluster = CoreCluster(3, heartbeat_ticks=4, election_ticks=10).elect(1)
     for _ in range(40):
         cluster.tick(1)
         cluster[1].step(ask(cluster[1].term + 1, 9, 1))

@@ -25,7 +25,7 @@ from raftd.raft.types import (
     Role,
 )
 from tests.raft import invariants
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.memory_log import log_of
 from tests.raft.peer import Peer
 from tests.support import EFFORT
@@ -34,7 +34,7 @@ ABSURD = (-(2**70), -1, 2**63, 2**64 - 1, 2**70)
 
 
 def leader() -> Peer:
-    cluster = Cluster(3, learners=[4], logs={n: log_of(1, 1) for n in (1, 2, 3)}).elect(1)
+    cluster = CoreCluster(3, learners=[4], logs={n: log_of(1, 1) for n in (1, 2, 3)}).elect(1)
     return cluster[1].unwatched()
 
 

@@ -8,7 +8,7 @@ from raftd.raft.messages import AppendEntries
 from raftd.raft.raft_state import RaftState
 from raftd.raft.types import InvariantViolation, Role
 from tests.raft import invariants
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 
 
 def set_to(name: str, value: object) -> Callable[[RaftState], None]:
@@ -33,7 +33,7 @@ BROKEN: dict[str, Callable[[RaftState], None]] = {
 
 @pytest.mark.parametrize(("claim", "breaks"), BROKEN.items(), ids=BROKEN.keys())
 def test_a_broken_invariant_is_named(claim: str, breaks: Callable[[RaftState], None]) -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"x")
     node = cluster[1].raw
     invariants.check(node)
@@ -43,7 +43,7 @@ def test_a_broken_invariant_is_named(claim: str, breaks: Callable[[RaftState], N
 
 
 def test_every_transition_is_traced() -> None:
-    cluster = Cluster(1)
+    cluster = CoreCluster(1)
     traced = []
     cluster[1].on_transition = lambda peer, transition: traced.append((transition.event, transition.role))
     cluster.elect(1)

@@ -6,12 +6,12 @@ Followers refuse all proposals.
 import pytest
 
 from raftd.raft.types import Config, Configuration, EntryTooLarge, NotLeader, UncommittedLimit
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.peer import Peer
 
 
 def test_the_quota_refuses_the_next_proposal_but_not_an_empty_one() -> None:
-    cluster = Cluster(3, max_uncommitted_bytes=100).elect(1)
+    cluster = CoreCluster(3, max_uncommitted_bytes=100).elect(1)
     cluster.isolate(1)
     cluster.propose(1, b"x" * 60)
     with pytest.raises(UncommittedLimit) as refused:
@@ -27,7 +27,7 @@ def test_the_quota_refuses_the_next_proposal_but_not_an_empty_one() -> None:
 
 
 def test_the_quota_accepts_any_proposal_if_nothing_is_uncommitted() -> None:
-    cluster = Cluster(3, max_uncommitted_bytes=100).elect(1)
+    cluster = CoreCluster(3, max_uncommitted_bytes=100).elect(1)
     cluster.isolate(1)
     cluster.propose(1, b"x" * 1000)
     with pytest.raises(UncommittedLimit):
@@ -35,7 +35,7 @@ def test_the_quota_accepts_any_proposal_if_nothing_is_uncommitted() -> None:
 
 
 def test_a_new_term_of_leadership_starts_with_an_empty_quota() -> None:
-    cluster = Cluster(3, max_uncommitted_bytes=100).elect(1)
+    cluster = CoreCluster(3, max_uncommitted_bytes=100).elect(1)
     cluster.isolate(1)
     cluster.propose(1, b"x" * 100)
     cluster.tick(20, only=[1])
@@ -47,7 +47,7 @@ def test_a_new_term_of_leadership_starts_with_an_empty_quota() -> None:
 
 
 def test_an_entry_over_the_limit_is_refused_and_nothing_of_its_batch_is_appended() -> None:
-    cluster = Cluster(3, max_entry_bytes=10).elect(1)
+    cluster = CoreCluster(3, max_entry_bytes=10).elect(1)
     with pytest.raises(EntryTooLarge) as refused:
         cluster.propose(1, b"x", b"y" * 11)
     assert (refused.value.size_bytes, refused.value.limit_bytes) == (11, 10)
@@ -56,7 +56,7 @@ def test_an_entry_over_the_limit_is_refused_and_nothing_of_its_batch_is_appended
 
 
 def test_a_batch_returns_its_position_in_the_log() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     proposed = cluster[1].raw.propose_batch([b"a", b"b", b"c"])
     assert (proposed.term, proposed.first_index, proposed.last_index) == (1, 2, 4)
     assert cluster[1].raw.propose(b"d").index == 5
@@ -65,7 +65,7 @@ def test_a_batch_returns_its_position_in_the_log() -> None:
 
 
 def test_only_a_leader_accepts_proposals_and_others_name_it() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     with pytest.raises(NotLeader) as refused:
         cluster[3].raw.propose(b"x")
     assert refused.value.leader == 1
@@ -75,7 +75,7 @@ def test_only_a_leader_accepts_proposals_and_others_name_it() -> None:
 
 
 def test_the_entries_to_apply_in_a_ready_are_limited() -> None:
-    cluster = Cluster(1, max_committed_bytes_per_ready=100).elect(1)
+    cluster = CoreCluster(1, max_committed_bytes_per_ready=100).elect(1)
     peer = cluster[1]
     peer.write_through = False
     peer.raw.propose_batch([b"x" * 30] * 5)

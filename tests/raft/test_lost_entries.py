@@ -17,7 +17,7 @@ from raftd.raft.messages import (
 )
 from raftd.raft.progress import ProgressState
 from raftd.raft.types import Configuration, HardState, LostEntries, Role, Snapshot
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.memory_log import log_of
 from tests.raft.peer import Peer
 from tests.raft.soak import Soak
@@ -25,9 +25,9 @@ from tests.raft.soak import Soak
 THREE = Configuration((1, 2, 3))
 
 
-def after_loss(*, compacts: bool = False, new_entries: bool = False) -> Cluster:
+def after_loss(*, compacts: bool = False, new_entries: bool = False) -> CoreCluster:
     """Return a cluster led by 1. While 3 was down, its disk lost entries 3 and 4, which it had acknowledged."""
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"a", b"b", b"c")
     cluster.crash(3)
     if new_entries:
@@ -122,7 +122,7 @@ def test_a_node_that_lost_entries_refuses_each_heartbeat() -> None:
 
 def leader_without_follower() -> Peer:
     """Return node 1, the leader of term 1, after node 3 has reported that it lost the acknowledged entries 1 and 2."""
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"a")
     leader = cluster[1].unwatched()
     leader.step(AppendEntriesReply(3, 1, 1, False, reject_index=2, heartbeat=True, lost_entries=True))
@@ -161,13 +161,13 @@ def test_an_answer_to_a_heartbeat_of_an_earlier_term_reports_no_lost_entries() -
 
     The answer contains the new term. It must not look as if node 3 had lost entries.
     """
-    leader = Cluster(3).elect(1)[1].unwatched()
+    leader = CoreCluster(3).elect(1)[1].unwatched()
     leader.step(AppendEntriesReply(3, 1, leader.term, False, reject_index=1, heartbeat=True))
     assert leader.raw.state.tracker.progress[3].state is ProgressState.REPLICATE
 
 
 def test_a_late_refusal_reports_no_lost_entries() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"a", b"b")
     leader = cluster[1].unwatched()
     for state in (ProgressState.REPLICATE, ProgressState.PROBE):
@@ -179,7 +179,7 @@ def test_a_late_refusal_reports_no_lost_entries() -> None:
 
 
 def test_a_restarted_follower_with_all_entries_counts_as_before() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"a", b"b")
     cluster.crash(3)
     cluster.propose(1, b"c")

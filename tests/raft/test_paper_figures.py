@@ -4,7 +4,7 @@ import pytest
 
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVoteReply
 from raftd.raft.types import Configuration, HardState, Role
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.memory_log import log_of
 from tests.raft.peer import Peer
 
@@ -22,7 +22,7 @@ LEADER_7 = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
 @pytest.mark.parametrize("terms", FIGURE_7.values(), ids=FIGURE_7.keys())
 def test_figure_7_each_follower_becomes_equal_to_the_leader(terms: list[int]) -> None:
     hard_states = {node: HardState(7, 0, 0) for node in (1, 2, 3)}
-    cluster = Cluster(3, logs={1: log_of(*LEADER_7), 2: log_of(*terms)}, hard_states=hard_states)
+    cluster = CoreCluster(3, logs={1: log_of(*LEADER_7), 2: log_of(*terms)}, hard_states=hard_states)
     cluster.elect(1)
     assert cluster[2].terms == [*LEADER_7, 8]
     assert cluster.logs_agree()
@@ -30,7 +30,7 @@ def test_figure_7_each_follower_becomes_equal_to_the_leader(terms: list[int]) ->
 
 def test_figure_7_all_six_at_once() -> None:
     logs = {1: log_of(*LEADER_7)} | {n: log_of(*terms) for n, terms in enumerate(FIGURE_7.values(), start=2)}
-    cluster = Cluster(7, logs=logs, hard_states={node: HardState(7, 0, 0) for node in range(1, 8)})
+    cluster = CoreCluster(7, logs=logs, hard_states={node: HardState(7, 0, 0) for node in range(1, 8)})
     cluster.elect(1)
     assert cluster.logs_agree()
     assert cluster[5].terms == [*LEADER_7, 8]
@@ -61,14 +61,14 @@ def test_entries_of_earlier_terms_commit_with_the_first_entry_of_the_own_term(
     assert peer.commit == commit
 
 
-def figure_8(*, in_e: bool) -> Cluster:
+def figure_8(*, in_e: bool) -> CoreCluster:
     """Play figure 8, (a) to (c).
 
     S1 leads term 2 and reaches only S2. S5 leads term 3 alone. S1 leads term 4 and replicates its entry of term 2 to a
     majority; with ``in_e`` also its own no-op, as in (e).
     """
     logs = {node: log_of(1) for node in range(1, 6)}
-    cluster = Cluster(5, logs=logs, check_quorum=False, pre_vote=False, max_message_bytes=1)
+    cluster = CoreCluster(5, logs=logs, check_quorum=False, pre_vote=False, max_message_bytes=1)
     cluster.is_lost = lambda m: isinstance(m, AppendEntries) and m.receiver != 2
     cluster.elect(1)  # (a)
     assert (cluster[1].terms, cluster[2].terms, cluster[3].terms) == ([1, 2], [1, 2], [1])

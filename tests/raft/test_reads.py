@@ -4,18 +4,18 @@ import pytest
 
 from raftd.raft.messages import AppendEntries, AppendEntriesReply
 from raftd.raft.types import NotLeader, ReadContextInUse, Role
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 
 
 def test_a_read_is_answered_at_the_commit_index_when_a_quorum_has_answered_its_round() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"x")
     cluster.read(1, b"r")
     assert cluster[1].reads == {b"r": 2}
 
 
 def test_a_read_on_a_new_leader_waits_for_its_no_op() -> None:
-    cluster = Cluster(3)
+    cluster = CoreCluster(3)
     cluster.is_lost = lambda message: isinstance(message, AppendEntries)
     cluster.elect(1)
     cluster.read(1, 1)
@@ -26,7 +26,7 @@ def test_a_read_on_a_new_leader_waits_for_its_no_op() -> None:
 
 
 def test_an_isolated_leader_never_confirms_a_read_and_drops_it_when_it_steps_down() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(1)
     cluster.read(1, b"stale")
     cluster.tick(40)
@@ -37,7 +37,7 @@ def test_an_isolated_leader_never_confirms_a_read_and_drops_it_when_it_steps_dow
 
 
 def test_a_replaced_leader_confirms_no_reads() -> None:
-    cluster = Cluster(3, check_quorum=False).elect(1)
+    cluster = CoreCluster(3, check_quorum=False).elect(1)
     cluster.isolate(1)
     cluster.tick(30, only=[2, 3])
     other = cluster.leaders()[-1]
@@ -51,7 +51,7 @@ def test_a_replaced_leader_confirms_no_reads() -> None:
 
 
 def test_reads_between_two_readys_share_one_round() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     for context in range(100):
         cluster[1].raw.read_index(context)
         cluster.oracle.read_asked(cluster[1], context)
@@ -62,7 +62,7 @@ def test_reads_between_two_readys_share_one_round() -> None:
 
 
 def test_a_read_that_is_not_urgent_needs_no_messages_of_its_own() -> None:
-    cluster = Cluster(3, learners=[4]).elect(1)
+    cluster = CoreCluster(3, learners=[4]).elect(1)
     cluster[1].raw.read_index(b"r", urgent=False)
     cluster.oracle.read_asked(cluster[1], b"r")
     assert cluster[1].work() == []
@@ -74,7 +74,7 @@ def test_a_read_that_is_not_urgent_needs_no_messages_of_its_own() -> None:
 
 
 def test_an_urgent_read_takes_those_that_wait_with_it() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster[1].raw.read_index(b"later", urgent=False)
     cluster.oracle.read_asked(cluster[1], b"later")
     cluster.read(1, b"now")
@@ -82,7 +82,7 @@ def test_an_urgent_read_takes_those_that_wait_with_it() -> None:
 
 
 def test_an_answer_to_an_earlier_round_does_not_confirm_a_read() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.read(1, b"before")
     cluster.isolate(1)
     cluster[1].raw.read_index(b"after")
@@ -96,7 +96,7 @@ def test_an_answer_to_an_earlier_round_does_not_confirm_a_read() -> None:
 
 
 def test_a_late_answer_confirms_its_own_round_and_no_later_one() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(1)
     for context in (b"before", b"after"):
         cluster[1].raw.read_index(context)
@@ -107,7 +107,7 @@ def test_a_late_answer_confirms_its_own_round_and_no_later_one() -> None:
 
 
 def test_the_next_heartbeat_repeats_a_lost_round() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.is_lost = lambda message: True
     cluster.read(1, b"r")
     cluster.heal()
@@ -117,7 +117,7 @@ def test_the_next_heartbeat_repeats_a_lost_round() -> None:
 
 
 def test_a_slow_disk_of_followers_does_not_delay_a_read() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster[2].write_through = cluster[3].write_through = False
     cluster.propose(1, b"x")
     cluster.read(1, b"r")
@@ -125,7 +125,7 @@ def test_a_slow_disk_of_followers_does_not_delay_a_read() -> None:
 
 
 def test_a_learner_cannot_confirm_a_read() -> None:
-    cluster = Cluster(3, learners=[4]).elect(1)
+    cluster = CoreCluster(3, learners=[4]).elect(1)
     cluster.crash(2, 3)
     cluster.read(1, b"r")
     cluster.tick(1)
@@ -133,20 +133,20 @@ def test_a_learner_cannot_confirm_a_read() -> None:
 
 
 def test_a_single_voter_confirms_at_once() -> None:
-    cluster = Cluster(1).elect(1)
+    cluster = CoreCluster(1).elect(1)
     cluster.read(1, b"r")
     assert cluster[1].reads == {b"r": 1}
 
 
 def test_only_a_leader_accepts_reads() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     with pytest.raises(NotLeader) as refused:
         cluster[2].raw.read_index(b"r")
     assert refused.value.leader == 1
 
 
 def test_a_context_is_not_used_twice_while_it_is_pending() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster[1].raw.read_index(b"r")
     with pytest.raises(ReadContextInUse):
         cluster[1].raw.read_index(b"r")

@@ -15,14 +15,14 @@ from raftd.raft.types import (
     UncommittedLimit,
 )
 from tests.raft.changes import change_of
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.memory_log import log_of
 from tests.raft.peer import Peer
 
 THREE = Configuration((1, 2, 3))
 
 
-def configurations(cluster: Cluster) -> set[Configuration]:
+def configurations(cluster: CoreCluster) -> set[Configuration]:
     return {peer.configuration for peer in cluster.peers.values() if peer.is_up}
 
 
@@ -30,9 +30,9 @@ def changes_in(peer: Peer) -> list[bytes]:
     return [entry.data for entry in peer.applied if entry.type is EntryType.CONF_CHANGE]
 
 
-def grown(*added: int) -> Cluster:
+def grown(*added: int) -> CoreCluster:
     """Return a cluster of 1..3, led by 1, with these other nodes running but not added yet."""
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     for node in added:
         cluster.add(node)
     return cluster
@@ -55,7 +55,7 @@ def test_a_node_is_added_as_a_learner_and_promoted_and_votes_then() -> None:
 
 
 def test_a_cluster_grows_to_five_and_shrinks_to_one_without_a_new_leader() -> None:
-    cluster = Cluster(1).elect(1)
+    cluster = CoreCluster(1).elect(1)
     for node in (2, 3, 4, 5):
         cluster.add(node)
         cluster.change(1, f"~{node}")
@@ -111,7 +111,7 @@ def test_a_second_change_while_the_first_is_not_applied_becomes_an_empty_entry()
 
 
 def test_no_change_before_the_no_op_of_the_own_term_is_committed() -> None:
-    cluster = Cluster(3)
+    cluster = CoreCluster(3)
     cluster.is_lost = lambda message: isinstance(message, AppendEntries)
     cluster.elect(1)
     early = cluster.change(1, "-3")
@@ -143,7 +143,7 @@ def test_a_new_leader_waits_for_the_change_that_it_inherits() -> None:
 
 
 def test_an_invalid_change_is_refused_before_it_is_in_the_log() -> None:
-    cluster = Cluster(3, max_uncommitted_bytes=1).elect(1)
+    cluster = CoreCluster(3, max_uncommitted_bytes=1).elect(1)
     with pytest.raises(InvalidConfChange):
         cluster[1].change("-4")
     with pytest.raises(NotLeader):
@@ -167,7 +167,7 @@ def test_a_change_that_no_leader_could_have_proposed_stops_the_node() -> None:
 # Joint consensus.
 
 
-def joint() -> Cluster:
+def joint() -> CoreCluster:
     """Change {1, 2, 3} to {1, 4, 5}, and stop the leader after it has applied the joint configuration."""
     cluster = grown(4, 5)
     cluster.propose(1, b"x")
@@ -252,7 +252,7 @@ def test_a_voter_is_demoted_to_a_learner_and_still_follows() -> None:
 
 
 def test_a_removed_leader_neither_counts_itself_nor_leads() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.change(1, "-1")
     assert cluster[1].role is Role.FOLLOWER
     # Node 1 has told the others that its removal is committed.
@@ -267,14 +267,14 @@ def test_a_removed_leader_neither_counts_itself_nor_leads() -> None:
 
 
 def test_a_leader_leads_until_its_removal_is_committed() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(1)
     cluster.change(1, "-1")
     assert (cluster[1].role, cluster[1].commit) == (Role.LEADER, 1)
 
 
 def test_a_removed_node_learns_of_its_removal_and_does_not_disturb_the_others() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.change(1, "-3")
     assert cluster[3].configuration == Configuration((1, 2))
     cluster.tick(100)
@@ -283,7 +283,7 @@ def test_a_removed_node_learns_of_its_removal_and_does_not_disturb_the_others() 
 
 
 def test_a_removed_node_that_does_not_know_it_cannot_be_elected() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(3)
     cluster.change(1, "-3")
     cluster.heal()
@@ -299,7 +299,7 @@ def test_a_removed_node_sends_nothing() -> None:
 
 
 def test_a_removed_node_can_be_added_again() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.change(1, "-3")
     cluster.propose(1, b"x")
     cluster.change(1, "+3")
@@ -308,7 +308,7 @@ def test_a_removed_node_can_be_added_again() -> None:
 
 
 def test_a_new_voter_that_cannot_answer_yet_does_not_end_the_leadership_at_once() -> None:
-    cluster = Cluster(1).elect(1)
+    cluster = CoreCluster(1).elect(1)
     cluster.tick(9)
     cluster.change(1, "+2")
     cluster.tick(5)
@@ -319,7 +319,7 @@ def test_a_new_voter_that_cannot_answer_yet_does_not_end_the_leadership_at_once(
 
 def test_removing_a_voter_can_commit_waiting_entries() -> None:
     """In {1, 2, 3, 4} the nodes 3 and 4 have slow disks. Once 4 is removed, 1 and 2 are a quorum."""
-    cluster = Cluster(4, max_message_bytes=1).elect(1)
+    cluster = CoreCluster(4, max_message_bytes=1).elect(1)
     cluster.crash(4)
     removal = cluster[1].change("-4")
     cluster[1].propose(b"x")
@@ -380,7 +380,7 @@ def test_a_refusal_tells_a_candidate_that_a_change_is_committed(restarted: bool)
     the vote of node 2. Node 2 refuses, because its own log is longer. But its refusal tells node 1 that the removal is
     committed. So node 1 is now the only voter, and can win.
     """
-    cluster = Cluster(2).elect(2)
+    cluster = CoreCluster(2).elect(2)
     removal = cluster[2].change("-2")
     cluster[2].work()
     cluster[2].propose(b"lost")
@@ -440,7 +440,7 @@ def test_a_node_that_joins_learns_the_founding_members_from_the_log() -> None:
 
 
 def test_a_waiting_read_is_confirmed_by_the_new_configuration() -> None:
-    cluster = Cluster(4).elect(1)
+    cluster = CoreCluster(4).elect(1)
     cluster.crash(3, 4)
     cluster.read(1, b"r")
     assert cluster[1].reads == {}
@@ -451,7 +451,7 @@ def test_a_waiting_read_is_confirmed_by_the_new_configuration() -> None:
 
 
 def test_a_node_with_a_leader_ignores_a_removed_candidate() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(3)
     cluster.change(1, "-3")
     assert cluster[2].step(RequestVote(3, 2, 9, 1, 1)) == []
@@ -463,7 +463,7 @@ def test_the_last_of_two_nodes_can_lead_alone_after_a_power_failure() -> None:
 
     So node 1 must already have written to its disk that the removal is committed.
     """
-    cluster = Cluster(2).elect(1)
+    cluster = CoreCluster(2).elect(1)
     cluster.change(1, "-2")
     assert cluster[1].configuration == Configuration((1,))
     cluster.crash(1, 2)
@@ -474,7 +474,7 @@ def test_the_last_of_two_nodes_can_lead_alone_after_a_power_failure() -> None:
 
 
 def test_a_change_is_applied_only_when_its_commit_is_durable() -> None:
-    peer = Cluster(1).elect(1)[1]
+    peer = CoreCluster(1).elect(1)[1]
     peer.write_through = False
     peer.raw.propose(b"before")
     peer.change("~2")
@@ -499,7 +499,7 @@ def test_followers_learn_the_commit_of_a_change_when_it_is_durable_on_the_leader
     A follower that has applied the removal refuses the leader's messages. But the leader still has to tell one of the
     followers to campaign.
     """
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     leader = cluster[1]
     leader.write_through = False
     leader.raw.propose(b"before")
@@ -522,7 +522,7 @@ def test_a_removed_node_with_an_earlier_term_reports_the_commit_of_its_removal()
     Node 2 has campaigned and is in term 2. Node 1 did not receive the vote requests, so it is still in term 1. Node 2
     must learn the commit from node 1's answer to a pre-vote, although this answer has an earlier term.
     """
-    cluster = Cluster(2).elect(1)
+    cluster = CoreCluster(2).elect(1)
     leaving = cluster[1]
     leaving.write_through = False
     leaving.change("-1")

@@ -7,7 +7,7 @@ import pytest
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.progress import ProgressState
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.memory_log import log_of
 from tests.raft.peer import Peer
 
@@ -89,7 +89,7 @@ def test_a_follower_commits_only_up_to_the_end_of_the_append(message: AppendEntr
 
 
 def test_a_heartbeat_contains_a_commit_index_that_the_follower_has() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"x")
     cluster[1].raw.tick()
@@ -105,7 +105,7 @@ def leader(*terms: int, **settings: Any) -> Peer:
     Args:
         terms: the terms of the entries in its log before its own no-op.
     """
-    cluster = Cluster(3, logs={1: log_of(*terms)}, **settings)
+    cluster = CoreCluster(3, logs={1: log_of(*terms)}, **settings)
     cluster.is_lost = lambda message: isinstance(message, AppendEntries)
     cluster.elect(1)
     return cluster[1].unwatched()
@@ -119,7 +119,7 @@ def streaming_leader(**settings: Any) -> Peer:
 
 
 def test_hints_by_term_on_both_sides_find_the_common_entry_in_one_step() -> None:
-    cluster = Cluster(3, logs={1: log_of(1, 2, 2, 4, 4, 4, 4), 2: log_of(1, 2, 2, *[3] * 8)})
+    cluster = CoreCluster(3, logs={1: log_of(1, 2, 2, 4, 4, 4, 4), 2: log_of(1, 2, 2, *[3] * 8)})
     cluster[1].campaign()
     probes: list[tuple[int, int]] = []
     hints: list[tuple[int, int]] = []
@@ -185,7 +185,7 @@ def test_a_duplicate_acknowledgement_frees_nothing() -> None:
 
 
 def test_an_empty_append_repairs_a_lost_window() -> None:
-    cluster = Cluster(3, max_inflight_messages=2).elect(1)
+    cluster = CoreCluster(3, max_inflight_messages=2).elect(1)
     cluster.isolate(3)
     for data in (b"a", b"b", b"c", b"d"):
         cluster.propose(1, data)
@@ -196,7 +196,7 @@ def test_an_empty_append_repairs_a_lost_window() -> None:
 
 
 def test_lost_appends_are_repaired_without_new_proposals() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"a")
     cluster.heal()
@@ -205,7 +205,7 @@ def test_lost_appends_are_repaired_without_new_proposals() -> None:
 
 
 def test_a_lost_probe_is_repeated() -> None:
-    cluster = Cluster(3)
+    cluster = CoreCluster(3)
     cluster.is_lost = lambda message: isinstance(message, AppendEntries) and not message.heartbeat
     cluster.elect(1)
     cluster.heal()
@@ -246,7 +246,7 @@ def test_a_late_refusal_changes_nothing() -> None:
 
 
 def test_a_learner_gets_the_log_but_does_not_count_for_commits() -> None:
-    cluster = Cluster(3, learners=[4]).elect(1)
+    cluster = CoreCluster(3, learners=[4]).elect(1)
     cluster.propose(1, b"x")
     assert cluster[4].terms == [1, 1]
     cluster.crash(2, 3)
@@ -256,7 +256,7 @@ def test_a_learner_gets_the_log_but_does_not_count_for_commits() -> None:
 
 
 def test_a_follower_that_lacks_compacted_entries_gets_no_appends() -> None:
-    cluster = Cluster(3, logs={n: log_of(1, 1, 1) for n in (1, 2)}, hard_states={1: HardState(1, 0, 3)})
+    cluster = CoreCluster(3, logs={n: log_of(1, 1, 1) for n in (1, 2)}, hard_states={1: HardState(1, 0, 3)})
     for image in (cluster[1].disk.entries, cluster[1].visible):
         image.compact(2)
     cluster.crash(1)

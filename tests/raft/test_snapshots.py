@@ -19,16 +19,16 @@ from raftd.raft.types import (
     Role,
     Snapshot,
 )
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.memory_log import log_of
 from tests.raft.peer import Peer
 
 THREE = Configuration((1, 2, 3))
 
 
-def compacted(behind: int = 3, entries: int = 5) -> Cluster:
+def compacted(behind: int = 3, entries: int = 5) -> CoreCluster:
     """Return a cluster led by 1, which has compacted entries that one node lacks, because that node was cut off."""
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(behind)
     for n in range(entries):
         cluster.propose(1, b"%d" % n)
@@ -36,7 +36,7 @@ def compacted(behind: int = 3, entries: int = 5) -> Cluster:
     return cluster
 
 
-def progress_of(cluster: Cluster, node: int) -> ProgressState:
+def progress_of(cluster: CoreCluster, node: int) -> ProgressState:
     return cluster[1].raw.state.tracker.progress[node].state
 
 
@@ -96,7 +96,7 @@ def test_a_follower_catches_up_with_a_snapshot_while_the_others_continue() -> No
 
 
 def test_no_snapshot_is_sent_if_the_log_has_all_missing_entries() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"a", b"b", b"c")
     cluster[1].take_snapshot(keep=3)
@@ -154,7 +154,7 @@ def test_late_answers_do_not_end_the_wait_for_a_snapshot() -> None:
 
 def test_a_leader_sends_entries_instead_of_a_snapshot_if_its_log_has_all_that_the_follower_lacks() -> None:
     """The follower's acknowledgements were late, so the leader has begun to send a snapshot that is not needed."""
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     late: list[Message] = []
 
     def holds_back(message: Message) -> bool:
@@ -181,7 +181,7 @@ def test_a_leader_sends_entries_instead_of_a_snapshot_if_its_log_has_all_that_th
 
 def test_a_follower_whose_acknowledgements_were_lost_needs_no_snapshot() -> None:
     """The next answer to a heartbeat tells the leader that the follower has all entries."""
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.is_lost = lambda message: (
         isinstance(message, AppendEntriesReply) and message.sender == 3 and not message.heartbeat
     )
@@ -241,7 +241,7 @@ def test_no_snapshot_is_sent_that_ends_before_the_log_begins() -> None:
 
 
 def test_a_snapshot_contains_only_applied_entries_and_the_newest_is_used() -> None:
-    peer = Cluster(1).elect(1)[1]
+    peer = CoreCluster(1).elect(1)[1]
     peer.propose(b"x")
     with pytest.raises(ValueError, match="only 2 is applied"):
         peer.raw.snapshot_taken(Snapshot(3, 1, Configuration((1,))))
@@ -437,7 +437,7 @@ def test_a_candidate_that_gets_a_snapshot_follows_its_sender() -> None:
 
 
 def test_a_node_that_joins_can_get_its_first_state_as_a_snapshot() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"x", b"y")
     for node in (1, 2, 3):
         cluster[node].take_snapshot()

@@ -13,20 +13,20 @@ from raftd.raft.types import (
     Role,
     TransferUnderWay,
 )
-from tests.raft.cluster import Cluster
+from tests.raft.cluster import CoreCluster
 from tests.raft.memory_log import log_of
 from tests.raft.peer import Peer
 
 THREE = Configuration((1, 2, 3))
 
 
-def transfer(cluster: Cluster, to: int, leader: int = 1) -> None:
+def transfer(cluster: CoreCluster, to: int, leader: int = 1) -> None:
     cluster[leader].raw.transfer_leadership(to)
     cluster.settle()
 
 
 def test_a_target_with_the_whole_log_takes_over_at_once() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster[1].raw.transfer_leadership(2)
     cluster[1].work()
     assert cluster.network == [TimeoutNow(1, 2, 1)]
@@ -42,7 +42,7 @@ def test_a_target_with_the_whole_log_takes_over_at_once() -> None:
 
 
 def test_a_target_that_lacks_entries_takes_over_when_it_has_caught_up() -> None:
-    cluster = Cluster(3, max_message_bytes=1, max_inflight_messages=1).elect(1)
+    cluster = CoreCluster(3, max_message_bytes=1, max_inflight_messages=1).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"a", b"b", b"c")
     cluster.heal()
@@ -61,7 +61,7 @@ def test_a_target_that_lacks_entries_takes_over_when_it_has_caught_up() -> None:
 
 
 def test_proposals_are_refused_until_a_transfer_succeeds_or_fails() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.is_lost = lambda message: isinstance(message, TimeoutNow)
     transfer(cluster, 2)
     with pytest.raises(TransferUnderWay) as refused:
@@ -79,7 +79,7 @@ def test_proposals_are_refused_until_a_transfer_succeeds_or_fails() -> None:
 
 
 def test_a_transfer_to_a_dead_node_ends_after_one_timeout() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.crash(2)
     cluster.propose(1, b"x")
     transfer(cluster, 2)
@@ -89,7 +89,7 @@ def test_a_transfer_to_a_dead_node_ends_after_one_timeout() -> None:
 
 
 def test_a_transfer_to_another_target_replaces_the_first_one() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.crash(2)
     cluster.propose(1, b"x")
     transfer(cluster, 2)
@@ -103,7 +103,7 @@ def test_a_transfer_to_another_target_replaces_the_first_one() -> None:
 
 
 def test_only_a_leader_can_transfer_and_only_to_a_voter() -> None:
-    cluster = Cluster(3, learners=[4]).elect(1)
+    cluster = CoreCluster(3, learners=[4]).elect(1)
     for nobody in (4, 9):
         with pytest.raises(InvalidTransfer):
             transfer(cluster, nobody)
@@ -115,7 +115,7 @@ def test_only_a_leader_can_transfer_and_only_to_a_voter() -> None:
 
 
 def test_a_transfer_is_cancelled_when_its_target_is_removed() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster[1].change("-3")
     cluster.is_lost = lambda message: isinstance(message, AppendEntries) and message.receiver == 3
     cluster[1].raw.transfer_leadership(3)
@@ -167,14 +167,14 @@ def test_a_target_with_an_unapplied_change_campaigns_after_applying_it() -> None
 
 
 def test_a_removed_leader_transfers_the_leadership_when_it_steps_down() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.change(1, "-1")
     assert len(cluster.leaders()) == 1
     assert cluster.leaders()[0] in (2, 3)
 
 
 def test_a_replaced_leader_transfers_the_leadership_when_it_steps_down() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.add(4)
     cluster.add(5)
     cluster.change(1, "+4", "+5", "-1", "-3")
@@ -184,7 +184,7 @@ def test_a_replaced_leader_transfers_the_leadership_when_it_steps_down() -> None
 
 def test_a_target_that_could_not_campaign_in_time_does_not_campaign_later() -> None:
     """The leader cancels the transfer after an election timeout, and stays leader."""
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.add(4)
     cluster[2].apply_through = False
     cluster.change(1, "~4")
@@ -198,7 +198,7 @@ def test_a_target_that_could_not_campaign_in_time_does_not_campaign_later() -> N
 
 
 def test_a_transfer_to_the_leader_itself_cancels_another_one() -> None:
-    cluster = Cluster(3).elect(1)
+    cluster = CoreCluster(3).elect(1)
     cluster.crash(2)
     transfer(cluster, 2)
     transfer(cluster, 1)

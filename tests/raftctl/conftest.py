@@ -11,20 +11,20 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import limits
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+def cluster(request: pytest.FixtureRequest) -> Iterator[ThreadedCluster]:
     """Return a cluster of one member, n1. For more members or other settings: ``@pytest.mark.cluster(3, slots=1)``."""
     mark = request.node.get_closest_marker("cluster", pytest.mark.cluster.mark)
-    with Cluster(*mark.args, **mark.kwargs) as made:
+    with ThreadedCluster(*mark.args, **mark.kwargs) as made:
         yield made
 
 
 @pytest.fixture
-def slots(cluster: Cluster) -> Iterator[Functions]:
+def slots(cluster: ThreadedCluster) -> Iterator[Functions]:
     """Let the cluster run its tasks, until the test calls ``cluster.hold()``."""
     with Functions(cluster) as made:
         yield made
@@ -32,7 +32,7 @@ def slots(cluster: Cluster) -> Iterator[Functions]:
 
 @pytest.fixture
 def joined(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> str:
     """Choose the cluster with RAFTCTL_JOIN_FILE, also for child processes. Return the path of the file."""
     path = cluster.write_join_file(tmp_path_factory.mktemp("joined") / "n1.join")
@@ -70,6 +70,6 @@ def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
     monkeypatch.setattr(limits, "ASK_OTHER_S", 0.05)
 
 
-def client_of(cluster: Cluster, timeout_s: float = 10.0) -> AsyncClient:
+def client_of(cluster: ThreadedCluster, timeout_s: float = 10.0) -> AsyncClient:
     """Return a client of the cluster. Use it with ``async with``."""
     return AsyncClient(cluster.endpoints, timeout_s=timeout_s)

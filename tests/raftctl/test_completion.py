@@ -13,14 +13,14 @@ from raftctl.cli import completion, root
 from raftctl.cli.completion import CompleteFiles, split
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.discovery.cluster_files import ClusterDirectory
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import wait_until
 
 DEADLINE_S = 60
 
 
 @pytest.fixture
-def local(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+def local(cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
     """Create the files of a local cluster `lab` with the node n1."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_CLUSTER", "lab")
@@ -57,7 +57,7 @@ def test_candidates_without_a_cluster(line: str, expected: list[str]) -> None:
     assert offered(line) == expected
 
 
-def test_candidates_are_live(local: Cluster) -> None:
+def test_candidates_are_live(local: ThreadedCluster) -> None:
     with Client(local.endpoints) as client:
         client.submit(Submission("noop", array=ArrayRange(1, 3)))
     assert offered("raftctl cluster down ") == offered("raftctl -c ") == ["lab"]

@@ -25,7 +25,7 @@ from raftd.base.replacing import replacing
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell, shell
 from tests.raftctl.commands.test_work import Later
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 __all__ = ["shell"]
 
@@ -55,7 +55,7 @@ def archive(*entries: str | dict[str, Any]) -> bytes:
     return b"".join(headers) + bytes(1024)
 
 
-def returning(cluster: Cluster, files: dict[str, bytes], values: dict[str, str] | None = None) -> str:
+def returning(cluster: ThreadedCluster, files: dict[str, bytes], values: dict[str, str] | None = None) -> str:
     """Let a task with these values return these files. Return its id."""
     array = None if values is None else ArrayRange.each({name: [text] for name, text in values.items()})
     with Client(cluster.endpoints) as client:
@@ -65,7 +65,7 @@ def returning(cluster: Cluster, files: dict[str, bytes], values: dict[str, str] 
     return task_id
 
 
-def test_no_value_leads_out_of_the_directory(shell: Shell, cluster: Cluster, home: Path) -> None:
+def test_no_value_leads_out_of_the_directory(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
     Path("out").mkdir()
     Path("out/link").symlink_to(home / "outside")
     for into, values in (
@@ -91,7 +91,7 @@ def test_no_value_leads_out_of_the_directory(shell: Shell, cluster: Cluster, hom
 
 
 def test_the_fixed_part_belongs_to_the_user(
-    shell: Shell, cluster: Cluster, home: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(home))
     Path("link").symlink_to(home / "outside")
@@ -103,7 +103,7 @@ def test_the_fixed_part_belongs_to_the_user(
 
 
 def test_no_name_or_archive_makes_more_than_plain_files_below_the_directory(
-    shell: Shell, cluster: Cluster, home: Path
+    shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:
     Path("out").mkdir()
     Path("out/link").symlink_to(home / "outside")
@@ -134,7 +134,7 @@ def test_no_name_or_archive_makes_more_than_plain_files_below_the_directory(
     assert Path("out/#named").read_text() == "announced"
 
 
-def test_the_sdk_writes_only_what_the_record_announces(cluster: Cluster, home: Path) -> None:
+def test_the_sdk_writes_only_what_the_record_announces(cluster: ThreadedCluster, home: Path) -> None:
     Path("link").symlink_to(home / "outside")
     with Client(cluster.endpoints) as client:
         task = client.task(returning(cluster, {"a": b"12345"}))
@@ -151,7 +151,7 @@ def test_the_sdk_writes_only_what_the_record_announces(cluster: Cluster, home: P
 
 
 def test_resume_writes_only_what_its_own_command_line_names(
-    shell: Shell, cluster: Cluster, home: Path
+    shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:
     Path("Makefile").write_text("mine")
     Path("theirs.csv").write_text("n,dir\nb,elsewhere\na,elsewhere\n")
@@ -170,7 +170,7 @@ def test_resume_writes_only_what_its_own_command_line_names(
 
 
 def test_run_fails_unless_it_gets_exactly_what_it_has_named(
-    shell: Shell, cluster: Cluster, home: Path
+    shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:
     running = Later(shell, "run", "--array", "1-3", "--out", "r{}", "train")
     cluster.end("t1", files={"r1": b"", "r2": b""})
@@ -182,7 +182,7 @@ def test_run_fails_unless_it_gets_exactly_what_it_has_named(
 
 
 def test_run_follows_the_values_and_links_that_its_user_has_typed(
-    shell: Shell, cluster: Cluster, home: Path
+    shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:
     (home / "scratch").mkdir()
     (home / "outside/data").symlink_to(home / "scratch")
@@ -196,7 +196,7 @@ def test_run_follows_the_values_and_links_that_its_user_has_typed(
 
 
 def test_a_value_that_leaves_a_fixed_directory_is_refused_at_submission(
-    shell: Shell, cluster: Cluster, home: Path
+    shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:
     words = ("--each", "s=a,../../notes", "echo", "{s}")
     for option in (("--cwd", ".", "--stdout"), ("--cwd", ".", "--stderr"), ("--out", "x", "--into")):
@@ -242,7 +242,7 @@ with replacing(pathlib.Path("a")), replacing(pathlib.Path("d/b")):
 
 
 def test_a_download_removes_only_the_parts_of_killed_downloads(
-    shell: Shell, cluster: Cluster, home: Path
+    shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:
     Path("d").mkdir()
     own = {"a.part", ".a.part", ".a.20261227.part"}

@@ -42,8 +42,8 @@ from raftd.transport.cuts import FaultTable
 from tests.backup.test_archive import ABOUT, BLOB, STATE, WHOLE, content
 from tests.raftctl.cluster.test_layout import RECORD
 from tests.raftctl.dashboard.test_server import browser_of
-from tests.raftctl.harness.cluster import Cluster
-from tests.scheduler.world import World
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.scheduler.world import SchedulerWorld
 
 MEMBER = join_file.prepare("farm", ["m1:7411"])[0]
 FIRST = b'{"now": 1, "type": "everything"}\n'
@@ -83,7 +83,7 @@ def node_settings(joined: Path | None = None, file: Path | None = None) -> confi
 
 
 def state_with_tasks() -> bytes:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.occupy(world.submit())
     world.submit()
     return b"".join(encode_snapshot(world.state.freeze()))
@@ -134,7 +134,7 @@ def data_directory_readers() -> dict[str, Reader]:
     }
 
 
-def readers(cluster: Cluster) -> dict[str, Reader]:
+def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
     """Return all readers. Their files are relative to one directory, which is also that of settings and clusters."""
 
     async def post(body: bytes) -> None:
@@ -204,7 +204,7 @@ def readers(cluster: Cluster) -> dict[str, Reader]:
 
 @pytest.fixture
 def table(
-    cluster: Cluster, joined: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, joined: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> dict[str, Reader]:
     for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME"):
         monkeypatch.setenv(name, str(tmp_path))

@@ -27,7 +27,7 @@ from raftd.scheduler.state.model import TaskState
 from raftd.services.worker_calls import WorkerCalls
 from raftd.transport.caller import CallFailed, Purpose
 from raftd.transport.channels import RemoteNode
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import EFFORT
 
 NOWHERE = pb.BlobRef(digest="ab" * 32, size_bytes=5)
@@ -48,7 +48,7 @@ async def lie_in_stream(self: object, request: object, context: Any) -> AsyncIte
 class Liar:
     """Makes calls with the certificate of the worker w1, whose own executor has stopped."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ThreadedCluster) -> None:
         self.cluster = cluster
         self.node = cluster.start_worker("w1")
         self.caller = self.node.serving.caller
@@ -140,7 +140,7 @@ class Liar:
 
 @pytest.fixture(scope="module")
 def liar() -> Iterator[Liar]:
-    with pytest.MonkeyPatch.context() as patch, Cluster(2) as cluster:
+    with pytest.MonkeyPatch.context() as patch, ThreadedCluster(2) as cluster:
         patch.setattr(WorkerCalls, "NodeInfo", lie)
         patch.setattr(WorkerCalls, "Logs", lie_in_stream)
         cluster.start_worker("a2")

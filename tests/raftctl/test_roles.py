@@ -16,7 +16,7 @@ from raftd.services import rights
 from raftd.transport.channels import VERSION_KEY, LocalNode, Metadata, RemoteNode, call_metadata
 from raftd.transport.stream import WRITE_FAILED
 from tests.certificates import member_node
-from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.services.hosts import channel_of, channel_to
 
 CALLS: dict[str, MethodDescriptor] = {
@@ -101,7 +101,7 @@ def test_a_call_without_a_row_is_refused(role: rights.Role) -> None:
 
 
 @pytest.mark.cluster(2)
-async def test_each_role_may_make_its_calls_and_no_others(cluster: Cluster) -> None:
+async def test_each_role_may_make_its_calls_and_no_others(cluster: ThreadedCluster) -> None:
     cluster.submit(owner="anna")
     callers: dict[str, str | LocalNode] = {
         "a stranger": "",

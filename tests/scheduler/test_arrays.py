@@ -14,7 +14,7 @@ from raftd.scheduler.state.commands import Occupy
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted
 from raftd.scheduler.state.values import task_args
-from tests.scheduler.world import World, job_resubmission, submission
+from tests.scheduler.world import SchedulerWorld, job_resubmission, submission
 
 
 @given(st.sets(st.integers(0, 40), min_size=1))
@@ -30,7 +30,7 @@ def test_an_array_without_indexes_is_refused() -> None:
         ArraySpec.of([])
 
 
-def limited(world: World, count: int, max_running: int, *, retries: int = 0) -> Accepted:
+def limited(world: SchedulerWorld, count: int, max_running: int, *, retries: int = 0) -> Accepted:
     spec = TaskSpec("render-tile", args=("{}",), retries=retries)
     return world.accept(
         submission(world.new_request_id(), spec, ArraySpec(0, count - 1, max_running=max_running))
@@ -38,14 +38,14 @@ def limited(world: World, count: int, max_running: int, *, retries: int = 0) -> 
 
 
 def test_the_tasks_of_a_list_have_its_indexes() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     array = ArraySpec.of([4, 8, 15])
     job = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), array))
     assert [task_args(world.task(task_id)) for task_id in job.task_ids] == [("4",), ("8",), ("15",)]
 
 
 def test_at_most_the_given_number_of_tasks_runs_at_once() -> None:
-    world = World(["n1", "n2"], slots=4)
+    world = SchedulerWorld(["n1", "n2"], slots=4)
     job = limited(world, 6, 2)
     other = world.submit()
     first, second, third, *_ = job.task_ids
@@ -65,7 +65,7 @@ def test_at_most_the_given_number_of_tasks_runs_at_once() -> None:
 
 
 def test_a_task_that_waits_for_its_retry_keeps_its_turn() -> None:
-    world = World(["n1"], slots=4)
+    world = SchedulerWorld(["n1"], slots=4)
     first, second, *_ = limited(world, 3, 1, retries=1).task_ids
     assert world.run(first, AttemptOutcome.FAILED) is TaskState.PENDING
     assert world.queue() == [first]
@@ -75,7 +75,7 @@ def test_a_task_that_waits_for_its_retry_keeps_its_turn() -> None:
 
 
 def test_cancelling_a_waiting_task_lets_no_other_start() -> None:
-    world = World(["n1"], slots=4)
+    world = SchedulerWorld(["n1"], slots=4)
     first, second, third, fourth = limited(world, 4, 1).task_ids
     world.cancel(second)
     assert world.queue() == [first]
@@ -87,7 +87,7 @@ def test_cancelling_a_waiting_task_lets_no_other_start() -> None:
 
 
 def test_an_array_can_wait_for_a_task_and_for_its_turn() -> None:
-    world = World(["n1"], slots=4)
+    world = SchedulerWorld(["n1"], slots=4)
     before = world.submit()
     array = ArraySpec(0, 2, max_running=1)
     job = world.accept(submission("job", TaskSpec("noop"), array, (Dependency(before),)))
@@ -100,14 +100,14 @@ def test_an_array_can_wait_for_a_task_and_for_its_turn() -> None:
 
 
 def test_the_explanation_says_why_a_task_waits_for_its_turn() -> None:
-    world = World(["n1"], slots=4)
+    world = SchedulerWorld(["n1"], slots=4)
     *_, last = limited(world, 3, 2).task_ids
     found = explain(world.state, world.task(last), world.now_ms)
     assert found.summary == f"t{last} waits for its turn: j1 runs at most 2 tasks at once"
 
 
 def test_new_tasks_are_placed_up_to_the_limit() -> None:
-    world = World(["n1"], slots=4)
+    world = SchedulerWorld(["n1"], slots=4)
     command = submission("job", TaskSpec("noop"), ArraySpec(0, 3, max_running=2))
     placed = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [command], world.now_ms)
     assert [one.offset for one in placed] == [0, 1]
@@ -116,13 +116,13 @@ def test_new_tasks_are_placed_up_to_the_limit() -> None:
 
 
 def test_a_task_cannot_be_placed_before_its_turn() -> None:
-    world = World(["n1"], slots=4)
+    world = SchedulerWorld(["n1"], slots=4)
     *_, last = limited(world, 3, 2).task_ids
     assert world.refused(Occupy(last, "n1", world.state.nodes["n1"].incarnation, 0)) == "rejected"
 
 
 def test_the_failed_tasks_of_a_job_become_a_new_job() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     array = ArraySpec(3, 7, max_failures=5, max_running=3)
     job = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), array))
     outcomes = [AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.SUCCEEDED]
@@ -141,7 +141,7 @@ def test_the_failed_tasks_of_a_job_become_a_new_job() -> None:
 
 
 def test_a_job_without_failures_or_records_is_not_retried() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(1)
     world.run(job.first_task_id)
     assert world.refused(job_resubmission("a", 1, failed_only=True)) == "rejected"

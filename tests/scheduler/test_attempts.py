@@ -24,13 +24,13 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     Vacated,
 )
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 DIGEST = "ab" * 32
 
 
 def test_occupy_moves_a_task_from_the_queue_to_executing_and_the_slot_from_free() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit()
     reply = world.occupy(task_id, "n2")
     assert reply == Occupied(task_id, 1, FencingToken(1, 1))
@@ -43,7 +43,7 @@ def test_occupy_moves_a_task_from_the_queue_to_executing_and_the_slot_from_free(
 
 
 def test_vacate_records_the_result_and_frees_the_slot() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     token = world.occupy(task_id).token
     world.later(250)
@@ -60,7 +60,7 @@ def test_vacate_records_the_result_and_frees_the_slot() -> None:
 
 
 def test_tokens_grow_from_attempt_to_attempt_and_from_task_to_task() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second = world.submit(retries=5), world.submit()
     tokens = []
     for task_id in (first, second, first):
@@ -72,7 +72,7 @@ def test_tokens_grow_from_attempt_to_attempt_and_from_task_to_task() -> None:
 
 
 def test_the_outcome_of_a_replaced_attempt_is_refused() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit()
     old = world.occupy(task_id, "n1")
     world.lose("n1")
@@ -97,14 +97,14 @@ def test_the_outcome_of_a_replaced_attempt_is_refused() -> None:
     ],
 )
 def test_a_greater_token_is_refused_too(attempt: int, token: FencingToken) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     assert world.occupy(task_id).token == FencingToken(1, 1)
     assert world.refused(Vacate(task_id, attempt, token, AttemptOutcome.SUCCEEDED)) == "stale_token"
 
 
 def test_a_repeated_outcome_is_recorded_once() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=3)
     occupied = world.occupy(task_id)
     vacate = Vacate(task_id, 1, occupied.token, AttemptOutcome.FAILED, "boom")
@@ -129,7 +129,7 @@ def test_a_repeated_outcome_is_recorded_once() -> None:
     ],
 )
 def test_occupy_is_checked_against_the_state(command: Occupy, code: str) -> None:
-    world = World(["n1", "n2", "n3"])
+    world = SchedulerWorld(["n1", "n2", "n3"])
     pending, running, ended = world.submit(), world.submit(), world.submit()
     world.occupy(running, "n3")
     world.run(ended)
@@ -139,7 +139,7 @@ def test_occupy_is_checked_against_the_state(command: Occupy, code: str) -> None
 
 
 def test_the_first_of_two_tasks_for_one_slot_gets_it() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     replies = world.apply(Occupy(first, "n1", 1, 0), Occupy(second, "n1", 1, 0)).replies
     assert isinstance(replies[0], Occupied)
@@ -148,7 +148,7 @@ def test_the_first_of_two_tasks_for_one_slot_gets_it() -> None:
 
 
 def test_a_failed_attempt_is_retried_after_its_backoff_and_keeps_its_place_in_the_queue() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     unlucky = world.submit(retries=1)
     later = world.submit()
     assert world.run(unlucky, AttemptOutcome.FAILED) is TaskState.PENDING
@@ -166,7 +166,7 @@ def test_a_failed_attempt_is_retried_after_its_backoff_and_keeps_its_place_in_th
 def test_the_retry_delay_depends_on_the_random_number_of_the_entry() -> None:
     delays = set()
     for random_u64 in range(20):
-        world = World(["n1"])
+        world = SchedulerWorld(["n1"])
         task_id = world.submit(retries=1)
         token = world.occupy(task_id).token
         world.do(Vacate(task_id, 1, token, AttemptOutcome.FAILED), random_u64=random_u64)
@@ -175,7 +175,7 @@ def test_the_retry_delay_depends_on_the_random_number_of_the_entry() -> None:
 
 
 def test_a_task_out_of_retries_fails_with_the_reason_of_its_last_attempt() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     assert world.run(task_id, AttemptOutcome.TIMED_OUT) is TaskState.FAILED
     assert world.task(task_id).reason == "its run timeout passed"
@@ -183,7 +183,7 @@ def test_a_task_out_of_retries_fails_with_the_reason_of_its_last_attempt() -> No
 
 
 def test_crashes_have_a_separate_limit_and_use_up_no_retries() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     poison = world.submit(retries=0)
     for crash in range(1, 5):
         state = world.run(poison, AttemptOutcome.CRASHED)
@@ -197,7 +197,7 @@ def test_crashes_have_a_separate_limit_and_use_up_no_retries() -> None:
 
 
 def test_a_task_that_always_kills_its_node_fails_in_the_end() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     poison = world.submit(retries=100)
     for incarnation in range(2, 7):
         world.occupy(poison, "n1")
@@ -207,7 +207,7 @@ def test_a_task_that_always_kills_its_node_fails_in_the_end() -> None:
 
 
 def test_an_attempt_that_could_not_start_costs_only_a_short_wait() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     for returns in range(1, 30):
         assert world.run(task_id, AttemptOutcome.NOT_STARTED) is TaskState.PENDING
@@ -221,7 +221,7 @@ def test_an_attempt_that_could_not_start_costs_only_a_short_wait() -> None:
 
 
 def test_a_blob_result_is_recorded_with_its_holders() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit("render-tile")
     world.occupy(task_id)
     ref = BlobRef(DIGEST, 6_000)
@@ -236,14 +236,14 @@ def test_a_blob_result_is_recorded_with_its_holders() -> None:
 
 @pytest.mark.parametrize("digest", ["", "ab", "AB" * 32, "zz" * 32, "ab" * 33, "ab" * 31 + "\n "])
 def test_an_invalid_digest_is_refused(digest: str) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     assert world.refused(RecordBlob(BlobRef(digest, 1), ("n1",))) == "invalid_request"
     assert find_blob(world.state, digest) is None
 
 
 @pytest.mark.parametrize("result", [b"x" * 4_097, BlobRef("nonsense", 1), BlobRef(DIGEST, -1)])
 def test_a_success_with_an_invalid_result_counts_as_a_failure(result: bytes | BlobRef) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     assert world.end(task_id, result=result) == Vacated(task_id, TaskState.FAILED)
@@ -252,7 +252,7 @@ def test_a_success_with_an_invalid_result_counts_as_a_failure(result: bytes | Bl
 
 
 def test_the_error_result_of_the_last_attempt_is_kept() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.occupy(task_id)
     world.end(task_id, AttemptOutcome.FAILED, result=b"first error")
@@ -266,7 +266,7 @@ def test_the_error_result_of_the_last_attempt_is_kept() -> None:
 
 
 def test_an_error_result_in_a_blob_is_recorded_with_its_holders() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.end(task_id, AttemptOutcome.FAILED, result=BlobRef("ab" * 32, 9), holders=("n1",))
@@ -277,7 +277,7 @@ def test_an_error_result_in_a_blob_is_recorded_with_its_holders() -> None:
 
 
 def test_a_failed_task_without_an_error_result_has_failed() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.end(task_id, AttemptOutcome.FAILED, reason="boom", result=bytes(5_000))
@@ -289,7 +289,7 @@ def test_a_failed_task_without_an_error_result_has_failed() -> None:
     "outcome", sorted(set(AttemptOutcome) - {AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED})
 )
 def test_only_successes_and_errors_have_a_result(outcome: AttemptOutcome) -> None:
-    world = World(["n1"], settings=Settings(crash_limit=1))
+    world = SchedulerWorld(["n1"], settings=Settings(crash_limit=1))
     task_id = world.submit()
     world.occupy(task_id)
     world.end(task_id, outcome, result=b"partial")
@@ -297,7 +297,7 @@ def test_only_successes_and_errors_have_a_result(outcome: AttemptOutcome) -> Non
 
 
 def test_cluster_time_never_goes_back() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
     due_ms = world.task(task_id).not_before_ms
@@ -313,25 +313,25 @@ def test_cluster_time_never_goes_back() -> None:
 
 
 def test_priority_then_order_of_submission() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     low, normal, high, also_normal = (world.submit(priority=priority) for priority in (-5, 0, 7, 0))
     assert world.queue() == [high, normal, also_normal, low]
 
 
 def test_the_loss_of_an_unknown_node_changes_nothing() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     assert world.refused(NodeLost("n7", 1)) == "node_not_found"
     assert world.refused(NodeLost("n1", 2)) == "incarnation_lost"
 
 
 def test_new_tasks_can_start_in_the_entry_that_creates_them() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     replies = world.apply(submission("a", TaskSpec("noop")), Occupy(1, "n1", 1, 0)).replies
     assert isinstance(replies[1], Occupied)
 
 
 def test_reports_with_extreme_values_are_limited() -> None:
-    world = World(["n1"], settings=Settings())
+    world = SchedulerWorld(["n1"], settings=Settings())
     task_id = world.submit()
     token = world.occupy(task_id).token
     world.do(
@@ -352,7 +352,7 @@ def test_reports_with_extreme_values_are_limited() -> None:
 
 def test_the_times_of_attempts_on_one_slot_never_overlap() -> None:
     """The executor's messages take different times, so the leader can compute times that overlap."""
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     world.occupy(first)
     world.later(5_000)
@@ -377,7 +377,7 @@ def test_the_times_of_attempts_on_one_slot_never_overlap() -> None:
 def test_an_impossible_exit_status_or_usage_is_left_out(
     exit_status: int, usage: Usage, is_kept: bool
 ) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     placed = world.occupy(world.submit())
     world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, measured=Measured(exit_status, usage)))
     assert world.attempt(1).measured == (Measured(exit_status, usage) if is_kept else Measured())

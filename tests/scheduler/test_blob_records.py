@@ -10,25 +10,25 @@ from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, Purge, RecordB
 from raftd.scheduler.state.file_names import SURROUNDINGS, name_for_index
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, BlobRef, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Affected, Named
-from tests.scheduler.world import World, resubmission, submission
+from tests.scheduler.world import SchedulerWorld, resubmission, submission
 
 DIGEST, OTHER = "ab" * 32, "cd" * 32
 RETENTION_MS = Settings().blob_retention_ms
 
 
-def world_with(*digests: str) -> World:
-    world = World(["n1"])
+def world_with(*digests: str) -> SchedulerWorld:
+    world = SchedulerWorld(["n1"])
     for digest in digests:
         world.do(RecordBlob(BlobRef(digest, 7), ("n1",)))
     return world
 
 
-def unused(world: World) -> list[str]:
+def unused(world: SchedulerWorld) -> list[str]:
     state = world.state
     return [one.ref.digest for one in state.blobs.values() if is_unused(state, one, world.now_ms)]
 
 
-def submit(world: World, digest: str, name: str = "scene.xml") -> int:
+def submit(world: SchedulerWorld, digest: str, name: str = "scene.xml") -> int:
     reply = world.do(submission("r", TaskSpec("noop", files=((name, digest),))))
     assert isinstance(reply, Accepted), reply
     return reply.first_task_id
@@ -157,7 +157,7 @@ def test_blobs_are_listed_in_pages_each_once() -> None:
 
 @pytest.mark.parametrize("outcome", [AttemptOutcome.SUCCEEDED, AttemptOutcome.LOST])
 def test_what_an_attempt_stores_is_kept_until_the_attempt_has_ended(outcome: AttemptOutcome) -> None:
-    world, ref = World(["n1"]), BlobRef(DIGEST, 7)
+    world, ref = SchedulerWorld(["n1"]), BlobRef(DIGEST, 7)
     task_id = world.submit()
     world.occupy(task_id)
     world.do(RecordBlob(ref, (), task_id))
@@ -171,7 +171,7 @@ def test_what_an_attempt_stores_is_kept_until_the_attempt_has_ended(outcome: Att
 
 
 def test_a_further_copy_does_not_keep_a_payload_after_its_task() -> None:
-    world, ref = World(["n1", "n2"]), BlobRef(DIGEST, 5_000)
+    world, ref = SchedulerWorld(["n1", "n2"]), BlobRef(DIGEST, 5_000)
     submit = submission("r", TaskSpec("noop", payload_ref=ref))
     task_id = world.accept(replace(submit, payload_holders=("n1",))).first_task_id
     assert list(world.state.indexes.inputs.digests) == [DIGEST]

@@ -11,11 +11,11 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 
 def test_a_pending_task_is_cancelled_at_once() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     assert world.cancel(task_id) == Affected(1, TaskState.CANCELLED)
     assert world.queue() == []
@@ -23,7 +23,7 @@ def test_a_pending_task_is_cancelled_at_once() -> None:
 
 
 def test_a_delayed_task_is_cancelled_at_once() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
     assert world.cancel(task_id) == Affected(1, TaskState.CANCELLED)
@@ -33,7 +33,7 @@ def test_a_delayed_task_is_cancelled_at_once() -> None:
 
 
 def test_a_cancelled_running_task_keeps_its_slot_until_the_attempt_ends() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=5)
     token = world.occupy(task_id).token
     assert world.cancel(task_id) == Affected(1, TaskState.RUNNING)
@@ -48,7 +48,7 @@ def test_a_cancelled_running_task_keeps_its_slot_until_the_attempt_ends() -> Non
 
 
 def test_cancelling_again_changes_nothing() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.cancel(task_id)
@@ -57,7 +57,7 @@ def test_cancelling_again_changes_nothing() -> None:
 
 
 def test_a_success_before_the_cancel_arrives_counts() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.cancel(task_id)
@@ -66,7 +66,7 @@ def test_a_success_before_the_cancel_arrives_counts() -> None:
 
 
 def test_a_cancelled_task_does_not_run_again_after_its_node_is_lost() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit()
     world.occupy(task_id)
     world.cancel(task_id)
@@ -77,14 +77,14 @@ def test_a_cancelled_task_does_not_run_again_after_its_node_is_lost() -> None:
 
 
 def test_cancelling_an_ended_task_succeeds_and_changes_nothing() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.run(task_id)
     assert world.cancel(task_id) == Affected(0, TaskState.SUCCEEDED)
 
 
 def test_a_cancel_needs_exactly_one_existing_task_or_job() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     assert world.refused(Cancel(task_id=9)) == "task_not_found"
     assert world.refused(Cancel(job_id=9)) == "job_not_found"
     assert world.refused(Cancel()) == "invalid_request"
@@ -92,7 +92,7 @@ def test_a_cancel_needs_exactly_one_existing_task_or_job() -> None:
 
 
 def test_the_reason_of_a_cancel_is_kept() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     world.occupy(second)
     world.apply(Cancel(task_id=first, reason="wrong scene"), Cancel(task_id=second, reason="wrong camera"))
@@ -101,7 +101,7 @@ def test_the_reason_of_a_cancel_is_kept() -> None:
 
 
 def test_a_run_timeout_stops_the_attempt_and_uses_up_a_retry() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1, run_timeout_ms=1_000)
     world.occupy(task_id)
     assert world.time_out(task_id) == Marked(task_id)
@@ -113,7 +113,7 @@ def test_a_run_timeout_stops_the_attempt_and_uses_up_a_retry() -> None:
 
 
 def test_a_cancel_replaces_a_timeout_and_nothing_replaces_a_cancel() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=9, run_timeout_ms=1_000)
     world.occupy(task_id)
     world.time_out(task_id)
@@ -125,7 +125,7 @@ def test_a_cancel_replaces_a_timeout_and_nothing_replaces_a_cancel() -> None:
 
 
 def test_only_the_current_attempt_can_be_stopped() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     wrong = MarkStopping(task_id, 1, FencingToken(1, 9), StopReason.TIMED_OUT)
@@ -134,7 +134,7 @@ def test_only_the_current_attempt_can_be_stopped() -> None:
 
 
 def test_cancelling_a_job_cancels_pending_tasks_and_stops_running_ones() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     job = world.submit_array(5)
     assert job.job_id is not None
     first, second = job.task_ids[:2]
@@ -152,7 +152,7 @@ def test_cancelling_a_job_cancels_pending_tasks_and_stops_running_ones() -> None
 
 
 def test_a_job_is_stopped_when_it_reaches_max_failures() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     job = world.submit_array(6, max_failures=2)
     assert job.job_id is not None
     running = job.task_ids[5]
@@ -169,7 +169,7 @@ def test_a_job_is_stopped_when_it_reaches_max_failures() -> None:
 
 
 def test_retries_do_not_count_as_failed_tasks_of_a_job() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(2, max_failures=1, retries=1)
     world.run(job.task_ids[0], AttemptOutcome.FAILED)
     assert job.job_id is not None
@@ -177,7 +177,7 @@ def test_retries_do_not_count_as_failed_tasks_of_a_job() -> None:
 
 
 def test_the_loss_of_a_node_can_stop_a_job_with_several_tasks_on_it() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     job = world.submit_array(3, max_failures=1)
     doomed, neighbour, waiting = job.task_ids
     for incarnation in range(2, 6):
@@ -193,7 +193,7 @@ def test_the_loss_of_a_node_can_stop_a_job_with_several_tasks_on_it() -> None:
 
 
 def test_changes_name_the_person_but_not_for_their_consequences() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(Dependency(first)).first_task_id
     world.do(Cancel(task_id=first, by="anna"))

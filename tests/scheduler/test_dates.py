@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftd.scheduler.state.commands import Batch, Header
 from raftd.scheduler.state.dates import EARLIEST_DATE_MS, EXACT_MS, MAX_READINGS, Dates
 from raftd.scheduler.state.model import TaskSpec
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 HOUR = 3_600_000
 NOON = 1_800_000_000_000
@@ -58,7 +58,7 @@ def test_small_differences_and_old_readings_are_not_stored() -> None:
 
 
 def test_dates_come_from_the_headers_of_entries() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     header = Header(world.now_ms, 0, date_ms=NOON)
     batch = Batch(header, (submission("a", TaskSpec("noop")),))
     world.machine.apply(world.state.applied_index + 1, batch)

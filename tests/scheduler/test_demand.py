@@ -7,23 +7,23 @@ import pytest
 from raftd.errors import InvalidRequest
 from raftd.scheduler.reads.demand import MAX_WORKERS, Offer, demand
 from raftd.scheduler.state.model import ArraySpec, Dependency, Needs, TaskSpec
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 OFFER = Offer(4, (("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)
 
 
-def submit(world: World, count: int, at_once: int = 0, kind: str = "noop", **fields: Any) -> None:
+def submit(world: SchedulerWorld, count: int, at_once: int = 0, kind: str = "noop", **fields: Any) -> None:
     array = ArraySpec(1, count, max_running=at_once)
     world.accept(submission(world.new_request_id(), TaskSpec(kind, **fields), array))
 
 
-def workers(world: World, offer: Offer = OFFER) -> int:
+def workers(world: SchedulerWorld, offer: Offer = OFFER) -> int:
     return demand(world.state, offer, world.now_ms).workers
 
 
 @pytest.fixture
-def world() -> World:
-    world = World()
+def world() -> SchedulerWorld:
+    world = SchedulerWorld()
     world.register("n1", slots=2)
     return world
 
@@ -40,7 +40,9 @@ def world() -> World:
         ({"run_timeout_ms": 60_000}, 3),
     ],
 )
-def test_nine_tasks_fill_workers_by_all_that_they_need(world: World, fields: Any, expected: int) -> None:
+def test_nine_tasks_fill_workers_by_all_that_they_need(
+    world: SchedulerWorld, fields: Any, expected: int
+) -> None:
     submit(world, 9, **fields)
     assert workers(world) == expected
 
@@ -56,27 +58,27 @@ def test_nine_tasks_fill_workers_by_all_that_they_need(world: World, fields: Any
         {"kind": "sleep"},
     ],
 )
-def test_tasks_that_the_worker_could_not_run_are_only_reported(world: World, fields: Any) -> None:
+def test_tasks_that_the_worker_could_not_run_are_only_reported(world: SchedulerWorld, fields: Any) -> None:
     submit(world, 9, **fields)
     found = demand(world.state, Offer(4, OFFER.labels, ("noop",), OFFER.time_limit_ms), world.now_ms)
     assert found.workers == 0
     assert [(one.task_id, one.count, bool(one.reasons)) for one in found.classes] == [(1, 9, True)]
 
 
-def test_small_tasks_share_workers_with_large_ones(world: World) -> None:
+def test_small_tasks_share_workers_with_large_ones(world: SchedulerWorld) -> None:
     submit(world, 2)
     submit(world, 2, slots=3)
     assert workers(world) == 2
 
 
-def test_a_limit_counts_running_tasks_and_all_classes(world: World) -> None:
+def test_a_limit_counts_running_tasks_and_all_classes(world: SchedulerWorld) -> None:
     for owner in ("anna", "bob"):
         submit(world, 5, needs=Needs(limits=(("db", 3),)), owner=owner)
     world.occupy(1)
     assert workers(world, Offer(1)) == 2
 
 
-def test_tasks_count_only_when_they_may_start(world: World) -> None:
+def test_tasks_count_only_when_they_may_start(world: SchedulerWorld) -> None:
     submit(world, 1, delay_ms=1_000)
     world.submit_after(Dependency(1))
     assert workers(world) == 0
@@ -84,7 +86,7 @@ def test_tasks_count_only_when_they_may_start(world: World) -> None:
     assert workers(world, Offer(1)) == 1
 
 
-def test_the_work_for_an_answer_is_bounded(world: World) -> None:
+def test_the_work_for_an_answer_is_bounded(world: SchedulerWorld) -> None:
     submit(world, 100)
     assert workers(world, Offer(1)) == MAX_WORKERS
     with pytest.raises(InvalidRequest):

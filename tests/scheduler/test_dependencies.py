@@ -14,7 +14,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import JobChanged, Refused, TaskChange, TaskChanged
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 P, S, F, C = TaskState.PENDING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 
@@ -37,12 +37,12 @@ def job_ended(target: int | None) -> Dependency:
     return Dependency(target, job=True, condition=Condition.ANY)
 
 
-def changes(world: World) -> list[tuple[int, str]]:
+def changes(world: SchedulerWorld) -> list[tuple[int, str]]:
     return [(effect.task.id, effect.change) for effect in world.caused(TaskChanged)]
 
 
 def test_a_task_is_released_when_its_dependency_succeeds() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
     assert world.queue() == [first]
@@ -58,7 +58,7 @@ def test_a_task_is_released_when_its_dependency_succeeds() -> None:
 
 
 def test_a_task_is_released_by_the_last_of_its_dependencies() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     third = world.submit_after(ok(first), ended(second)).first_task_id
     world.run(second, AttemptOutcome.FAILED)
@@ -70,7 +70,7 @@ def test_a_task_is_released_by_the_last_of_its_dependencies() -> None:
 
 
 def test_a_retry_of_a_dependency_releases_no_task() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit(retries=1)
     second = world.submit_after(ended(first)).first_task_id
     assert world.run(first, AttemptOutcome.FAILED) is P
@@ -79,7 +79,7 @@ def test_a_retry_of_a_dependency_releases_no_task() -> None:
 
 @pytest.mark.parametrize(("how", "word"), [("fail", "failed"), ("cancel", "was cancelled")])
 def test_a_task_is_cancelled_if_its_dependency_does_not_succeed(how: str, word: str) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     needs, waits = world.submit_after(ok(first)), world.submit_after(ended(first))
     if how == "fail":
@@ -94,7 +94,7 @@ def test_a_task_is_cancelled_if_its_dependency_does_not_succeed(how: str, word: 
 
 
 def test_a_failure_cancels_the_whole_chain_of_dependents() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     ids = [world.submit()]
     for _ in range(4):
         ids.append(world.submit_after(ok(ids[-1])).first_task_id)
@@ -107,7 +107,7 @@ def test_a_failure_cancels_the_whole_chain_of_dependents() -> None:
 
 
 def test_a_cancelled_waiting_task_is_not_released_later() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
     third = world.submit_after(ended(second)).first_task_id
@@ -119,7 +119,7 @@ def test_a_cancelled_waiting_task_is_not_released_later() -> None:
 
 
 def test_dependencies_that_have_ended_are_resolved_at_submission() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     good, bad = world.submit(), world.submit()
     world.run(good)
     world.run(bad, AttemptOutcome.FAILED)
@@ -131,7 +131,7 @@ def test_dependencies_that_have_ended_are_resolved_at_submission() -> None:
 
 
 def test_an_array_with_a_failed_dependency_is_accepted_and_cancelled() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     bad = world.submit()
     world.cancel(bad)
     job = world.submit_after(ok(bad), count=3)
@@ -142,7 +142,7 @@ def test_an_array_with_a_failed_dependency_is_accepted_and_cancelled() -> None:
 
 
 def test_a_dependency_on_a_job_is_met_when_all_of_its_tasks_have_ended() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     needs, waits = world.submit_after(job_ok(job.job_id)), world.submit_after(job_ended(job.job_id))
     world.run(job.task_ids[0])
@@ -152,7 +152,7 @@ def test_a_dependency_on_a_job_is_met_when_all_of_its_tasks_have_ended() -> None
 
 
 def test_a_task_is_cancelled_if_a_task_of_the_required_job_has_failed() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     needs, waits = world.submit_after(job_ok(job.job_id)), world.submit_after(job_ended(job.job_id))
     world.run(job.task_ids[0], AttemptOutcome.FAILED)
@@ -167,7 +167,7 @@ def test_a_task_is_cancelled_if_a_task_of_the_required_job_has_failed() -> None:
 
 
 def test_a_dependency_on_an_ended_job_is_resolved_at_submission() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     good, bad = world.submit_array(1), world.submit_array(1)
     world.run(good.first_task_id)
     world.cancel_job(bad.job_id or 0)
@@ -177,7 +177,7 @@ def test_a_dependency_on_an_ended_job_is_resolved_at_submission() -> None:
 
 
 def test_a_job_that_ends_through_its_dependencies_updates_its_own_dependents() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     middle = world.submit_after(ok(first), count=3)
     last = world.submit_after(job_ended(middle.job_id)).first_task_id
@@ -187,7 +187,7 @@ def test_a_job_that_ends_through_its_dependencies_updates_its_own_dependents() -
 
 
 def test_waiting_tasks_of_a_job_are_cancelled_with_it() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     job = world.submit_after(ended(first), count=3)
     world.cancel_job(job.job_id or 0)
@@ -200,7 +200,7 @@ def test_waiting_tasks_of_a_job_are_cancelled_with_it() -> None:
 
 
 def test_the_loss_of_a_node_updates_the_dependents_of_its_tasks() -> None:
-    world = World(["n1"], settings=Settings(crash_limit=1))
+    world = SchedulerWorld(["n1"], settings=Settings(crash_limit=1))
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
     world.occupy(first)
@@ -220,21 +220,21 @@ def test_the_loss_of_a_node_updates_the_dependents_of_its_tasks() -> None:
     ],
 )
 def test_missing_and_too_many_dependencies_are_refused(after: tuple[Dependency, ...], code: str) -> None:
-    world = World(["n1"], settings=Settings(max_dependencies=3))
+    world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=3))
     world.submit()
     assert world.refused(submission("a", TaskSpec("noop"), None, after)) == code
     assert world.refused(submission("a", TaskSpec("noop"), ArraySpec(0, 3), after)) == code
 
 
 def test_a_dependency_without_a_record_is_refused() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
     first = world.submit()
     world.cancel(first)
     assert world.refused(submission("a", TaskSpec("noop"), None, (ok(first),))) == "task_not_found"
 
 
 def test_duplicate_dependencies_are_merged_to_the_stricter_one() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(ended(first), ok(first), ended(first)).first_task_id
     assert world.task(second).after == (ok(first),)
@@ -242,32 +242,32 @@ def test_duplicate_dependencies_are_merged_to_the_stricter_one() -> None:
 
 def test_an_array_with_too_many_dependencies_in_total_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependencies, "MAX_EDGES", 5)
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     after = (ok(world.submit()), ok(world.submit()))
     assert world.refused(submission("a", TaskSpec("noop"), ArraySpec(0, 2), after)) == "invalid_request"
     assert world.submit_after(*after, count=2).count == 2
 
 
 def test_the_number_of_unmet_dependencies_is_limited() -> None:
-    world = World(["n1"], settings=Settings(max_queue=4))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=4))
     after = (ok(world.submit()),)
     for _ in range(3):
         world.submit_after(*after)
     assert world.refused(submission("a", TaskSpec("noop"), None, after)) == "queue_full"
-    wide = World(["n1"], settings=Settings(max_queue=12))
+    wide = SchedulerWorld(["n1"], settings=Settings(max_queue=12))
     targets = tuple(ok(wide.submit()) for _ in range(10))
     for expected in (10, 20):
         reply = wide.do(submission(f"r{expected}", TaskSpec("noop"), None, targets))
         assert not isinstance(reply, Refused)
         assert len(wide.state.indexes.dependents) == expected
-    world = World(["n1"], settings=Settings(max_queue=2))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
     first = world.submit()
     many = tuple(Dependency(first) for _ in range(17))
     assert world.refused(submission("b", TaskSpec("noop"), None, many)) == "queue_full"
 
 
 def test_the_digest_of_a_request_includes_its_dependencies() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     world.accept(submission("a", TaskSpec("noop"), None, (ok(first),)))
     assert world.accept(submission("a", TaskSpec("noop"), None, (ok(first),))).duplicate
@@ -276,7 +276,7 @@ def test_the_digest_of_a_request_includes_its_dependencies() -> None:
 
 
 def test_the_queue_timeout_counts_from_the_release_of_a_waiting_task() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     spec = TaskSpec("noop", delay_ms=1_000, queue_timeout_ms=500)
     late = world.accept(submission("late", spec, None, (ok(first),))).first_task_id
@@ -295,7 +295,7 @@ def test_the_queue_timeout_counts_from_the_release_of_a_waiting_task() -> None:
 
 
 def test_dependents_are_released_in_the_order_of_their_ids() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     after = [world.submit_after(ok(first)).first_task_id for _ in range(20)]
     world.run(first)
@@ -303,7 +303,7 @@ def test_dependents_are_released_in_the_order_of_their_ids() -> None:
 
 
 def test_the_tasks_of_an_array_share_one_tuple_of_dependencies() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     job = world.submit_after(ok(first), ok(second), count=50)
     assert len({id(world.task(task_id).after) for task_id in job.task_ids}) == 1
@@ -313,7 +313,7 @@ def test_the_tasks_of_an_array_share_one_tuple_of_dependencies() -> None:
 
 
 def test_no_task_waits_after_everything_was_cancelled() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
     third = world.submit_after(ended(first), ok(second)).first_task_id

@@ -12,10 +12,10 @@ from raftd.scheduler.state.model import (
     StopReason,
     TaskSpec,
 )
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 
-def explained(world: World, task_id: int, *silent: str) -> Explanation:
+def explained(world: SchedulerWorld, task_id: int, *silent: str) -> Explanation:
     return explain(world.state, world.task(task_id), world.now_ms, frozenset(silent))
 
 
@@ -23,13 +23,13 @@ def reasons(explanation: Explanation) -> dict[str, tuple[str, ...]]:
     return {verdict.node: verdict.reasons for verdict in explanation.nodes}
 
 
-def after(world: World, *dependencies: Dependency, delay_ms: int = 0) -> int:
+def after(world: SchedulerWorld, *dependencies: Dependency, delay_ms: int = 0) -> int:
     command = submission(world.new_request_id(), TaskSpec("noop", delay_ms=delay_ms))
     return world.accept(replace(command, after=dependencies)).first_task_id
 
 
 def test_a_task_whose_node_is_unreachable_is_explained() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.do(NodeLost("n1", 1, (world.attempt(task_id).token,)))
@@ -40,7 +40,7 @@ def test_a_task_whose_node_is_unreachable_is_explained() -> None:
 
 
 def test_a_running_or_ended_task_is_explained() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
     assert explained(world, task_id) == Explanation(
@@ -59,7 +59,7 @@ def test_a_running_or_ended_task_is_explained() -> None:
 
 
 def test_dependencies_are_listed_with_their_states() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     world.occupy(first)
     waiting = after(world, Dependency(first), Dependency(second, condition=Condition.ANY), delay_ms=2_500)
@@ -73,7 +73,7 @@ def test_dependencies_are_listed_with_their_states() -> None:
 
 
 def test_a_dependency_on_a_job_shows_how_many_tasks_are_left() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(3)
     waiting = after(world, Dependency(job.job_id or 0, job=True))
     world.run(job.first_task_id)
@@ -81,7 +81,7 @@ def test_a_dependency_on_a_job_shows_how_many_tasks_are_left() -> None:
 
 
 def test_the_time_and_reason_of_a_retry_are_explained() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
     wait = explained(world, task_id).waits[0]
@@ -89,7 +89,7 @@ def test_the_time_and_reason_of_a_retry_are_explained() -> None:
 
 
 def test_all_missing_requirements_of_a_node_are_listed() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", slots=1, kinds=("sleep",))
     world.register("n2", slots=2, labels=(("gpu", "h100"),))
     world.register("n3", slots=2, labels=(("gpu", "a100"),))
@@ -120,13 +120,13 @@ def test_all_missing_requirements_of_a_node_are_listed() -> None:
 
 
 def test_a_task_that_no_node_can_run_is_explained() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit(require=(("gpu", ""),))
     assert explained(world, task_id).summary == "t1 waits for a node that can run it; none of the 2 nodes can"
 
 
 def test_the_number_of_tasks_before_it_for_the_same_nodes_is_shown() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.register("n2", kinds=("other",))
     world.occupy(world.submit())
     world.submit("other")
@@ -145,7 +145,7 @@ def test_the_number_of_tasks_before_it_for_the_same_nodes_is_shown() -> None:
 
 
 def test_a_task_that_could_run_now_is_about_to_be_placed() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     explanation = explained(world, world.submit())
     assert explanation.summary == "t1 is about to start"
     assert explanation.waits == ()
@@ -153,7 +153,7 @@ def test_a_task_that_could_run_now_is_about_to_be_placed() -> None:
 
 
 def test_slots_that_are_held_back_for_another_task_are_explained() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     world.occupy(world.submit())
     big = world.submit(slots=2)
     small = world.submit()
@@ -166,7 +166,7 @@ def test_slots_that_are_held_back_for_another_task_are_explained() -> None:
 
 
 def test_a_reserved_task_lists_the_tasks_before_it() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second, third = world.submit(), world.submit(), world.submit()
     world.occupy(first)
     world.reserve(second)
@@ -175,7 +175,7 @@ def test_a_reserved_task_lists_the_tasks_before_it() -> None:
 
 
 def test_an_explanation_changes_nothing() -> None:
-    world = World(["n1"], slots=3)
+    world = SchedulerWorld(["n1"], slots=3)
     tasks = [world.submit(slots=2), world.submit(), world.submit(slots=3)]
     before = world.state.freeze()
     for task_id in tasks:

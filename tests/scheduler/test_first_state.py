@@ -19,12 +19,12 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replies import Refused
 from tests.codec.formats import previous_format
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 NEW = Genesis(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
 
 
-def restore(world: World, stored_blobs: tuple[str, ...] = ()) -> World:
+def restore(world: SchedulerWorld, stored_blobs: tuple[str, ...] = ()) -> SchedulerWorld:
     """Turn the state of the world into that of a new cluster, through a snapshot as in a backup."""
     state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.machine.state = state
@@ -33,7 +33,7 @@ def restore(world: World, stored_blobs: tuple[str, ...] = ()) -> World:
 
 
 def test_tasks_of_old_nodes_return_to_the_queue_without_a_crash() -> None:
-    world = World(["n1", "n6"])
+    world = SchedulerWorld(["n1", "n6"])
     running, reserved, pending = world.submit(), world.submit(), world.submit()
     for _ in range(world.state.settings.crash_limit - 1):
         world.occupy(running)
@@ -51,7 +51,7 @@ def test_tasks_of_old_nodes_return_to_the_queue_without_a_crash() -> None:
 
 
 def test_a_task_that_was_being_cancelled_does_not_start_again() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.cancel(task_id)
@@ -61,7 +61,7 @@ def test_a_task_that_was_being_cancelled_does_not_start_again() -> None:
 
 
 def test_an_old_attempt_can_never_end_a_task_of_the_new_cluster() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     old = world.occupy(task_id).token
     restore(world)
@@ -73,7 +73,7 @@ def test_an_old_attempt_can_never_end_a_task_of_the_new_cluster() -> None:
 
 
 def test_the_new_cluster_has_its_own_members_ids_and_no_invitations() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     last = world.submit()
     world.do(Invite("anna", "operator", b"digest"))
     assert world.state.invitations
@@ -85,7 +85,7 @@ def test_the_new_cluster_has_its_own_members_ids_and_no_invitations() -> None:
 
 
 def test_nodes_begin_cordoned_until_an_operator_starts_the_work() -> None:
-    world = restore(World(["n1"]))
+    world = restore(SchedulerWorld(["n1"]))
     world.register("n1")
     world.register("n6")
     assert [node.eligibility for node in world.state.nodes.values()] == [Eligibility.CORDONED] * 2
@@ -96,7 +96,7 @@ def test_nodes_begin_cordoned_until_an_operator_starts_the_work() -> None:
 
 
 def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     kept, lost = BlobRef("aa" * 32, 5), BlobRef("bb" * 32, 5)
     for ref in (kept, lost):
         world.do(RecordBlob(ref, ("n1", "n5")))
@@ -114,13 +114,13 @@ def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:
 
 @previous_format()
 def test_a_restored_cluster_uses_the_newest_format() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.state.format = FORMAT - 1
     assert restore(world).state.format == FORMAT, "an older version would make another state of the backup"
 
 
 def test_new_tasks_cannot_get_files_that_were_left_out_of_the_backup() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     ref = BlobRef("bb" * 32, 5)
     world.do(RecordBlob(ref, ("n1",)))

@@ -12,7 +12,7 @@ from raftd.scheduler.rules.submission import find_cycle
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, SubmitGraph
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, JobChanged, Refused
-from tests.scheduler.world import World, graph
+from tests.scheduler.world import SchedulerWorld, graph
 
 NOOP = TaskSpec("noop")
 P, S, F, C = TaskState.PENDING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
@@ -25,14 +25,14 @@ def after(*positions: int, spec: TaskSpec = NOOP, others: tuple[Dependency, ...]
 DIAMOND = (after(), after(0), after(0), after(1, 2))
 
 
-def message_of(world: World, command: SubmitGraph) -> str:
+def message_of(world: SchedulerWorld, command: SubmitGraph) -> str:
     reply = world.do(command)
     assert isinstance(reply, Refused)
     return reply.message
 
 
 def test_a_diamond_shaped_graph_runs_in_order_as_one_job() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.submit()
     reply = world.accept(graph("d", *DIAMOND))
     assert reply == Accepted(first_task_id=2, count=4, job_id=1)
@@ -54,13 +54,13 @@ def test_a_diamond_shaped_graph_runs_in_order_as_one_job() -> None:
 
 
 def test_a_task_can_depend_on_a_later_position() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     reply = world.accept(graph("d", after(2), after(0), after()))
     assert world.queue() == [reply.task_ids[2]]
 
 
 def test_a_failure_in_a_graph_cancels_only_its_dependents() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     tasks = (after(), after(0), GraphTask(NOOP, (GraphEdge(0, Condition.ANY),)), after(1), after())
     ids = world.accept(graph("d", *tasks)).task_ids
     world.run(ids[0], AttemptOutcome.FAILED)
@@ -71,7 +71,7 @@ def test_a_failure_in_a_graph_cancels_only_its_dependents() -> None:
 
 
 def test_a_graph_is_stopped_by_max_failures_and_by_a_cancel() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     ids = world.accept(graph("d", after(), after(), after(1), max_failures=1)).task_ids
     world.run(ids[0], AttemptOutcome.FAILED)
     assert [world.task(task_id).state for task_id in ids] == [F, C, C]
@@ -82,7 +82,7 @@ def test_a_graph_is_stopped_by_max_failures_and_by_a_cancel() -> None:
 
 
 def test_graphs_and_other_tasks_can_depend_on_each_other() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     gate, bad = world.submit(), world.submit()
     world.run(bad, AttemptOutcome.FAILED)
     others = (Dependency(gate),)
@@ -98,7 +98,7 @@ def test_graphs_and_other_tasks_can_depend_on_each_other() -> None:
 
 
 def test_a_repeated_graph_is_accepted_once_and_another_with_its_id_is_refused() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.accept(graph("d", *DIAMOND))
     assert world.accept(graph("d", *DIAMOND)) == Accepted(first.first_task_id, 4, 1, duplicate=True)
     assert world.refused(graph("d", *DIAMOND[:3])) == "request_id_conflict"
@@ -116,7 +116,7 @@ def test_a_repeated_graph_is_accepted_once_and_another_with_its_id_is_refused() 
     ],
 )
 def test_a_graph_with_a_cycle_is_refused_with_its_positions(tasks: tuple[GraphTask, ...], named: str) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     assert world.refused(graph("d", *tasks)) == "invalid_request"
     assert (
         message_of(world, graph("d", *tasks))
@@ -125,7 +125,7 @@ def test_a_graph_with_a_cycle_is_refused_with_its_positions(tasks: tuple[GraphTa
 
 
 def test_only_the_beginning_of_a_long_cycle_is_listed() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     tasks = tuple(after((position + 1) % 500) for position in range(500))
     message = message_of(world, graph("d", *tasks))
     assert message.endswith("6, 7, 492 more, and so on")
@@ -152,13 +152,13 @@ def test_only_the_beginning_of_a_long_cycle_is_listed() -> None:
 def test_a_graph_over_a_limit_is_refused_with_the_position_of_the_task(
     tasks: tuple[GraphTask, ...], code: str, named: str
 ) -> None:
-    world = World(["n1"], settings=Settings(max_graph=5, max_dependencies=3, max_payload_bytes=10))
+    world = SchedulerWorld(["n1"], settings=Settings(max_graph=5, max_dependencies=3, max_payload_bytes=10))
     assert world.refused(graph("d", *tasks)) == code
     assert re.search(named, message_of(world, graph("d", *tasks)))
 
 
 def test_a_graph_that_does_not_fit_into_the_queue_can_be_retried() -> None:
-    world = World(["n1"], settings=Settings(max_queue=4))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=4))
     first = world.submit()
     assert world.refused(graph("d", *DIAMOND)) == "queue_full"
     world.run(first)
@@ -167,11 +167,11 @@ def test_a_graph_that_does_not_fit_into_the_queue_can_be_retried() -> None:
 
 def test_a_graph_with_too_many_dependencies_in_total_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependencies, "MAX_EDGES", 3)
-    assert World(["n1"]).refused(graph("d", *DIAMOND)) == "invalid_request"
+    assert SchedulerWorld(["n1"]).refused(graph("d", *DIAMOND)) == "invalid_request"
 
 
 def test_files_of_earlier_tasks_count_as_dependencies_of_a_graph(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(["n1"], settings=Settings(max_dependencies=2))
+    world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=2))
     first = [world.submit() for _ in range(3)]
     two, three = (TaskSpec("noop", inputs=tuple(f"t{one}" for one in first[:count])) for count in (2, 3))
     assert "the task has 3 dependencies, the limit is 2" in message_of(world, graph("a", after(spec=three)))
@@ -181,14 +181,14 @@ def test_files_of_earlier_tasks_count_as_dependencies_of_a_graph(monkeypatch: py
 
 
 def test_a_graph_needs_a_request_id_and_a_valid_max_failures() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     for request_id in ("", "x" * 129):
         assert world.refused(graph(request_id, after())) == "invalid_request"
     assert world.refused(graph("d", after(), max_failures=2**63)) == "invalid_request"
 
 
 def test_equal_specs_of_a_graph_are_stored_once() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     tasks = tuple(after(spec=TaskSpec("noop", args=("x" * 2000,))) for _ in range(9))
     specs = [world.task(task_id).spec for task_id in world.accept(graph("d", *tasks)).task_ids]
     assert all(spec is specs[0] for spec in specs)
@@ -221,7 +221,7 @@ def test_long_chains_and_wide_fans_are_fast() -> None:
     Recursion over the chain, or a search through all dependencies whenever a task ends, would be very slow.
     """
     settings = Settings(max_queue=50_000)
-    world = World(["n1"], settings=settings)
+    world = SchedulerWorld(["n1"], settings=settings)
     machine = world.machine
     chain = world.accept(graph("chain", after(), *(after(position) for position in range(3_000))))
     fan = world.accept(graph("fan", *(after() for _ in range(1_000)), after(*range(1_000))))

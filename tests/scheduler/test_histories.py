@@ -27,7 +27,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged, Refused
 from tests.scheduler import invariants
 from tests.scheduler.histories import SMALL, Change, Historian, lengths, play, reread, seeds
-from tests.scheduler.world import GENESIS, World
+from tests.scheduler.world import GENESIS, SchedulerWorld
 from tests.support import EFFORT
 
 ROOT = Path(__file__).parent.parent.parent
@@ -276,7 +276,7 @@ def test_a_decreasing_token_breaks_an_invariant() -> None:
 
 def test_each_invariant_detects_a_state_that_breaks_it() -> None:
     for invariant, sabotage in SABOTAGE.items():
-        world = World(["n1", "n2"])
+        world = SchedulerWorld(["n1", "n2"])
         world.submit_array(2)
         world.occupy(1)
         sabotage(world.state)

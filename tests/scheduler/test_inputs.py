@@ -19,13 +19,13 @@ from raftd.scheduler.state.model import (
     TaskSpec,
 )
 from raftd.scheduler.state.replies import Accepted, Refused
-from tests.scheduler.world import World, job_resubmission, resubmission, submission
+from tests.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
 
 LONG = "x" * 60_000
 REF = BlobRef("ab" * 32, 50_000)
 
 
-def submit(world: World, spec: TaskSpec, array: ArraySpec | None = None) -> Accepted | Refused:
+def submit(world: SchedulerWorld, spec: TaskSpec, array: ArraySpec | None = None) -> Accepted | Refused:
     """Submit a task or an array whose payload may be a blob on n1 and n2."""
     command = submission(world.new_request_id(), spec, array)
     reply = world.do(replace(command, payload_holders=("n1", "n2")))
@@ -46,7 +46,7 @@ def with_payload(number: int, size_bytes: int = 50_000) -> TaskSpec:
 
 
 def test_a_payload_is_kept_until_its_task_has_succeeded() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     task_id = accepted(submit(world, TaskSpec("noop", retries=1, payload_ref=REF)))
     record = world.state.blob(REF.digest)
     assert record is not None
@@ -61,7 +61,7 @@ def test_a_payload_is_kept_until_its_task_has_succeeded() -> None:
 
 
 def test_the_payload_of_a_failed_task_is_kept_for_a_retry() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     first = accepted(submit(world, TaskSpec("noop", payload_ref=REF)))
     world.occupy(first)
     world.end(first, AttemptOutcome.FAILED)
@@ -77,7 +77,7 @@ def test_the_payload_of_a_failed_task_is_kept_for_a_retry() -> None:
 
 
 def test_an_array_shares_its_payload() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     first = accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArraySpec(0, 2)))
     for task_id in range(first, first + 3):
         assert world.state.blob(REF.digest) is not None
@@ -89,7 +89,7 @@ def test_an_array_shares_its_payload() -> None:
 
 
 def test_a_payload_that_a_client_has_also_stored_is_kept_like_other_blobs() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     task_id = accepted(submit(world, TaskSpec("noop", payload_ref=REF)))
     world.do(RecordBlob(REF, ("n1",)))
     world.run(task_id)
@@ -100,7 +100,7 @@ def test_a_payload_that_a_client_has_also_stored_is_kept_like_other_blobs() -> N
 
 
 def test_the_inputs_of_unfinished_tasks_are_limited() -> None:
-    world = World(["n1", "n2"], settings=Settings(max_queue_bytes=101_000))
+    world = SchedulerWorld(["n1", "n2"], settings=Settings(max_queue_bytes=101_000))
     first, second = (accepted(submit(world, with_payload(number))) for number in (1, 2))
     refused = submit(world, with_payload(3))
     assert isinstance(refused, Refused)
@@ -126,7 +126,7 @@ def test_the_inputs_of_unfinished_tasks_are_limited() -> None:
     ids=lambda large: next(iter(large)),
 )
 def test_inputs_in_memory_have_a_lower_limit(large: dict[str, Any]) -> None:
-    world = World(settings=Settings(max_queue_memory_bytes=100_000))
+    world = SchedulerWorld(settings=Settings(max_queue_memory_bytes=100_000))
     world.register("n1", kinds=("noop", "shell"))
     accepted(submit(world, TaskSpec("shell", **large)))
     accepted(submit(world, with_payload(1, 200_000)))
@@ -136,14 +136,14 @@ def test_inputs_in_memory_have_a_lower_limit(large: dict[str, Any]) -> None:
 
 
 def test_an_array_that_exceeds_the_limit_by_itself_is_refused_for_good() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
     refused = submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(100)}))
     assert isinstance(refused, Refused)
     assert (refused.code, refused.retryable) == ("payload_too_large", False)
 
 
 def test_a_retry_needs_room_for_the_values_of_its_tasks() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
     accepted(submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(10)})))
     world.cancel_job(1)
     world.accept(job_resubmission("first", 1))
@@ -151,7 +151,7 @@ def test_a_retry_needs_room_for_the_values_of_its_tasks() -> None:
 
 
 def test_the_size_of_an_array_with_several_specs_returns_to_zero() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = accepted(submit(world, TaskSpec("noop"), ArraySpec(0, 2)))
     world.do(SetPriority(1_000_000, first + 2))
     for task_id in range(first, first + 3):
@@ -160,7 +160,7 @@ def test_the_size_of_an_array_with_several_specs_returns_to_zero() -> None:
 
 
 def test_the_shared_inputs_of_an_array_count_once() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     spec = TaskSpec("noop", args=("x" * 60_000,))
     first = accepted(submit(world, spec, ArraySpec(0, 9)))
     world.do(SetPriority(3, job_id=1))
@@ -172,13 +172,13 @@ def test_the_shared_inputs_of_an_array_count_once() -> None:
 
 
 def test_a_large_input_is_accepted_if_there_is_no_other() -> None:
-    world = World(["n1"], settings=Settings(max_queue_bytes=10))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_bytes=10))
     accepted(submit(world, with_payload(1)))
     assert isinstance(submit(world, with_payload(2)), Refused)
 
 
 def test_the_leader_refuses_payloads_before_it_stores_them() -> None:
-    world = World(["n1"], settings=Settings(max_queue_bytes=100_000, max_queue_memory_bytes=10_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_bytes=100_000, max_queue_memory_bytes=10_000))
     accepted(submit(world, with_payload(1)))
     fits = TaskSpec("noop", payload=bytes(INLINE_PAYLOAD_BYTES + 1))
     assert refuse_new(world.state, submission("a", fits)) is None

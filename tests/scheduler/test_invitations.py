@@ -17,17 +17,17 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import MAX_DURATION_MS, Eligibility, Invitation, NodeRole, TaskState
 from raftd.scheduler.state.replies import Affected, NodeSet, Uninvited
-from tests.scheduler.world import World, registration
+from tests.scheduler.world import SchedulerWorld, registration
 
 DIGEST = b"digest"
 
 
-def names(world: World) -> list[str]:
+def names(world: SchedulerWorld) -> list[str]:
     return [one.name for one in current_invitations(world.state, world.now_ms)]
 
 
 def test_an_invitation_is_valid_until_it_is_withdrawn() -> None:
-    world = World()
+    world = SchedulerWorld()
     assert world.do(Invite("anna", "operator", DIGEST)) == Affected(1, None)
     assert world.state.invitations == (Invitation("anna", "operator", DIGEST),)
     assert world.refused(Invite("anna", "viewer", b"other")) == "name_taken"
@@ -40,7 +40,7 @@ def test_an_invitation_is_valid_until_it_is_withdrawn() -> None:
 
 
 def test_an_invitation_ends_by_itself() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.do(Invite("farm", "worker", DIGEST, 5_000))
     world.do(Invite("ben", "viewer", b"other"))
     (first, _) = world.state.invitations
@@ -63,11 +63,11 @@ def test_an_invitation_ends_by_itself() -> None:
     ],
 )
 def test_impossible_invitations_are_refused(wrong: Invite) -> None:
-    assert World().refused(wrong) == "invalid_request"
+    assert SchedulerWorld().refused(wrong) == "invalid_request"
 
 
 def test_the_number_of_invitations_is_limited() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.state.invitations = tuple(
         Invitation(f"w{number}", "worker", DIGEST) for number in range(MAX_INVITATIONS)
     )
@@ -80,9 +80,9 @@ def worker(name: str, incarnation: int = 1, digest: bytes = DIGEST) -> RegisterN
     )
 
 
-def farm(duration_ms: int = 0) -> World:
+def farm(duration_ms: int = 0) -> SchedulerWorld:
     """Return a cluster in which the worker w7 of the invitation ``farm`` runs the task 1."""
-    world = World()
+    world = SchedulerWorld()
     world.do(Invite("farm", "worker", DIGEST, duration_ms))
     world.do(worker("w7"))
     world.occupy(world.submit(), "w7")

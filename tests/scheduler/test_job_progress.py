@@ -7,16 +7,16 @@ import pytest
 from raftd.scheduler.reads import job_progress
 from raftd.scheduler.state.model import Settings
 from raftd.scheduler.state.replicated import State
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 
-def lefts(world: World) -> list[int | None]:
+def lefts(world: SchedulerWorld) -> list[int | None]:
     """Return the estimate for each unfinished job."""
     return [row.left_ms for row in job_progress.unfinished(world.state, world.state.cluster_time_ms, 10)]
 
 
 def test_the_estimate_follows_the_rate_of_the_job() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(10)
     assert lefts(world) == [None], "no task has run"
     for task_id in job.task_ids[:5]:
@@ -30,7 +30,7 @@ def test_the_estimate_follows_the_rate_of_the_job() -> None:
 
 @pytest.mark.parametrize("max_array", [3, 10], ids=["large", "small"])
 def test_the_title_stays_when_the_first_records_are_deleted(max_array: int) -> None:
-    world = World(["n1"], settings=Settings(max_array=max_array, tasks_kept=1))
+    world = SchedulerWorld(["n1"], settings=Settings(max_array=max_array, tasks_kept=1))
     job = world.submit_array(6)
     for task_id in job.task_ids[:4]:
         world.run(task_id)
@@ -40,7 +40,7 @@ def test_the_title_stays_when_the_first_records_are_deleted(max_array: int) -> N
 
 
 def test_an_ended_job_keeps_its_title_and_never_gets_that_of_another() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=1))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=1))
     first, second = world.submit_array(1), world.submit_array(1)
     world.run(first.first_task_id)
     ended = world.state.jobs[first.job_id or 0]
@@ -51,7 +51,7 @@ def test_an_ended_job_keeps_its_title_and_never_gets_that_of_another() -> None:
 
 
 def test_only_unfinished_jobs_are_listed() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second = world.submit_array(1), world.submit_array(2)
     world.run(first.task_ids[0])
     [row] = job_progress.unfinished(world.state, 0, 10)

@@ -17,22 +17,22 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replies import Affected, Refused
 from raftd.scheduler.state.values import task_args
-from tests.scheduler.world import World, job_resubmission, submission
+from tests.scheduler.world import SchedulerWorld, job_resubmission, submission
 
 SMALL = Settings(max_array=3, max_queue=50)
 
 
 def world_with(
     array: ArraySpec, after: tuple[Dependency, ...] = (), *, settings: Settings = SMALL, before: int = 0
-) -> World:
-    world = World(["n1"], settings=settings)
+) -> SchedulerWorld:
+    world = SchedulerWorld(["n1"], settings=settings)
     for _ in range(before):
         world.submit()
     world.accept(submission("r", TaskSpec("noop", ("{}",)), array, after))
     return world
 
 
-def job_of(world: World, job_id: int = 1) -> tuple[int, int, int, int, int]:
+def job_of(world: SchedulerWorld, job_id: int = 1) -> tuple[int, int, int, int, int]:
     job = world.state.jobs[job_id]
     return job.pending, job.running, job.succeeded, job.failed, job.cancelled
 
@@ -122,7 +122,7 @@ def test_a_large_array_waits_for_its_dependencies() -> None:
 
 
 def test_the_queue_timeout_begins_when_the_dependencies_have_ended() -> None:
-    world = World(["n1"], settings=SMALL)
+    world = SchedulerWorld(["n1"], settings=SMALL)
     first = world.submit()
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
     array = world.accept(submission("r", spec, ArraySpec(0, 9), (Dependency(first),)))

@@ -20,7 +20,7 @@ from raftd.scheduler.state.replies import (
     Registered,
 )
 from tests.scheduler import invariants
-from tests.scheduler.world import GENESIS, World, registration
+from tests.scheduler.world import GENESIS, SchedulerWorld, registration
 
 ADD_VOTER, ADD_LEARNER, REMOVE = MembershipChangeKind
 BLOB = BlobRef("ab" * 32, 7)
@@ -47,7 +47,7 @@ class Members:
     """A world whose membership changes as the consensus core would change it."""
 
     def __init__(self, *nodes: str) -> None:
-        self.world = World(list(nodes))
+        self.world = SchedulerWorld(list(nodes))
 
     def change(
         self,
@@ -72,17 +72,17 @@ class Members:
         return {member.name: member.standing for member in self.world.state.members}
 
 
-def record(world: World, names: tuple[str, ...]) -> None:
+def record(world: SchedulerWorld, names: tuple[str, ...]) -> None:
     assert isinstance(world.do(RecordBlob(BLOB, names)), Recorded)
 
 
-def holders(world: World) -> tuple[str, ...]:
+def holders(world: SchedulerWorld) -> tuple[str, ...]:
     found = find_blob(world.state, BLOB.digest)
     assert found is not None
     return found.holders
 
 
-def role(world: World, name: str) -> NodeRole:
+def role(world: SchedulerWorld, name: str) -> NodeRole:
     return world.state.nodes[name].role
 
 

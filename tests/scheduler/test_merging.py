@@ -14,7 +14,7 @@ from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, Rec
 from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Needs, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Refused
 from tests.scheduler import invariants
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 from tests.support import EFFORT
 
 NOOP = TaskSpec("noop", name="the common part")
@@ -46,7 +46,7 @@ def test_submissions_with_other_dependencies_are_not_merged() -> None:
 
 
 def test_a_full_queue_refuses_exactly_the_submissions_that_do_not_fit() -> None:
-    world, wanted = World(["n1"], settings=Settings(max_queue=3)), numbered(5)
+    world, wanted = SchedulerWorld(["n1"], settings=Settings(max_queue=3)), numbered(5)
     world.accept(wanted[4])
     replies = split_replies(world.apply(*merge(wanted)).replies)
     assert replies[:2] == [Accepted(2, 1), Accepted(3, 1)]
@@ -55,13 +55,13 @@ def test_a_full_queue_refuses_exactly_the_submissions_that_do_not_fit() -> None:
 
 
 def test_an_empty_queue_accepts_any_inputs_only_of_the_first_submission() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000))
     replies = split_replies(world.apply(*merge(numbered(2, replace(NOOP, payload=bytes(2_000))))).replies)
     assert [type(reply) for reply in replies] == [Accepted, Refused]
 
 
 def test_merged_tasks_start_in_their_own_entry_and_are_cancelled_one_by_one() -> None:
-    world, wanted = World(["n1"], slots=4), numbered(3)
+    world, wanted = SchedulerWorld(["n1"], slots=4), numbered(3)
     world.accept(wanted[1])
     world.do(Cancel(1))
     batch = merge(wanted)
@@ -99,7 +99,7 @@ OWN = st.tuples(
 @given(st.lists(st.tuples(COMMON, st.lists(OWN, min_size=1, max_size=5)), max_size=4), st.booleans())
 @settings(max_examples=40 * EFFORT)
 def test_merging_changes_no_reply_no_effect_and_no_state(groups: list[Any], is_busy: bool) -> None:
-    alone, together = worlds = World(["n1"], settings=TIGHT), World(["n1"], settings=TIGHT)
+    alone, together = worlds = SchedulerWorld(["n1"], settings=TIGHT), SchedulerWorld(["n1"], settings=TIGHT)
     for world in worlds:
         world.later(TIGHT.request_retention_ms)
         world.do(Cancel(world.submit()))

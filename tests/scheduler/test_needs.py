@@ -13,7 +13,14 @@ from raftd.scheduler.state.resources import rounded_up
 from tests.scheduler.test_explain import explained, reasons
 from tests.scheduler.test_planner import apply_unchecked, calls_of
 from tests.scheduler.test_reserving import Leader, placed_at_once
-from tests.scheduler.world import World, graph, job_resubmission, registration, resubmission, submission
+from tests.scheduler.world import (
+    SchedulerWorld,
+    graph,
+    job_resubmission,
+    registration,
+    resubmission,
+    submission,
+)
 
 LABELS = (("gpus", "0,1"), ("mem", "8G"))
 
@@ -23,19 +30,19 @@ def needs(mem: int = 0, gpus: float = 0, **limits: int) -> Needs:
     return Needs(mem * 1024, round(gpus * 1000), tuple(sorted(limits.items())))
 
 
-def cluster(nodes: int = 1, slots: int = 4, settings: Settings | None = None) -> World:
+def cluster(nodes: int = 1, slots: int = 4, settings: Settings | None = None) -> SchedulerWorld:
     """Return nodes with 8G and two GPUs each."""
-    world = World(settings=settings)
+    world = SchedulerWorld(settings=settings)
     for number in range(1, nodes + 1):
         world.register(f"n{number}", slots=slots, labels=LABELS)
     return world
 
 
-def running(world: World) -> list[int]:
+def running(world: SchedulerWorld) -> list[int]:
     return sorted(set(world.executing().values()))
 
 
-def started(world: World, *all_needs: Needs | None) -> list[int]:
+def started(world: SchedulerWorld, *all_needs: Needs | None) -> list[int]:
     """Submit tasks, let the planner start those that it can, and return the ids of all."""
     task_ids = [world.submit(needs=one) for one in all_needs]
     world.place()
@@ -269,7 +276,7 @@ def test_a_refusal_because_of_a_limit_names_a_task_and_its_owner(monkeypatch: py
 def test_a_plan_does_not_look_at_all_nodes_for_each_size_and_owner() -> None:
     costs = []
     for nodes in (1, 50):
-        world = World()
+        world = SchedulerWorld()
         apply_unchecked(world, *[registration(f"n{n + 10}", labels=LABELS) for n in range(nodes)])
         specs = [TaskSpec("noop", needs=Needs(rounded_up(9_000 + 99 * n)), owner=str(n)) for n in range(300)]
         apply_unchecked(world, *[submission(spec.owner, spec) for spec in specs])

@@ -20,18 +20,18 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
-from tests.scheduler.world import World, registration
+from tests.scheduler.world import SchedulerWorld, registration
 
 
 def test_a_node_registers_and_its_slots_are_free() -> None:
-    world = World()
+    world = SchedulerWorld()
     assert world.register("n1", slots=3) == Registered("n1", 1)
     assert world.free() == {"n1": 3}
     assert [change.change for change in world.caused(NodeChanged)] == [NodeChange.UP]
 
 
 def test_an_incarnation_that_registers_again_keeps_its_tasks() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     assert world.register("n1") == Registered("n1", 1, repeated=True)
@@ -40,7 +40,7 @@ def test_an_incarnation_that_registers_again_keeps_its_tasks() -> None:
 
 
 def test_an_incarnation_can_change_its_kinds_but_not_its_slots() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.register("n1", kinds=("noop", "brand-new"), slots=9)
     assert world.state.nodes["n1"].kinds == ("brand-new", "noop")
     assert world.free() == {"n1": 1}
@@ -49,7 +49,7 @@ def test_an_incarnation_can_change_its_kinds_but_not_its_slots() -> None:
 
 
 def test_tasks_of_a_lost_node_return_to_their_positions_in_the_queue() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     first, second, third = world.submit(), world.submit(), world.submit()
     token = world.occupy(first).token
     assert world.lose("n1") == Lost("n1", 1)
@@ -64,7 +64,7 @@ def test_tasks_of_a_lost_node_return_to_their_positions_in_the_queue() -> None:
 
 def test_the_loss_of_an_old_incarnation_does_not_affect_the_next_one() -> None:
     """A leader can propose ``NodeLost`` for an incarnation just before the node registers with the next one."""
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.register("n1", incarnation=2)
     task_id = world.submit()
     world.occupy(task_id)
@@ -74,7 +74,7 @@ def test_the_loss_of_an_old_incarnation_does_not_affect_the_next_one() -> None:
 
 
 def test_a_lost_incarnation_cannot_register_again() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.lose("n1")
     assert world.refused(registration("n1", 1)) == "incarnation_lost"
     assert world.register("n1", 2) == Registered("n1", 2)
@@ -82,13 +82,13 @@ def test_a_lost_incarnation_cannot_register_again() -> None:
 
 
 def test_an_older_incarnation_is_refused() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", 5)
     assert world.refused(registration("n1", 4)) == "incarnation_lost"
 
 
 def test_a_restart_ends_the_attempts_of_the_old_incarnation() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.register("n1", 2, slots=2)
@@ -100,7 +100,7 @@ def test_a_restart_ends_the_attempts_of_the_old_incarnation() -> None:
 
 def test_a_lost_attempt_does_not_end_before_it_began() -> None:
     """The leader may start an attempt on a node that is silent already."""
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.later(1_000)
     world.occupy(task_id)
@@ -110,7 +110,7 @@ def test_a_lost_attempt_does_not_end_before_it_began() -> None:
 
 
 def test_the_second_loss_of_an_incarnation_is_refused() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.lose("n1")
@@ -119,9 +119,9 @@ def test_the_second_loss_of_an_incarnation_is_refused() -> None:
     assert world.task(task_id).crashes == 1
 
 
-def unreachable() -> tuple[World, int, int]:
+def unreachable() -> tuple[SchedulerWorld, int, int]:
     """Return a world whose node n1 is unreachable, the task that it keeps, and one that it had to give up."""
-    world = World(["n1"], slots=3)
+    world = SchedulerWorld(["n1"], slots=3)
     kept, ended = world.submit(slots=2), world.submit()
     world.occupy(kept, "n1", 0, 1)
     world.occupy(ended, "n1", 2)
@@ -174,7 +174,7 @@ def test_an_operator_can_declare_only_an_unreachable_node_dead() -> None:
 
 
 def test_another_store_cannot_take_a_name() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     stranger = registration("n1", 9)
     for store_id, code in ((77, "wrong_identity"), (2, "wrong_identity")):
         changed = type(stranger)("n1", store_id, 9, NodeRole.VOTER, 1, (), ("noop",), "")
@@ -182,7 +182,7 @@ def test_another_store_cannot_take_a_name() -> None:
 
 
 def test_a_worker_can_register_and_then_owns_its_name() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("w77", kinds=("sleep",))
     worker = registration("w77", 2)
     assert world.refused(type(worker)("w77", 78, 2, NodeRole.WORKER, 1, (), ("noop",), "")) == "name_taken"
@@ -193,7 +193,7 @@ def test_a_worker_can_register_and_then_owns_its_name() -> None:
 
 def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
     """Leaders write both commands into one entry, so that no other worker can register in between."""
-    world = World()
+    world = SchedulerWorld()
     world.register("w77")
     task_id = world.submit()
     old = world.occupy(task_id, "w77")
@@ -234,13 +234,13 @@ def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
     ],
 )
 def test_a_registration_with_values_over_the_limits_is_refused(changes: dict[str, Any]) -> None:
-    world = World()
+    world = SchedulerWorld()
     plain = registration("n1")
     assert world.refused(replace(plain, **changes)) == "invalid_request"
 
 
 def test_a_node_without_slots_takes_no_work() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", slots=0)
     world.submit()
     assert world.free() == {}
@@ -249,7 +249,7 @@ def test_a_node_without_slots_takes_no_work() -> None:
 
 def test_the_loss_of_all_nodes_loses_no_task() -> None:
     names = [f"n{number}" for number in range(1, 6)]
-    world = World(names)
+    world = SchedulerWorld(names)
     tasks = [world.submit("sleep") for _ in range(100)]
     for incarnation in range(2, 5):
         world.place()
@@ -265,14 +265,14 @@ def test_the_loss_of_all_nodes_loses_no_task() -> None:
     assert {world.task(task_id).state for task_id in tasks} == {TaskState.SUCCEEDED}
 
 
-def run_out_of_memory(world: World, node: str) -> None:
+def run_out_of_memory(world: SchedulerWorld, node: str) -> None:
     """Register the node again as the leader does after a heartbeat with ``out_of_memory``."""
     incarnation = world.state.nodes[node].incarnation
     world.do(replace(registration(node, incarnation), out_of_memory=True))
 
 
 def test_a_task_is_put_on_hold_after_two_nodes_ran_out_of_memory_while_they_ran_it() -> None:
-    world = World(("n1", "n2", "n3"))
+    world = SchedulerWorld(("n1", "n2", "n3"))
     world.do(replace(registration("n3"), address="elsewhere:7003"))
     task = world.submit()
     world.occupy(task, "n1")
@@ -303,7 +303,7 @@ def test_nodes_that_are_lost_for_other_reasons_put_no_task_on_hold() -> None:
 
     The machine of n1 had run out of memory, too, but long before n1 was lost.
     """
-    world = World(("n1", "n2", "n3"))
+    world = SchedulerWorld(("n1", "n2", "n3"))
     task = world.submit()
     run_out_of_memory(world, "n1")
     world.later(OUT_OF_MEMORY_WINDOW_MS)

@@ -14,7 +14,7 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, StopReason, TaskState
 from raftd.scheduler.state.replies import Marked, NodeChange, NodeChanged, NodeForgotten, NodeSet, Refused
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 READY, CORDONED, DRAINING = Eligibility.READY, Eligibility.CORDONED, Eligibility.DRAINING
 
@@ -23,7 +23,7 @@ READY, CORDONED, DRAINING = Eligibility.READY, Eligibility.CORDONED, Eligibility
 def test_a_node_that_is_not_ready_gets_no_new_tasks_and_keeps_its_own(
     eligibility: Eligibility,
 ) -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     running, waiting = world.submit(), world.submit()
     world.occupy(running)
     assert world.set_eligibility("n1", eligibility) == NodeSet("n1", 1)
@@ -38,7 +38,7 @@ def test_a_node_that_is_not_ready_gets_no_new_tasks_and_keeps_its_own(
 
 
 def test_repeated_settings_of_a_node_change_nothing() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.set_eligibility("n1", DRAINING, 5_000)
     before = world.state.nodes["n1"]
     assert world.set_eligibility("n1", DRAINING, 5_000) == NodeSet("n1", 0)
@@ -50,7 +50,7 @@ def test_repeated_settings_of_a_node_change_nothing() -> None:
 
 
 def test_a_new_drain_deadline_replaces_the_first() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.set_eligibility("n1", DRAINING, 5_000)
     world.set_eligibility("n1", DRAINING, 9_000)
     assert world.state.nodes["n1"].drain_deadline_ms == 9_000
@@ -59,13 +59,13 @@ def test_a_new_drain_deadline_replaces_the_first() -> None:
 
 
 def test_commands_for_an_unknown_node_are_refused() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     for command in (SetEligibility("n9", CORDONED), SetLabels("n9", (("a", "b"),)), ForgetNode("n9")):
         assert world.refused(command) == "node_not_found"
 
 
 def test_eligibility_and_labels_survive_restarts_and_losses() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.set_eligibility("n1", DRAINING, 5_000)
     world.set_labels("n1", ("zone", "a"))
     world.register("n1", 2)
@@ -80,7 +80,7 @@ def test_operator_labels_override_the_labels_of_the_node() -> None:
     def labels() -> dict[str, str]:
         return dict(world.state.nodes["n1"].all_labels)
 
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", labels=(("disk", "ssd"), ("zone", "a")))
     world.set_labels("n1", ("zone", "b"), ("gpu", ""))
     assert labels() == {"disk": "ssd", "gpu": "", "zone": "b"}
@@ -104,11 +104,11 @@ def test_operator_labels_override_the_labels_of_the_node() -> None:
 def test_labels_beyond_the_limits_are_refused(
     labels: tuple[tuple[str, str], ...], remove: tuple[str, ...]
 ) -> None:
-    assert World(["n1"]).refused(SetLabels("n1", labels, remove)) == "invalid_request"
+    assert SchedulerWorld(["n1"]).refused(SetLabels("n1", labels, remove)) == "invalid_request"
 
 
 def test_a_node_that_was_removed_from_the_cluster_is_not_made_ready_again() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     batch = Batch(Header(world.now_ms, 0), (SetEligibility("n1", READY),))
     world.set_eligibility("n1", DRAINING)
     world.state.members = world.state.members[1:]
@@ -123,7 +123,7 @@ def worker(name: str, store_id: int, incarnation: int = 1) -> RegisterNode:
 
 
 def test_a_lost_worker_is_forgotten_with_the_blobs_that_it_held() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.do(worker("w7", 77))
     world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
     assert world.refused(ForgetNode("w7")) == "rejected"
@@ -139,7 +139,7 @@ def test_a_lost_worker_is_forgotten_with_the_blobs_that_it_held() -> None:
 
 
 def test_a_member_is_not_forgotten_lost_or_not() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.lose("n1")
     assert world.refused(ForgetNode("n1")) == "rejected"
 
@@ -148,7 +148,7 @@ def test_a_member_is_not_forgotten_lost_or_not() -> None:
 def test_an_attempt_stopped_by_a_drain_costs_nothing(
     outcome: AttemptOutcome,
 ) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     assert world.stop(task_id, StopReason.DRAINED) == Marked(task_id)
@@ -164,7 +164,7 @@ def test_an_attempt_stopped_by_a_drain_costs_nothing(
 
 
 def test_a_cancel_and_a_timeout_replace_a_drain_but_not_vice_versa() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     for node, reason, state in (
         ("n1", StopReason.CANCELLED, TaskState.CANCELLED),
         ("n2", StopReason.TIMED_OUT, TaskState.FAILED),

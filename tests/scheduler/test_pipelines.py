@@ -34,7 +34,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Affected, Refused
 from tests.scheduler import invariants
-from tests.scheduler.world import World, graph, job_resubmission, resubmission, submission
+from tests.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 from tests.support import EFFORT
 
 SAMPLES = ArraySpec.each({"sample": "abc"})
@@ -48,7 +48,7 @@ def whole(job_id: int, condition: Condition = Condition.OK) -> Dependency:
     return Dependency(job_id, True, condition)
 
 
-class Pipeline(World):
+class Pipeline(SchedulerWorld):
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(["n1"], slots=3, settings=settings)
 

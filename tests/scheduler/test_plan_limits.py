@@ -18,11 +18,11 @@ from raftd.scheduler.planning.reservations import OVERDUE_MS
 from raftd.scheduler.state.commands import Command, Expire, Occupy
 from raftd.scheduler.state.model import ArraySpec, TaskSpec
 from tests.scheduler.test_reserving import Leader, leading
-from tests.scheduler.world import World, registration, submission
+from tests.scheduler.world import SchedulerWorld, registration, submission
 from tests.support import calls_of
 
 
-def farm(nodes: int, slots: int = 8) -> tuple[World, Leader]:
+def farm(nodes: int, slots: int = 8) -> tuple[SchedulerWorld, Leader]:
     """Return a cluster whose leader knows that `noop` is short."""
     world, leader = leading(slots=slots, reserve_depth=256)
     leader.seen("noop", 1)
@@ -30,7 +30,7 @@ def farm(nodes: int, slots: int = 8) -> tuple[World, Leader]:
     return world, leader
 
 
-def submit_short(world: World, count: int) -> None:
+def submit_short(world: SchedulerWorld, count: int) -> None:
     world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(1, count)))
 
 

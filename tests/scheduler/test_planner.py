@@ -42,7 +42,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Refused
-from tests.scheduler.world import World, registration, submission
+from tests.scheduler.world import SchedulerWorld, registration, submission
 from tests.support import EFFORT
 
 
@@ -53,7 +53,7 @@ def placements(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
 
 
 def test_nothing_to_do_is_an_empty_plan() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     assert world.plan() == ()
     world.submit()
     world.place()
@@ -61,7 +61,7 @@ def test_nothing_to_do_is_an_empty_plan() -> None:
 
 
 def test_tasks_spread_over_the_nodes_before_any_node_takes_a_second() -> None:
-    world = World(["n1", "n2", "n3"], slots=2)
+    world = SchedulerWorld(["n1", "n2", "n3"], slots=2)
     tasks = [world.submit() for _ in range(7)]
     assert placements(world.plan()) == [
         (tasks[0], "n1", 0),
@@ -74,7 +74,7 @@ def test_tasks_spread_over_the_nodes_before_any_node_takes_a_second() -> None:
 
 
 def test_a_node_with_more_slots_gets_more_tasks() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", slots=1)
     world.register("n2", slots=4)
     for _ in range(3):
@@ -83,7 +83,7 @@ def test_a_node_with_more_slots_gets_more_tasks() -> None:
 
 
 def test_higher_priority_goes_first_across_kinds() -> None:
-    world = World(["n1"], slots=3)
+    world = SchedulerWorld(["n1"], slots=3)
     world.submit("noop", priority=1)
     high = world.submit("sleep", priority=9)
     middle = world.submit("render-tile", priority=5)
@@ -92,7 +92,7 @@ def test_higher_priority_goes_first_across_kinds() -> None:
 
 
 def test_a_task_that_no_node_can_take_now_does_not_block_the_rest() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", kinds=("gpu", "noop"))
     world.register("n2", kinds=("noop",))
     blocked = world.submit("gpu", priority=9)
@@ -103,7 +103,7 @@ def test_a_task_that_no_node_can_take_now_does_not_block_the_rest() -> None:
 
 
 def test_each_task_goes_to_a_node_that_offers_its_kind() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", kinds=("sleep",), slots=2)
     world.register("n2", kinds=("noop", "sleep"), slots=2)
     world.register("n3", kinds=("noop",), slots=2)
@@ -117,7 +117,7 @@ def test_each_task_goes_to_a_node_that_offers_its_kind() -> None:
 
 
 def test_commands_in_flight_are_not_proposed_again() -> None:
-    world = World(["n1", "n2"], slots=2)
+    world = SchedulerWorld(["n1", "n2"], slots=2)
     for _ in range(4):
         world.submit()
     in_flight = InFlight()
@@ -135,7 +135,7 @@ def test_commands_in_flight_are_not_proposed_again() -> None:
 
 
 def test_a_task_is_placed_as_soon_as_its_backoff_has_passed() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
     due_ms = world.task(task_id).not_before_ms
@@ -149,7 +149,7 @@ def test_a_task_is_placed_as_soon_as_its_backoff_has_passed() -> None:
 
 
 def test_a_retry_that_is_due_goes_before_later_submissions() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit(retries=1)
     world.run(first, AttemptOutcome.FAILED)
     world.submit()
@@ -158,7 +158,7 @@ def test_a_retry_that_is_due_goes_before_later_submissions() -> None:
 
 
 def test_a_node_with_an_expired_lease_is_proposed_as_lost_once() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     world.submit()
     world.submit()
     in_flight = InFlight()
@@ -175,7 +175,7 @@ def test_a_node_with_an_expired_lease_is_proposed_as_lost_once() -> None:
 
 
 def test_attempts_with_a_lease_stay_until_it_expires() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     first, second = world.submit(), world.submit()
     world.occupy(first, "n1", 0)
     world.occupy(second, "n1", 1)
@@ -194,14 +194,14 @@ def test_attempts_with_a_lease_stay_until_it_expires() -> None:
 
 
 def test_an_expired_lease_of_an_old_incarnation_is_ignored() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", 3)
     observations = Observations(expired={("n1", 2): frozenset(), ("n9", 1): frozenset()})
     assert plan(PlanningView(world.state, InFlight()), observations, world.now_ms) == ()
 
 
 def test_the_tasks_of_a_client_that_is_gone_are_cancelled_once() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     running, waiting, of_another = (
         world.accept(submission(request, TaskSpec("noop", client=client))).first_task_id
         for request, client in (("r1", "a"), ("r2", "a"), ("r3", "b"))
@@ -223,7 +223,7 @@ def test_the_tasks_of_a_client_that_is_gone_are_cancelled_once() -> None:
 
 
 def test_no_task_is_placed_on_a_node_without_a_stream() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     world.submit()
     observations = Observations(silent=frozenset({"n1"}))
     commands = plan(PlanningView(world.state, InFlight()), observations, world.now_ms)
@@ -231,7 +231,7 @@ def test_no_task_is_placed_on_a_node_without_a_stream() -> None:
 
 
 def test_the_leader_enforces_a_run_timeout_after_a_grace_period() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(run_timeout_ms=1_000)
     token = world.occupy(task_id).token
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000 + RUN_TIMEOUT_GRACE_MS
@@ -249,7 +249,7 @@ def test_the_leader_enforces_a_run_timeout_after_a_grace_period() -> None:
 
 
 def test_a_plan_has_a_maximum_size_and_the_next_one_continues() -> None:
-    world = World(["n1"], slots=9)
+    world = SchedulerWorld(["n1"], slots=9)
     world.submit_array(9)
     assert len(world.plan(max_commands=4)) == 4
 
@@ -274,7 +274,7 @@ def test_plans_are_accepted_keep_the_order_and_leave_no_slot_idle(
     limit: int,
     placement: Placement,
 ) -> None:
-    world = World(settings=Settings(placement=placement))
+    world = SchedulerWorld(settings=Settings(placement=placement))
     world.register("n100", slots=0, kinds=("a", "b", "c"))
     for number, (slots, kinds, zone) in enumerate(nodes, 1):
         world.register(f"n{number}", slots=slots, kinds=tuple(kinds), labels=(("zone", zone),))
@@ -328,8 +328,8 @@ def calls_of(function: Callable[[], Any]) -> int:
 MANY_TASKS = min(10_000 * EFFORT, 100_000)
 
 
-def world_with(pending: int, nodes: int) -> World:
-    world = World()
+def world_with(pending: int, nodes: int) -> SchedulerWorld:
+    world = SchedulerWorld()
     commands: list[Command] = [registration(f"n{number + 10}") for number in range(nodes)]
     commands += [
         submission(f"bulk-{part}", TaskSpec("noop"), ArraySpec(0, 9_999)) for part in range(pending // 10_000)
@@ -342,7 +342,7 @@ def world_with(pending: int, nodes: int) -> World:
     return world
 
 
-def apply_unchecked(world: World, *commands: Command) -> None:
+def apply_unchecked(world: SchedulerWorld, *commands: Command) -> None:
     """Apply an entry without the checks of the invariants, which would walk over 100,000 records."""
     world.machine.apply(world.state.applied_index + 1, Batch(Header(world.now_ms, 0), commands))
 
@@ -368,7 +368,7 @@ def test_tasks_that_no_node_can_run_do_not_slow_down_a_plan() -> None:
 
 def test_a_task_does_not_return_to_a_node_that_has_given_it_back() -> None:
     """The version of that node may be unable to read the task. The node would always have a free slot."""
-    world = World(["n1", "n2"], slots=2)
+    world = SchedulerWorld(["n1", "n2"], slots=2)
     task_id = world.submit()
     world.occupy(task_id, "n1")
     world.end(task_id, AttemptOutcome.NOT_STARTED)
@@ -381,7 +381,7 @@ def test_a_task_does_not_return_to_a_node_that_has_given_it_back() -> None:
 
 
 def test_the_newest_format_that_all_nodes_know_is_used_from_one_entry_on() -> None:
-    world, in_flight = World(["n1", "n2"]), InFlight()
+    world, in_flight = SchedulerWorld(["n1", "n2"]), InFlight()
     view = PlanningView(world.state, in_flight)
     assert plan(view, Observations(format=BASE_FORMAT), world.now_ms) == ()
     wanted = (UseFormat(BASE_FORMAT + 1),)

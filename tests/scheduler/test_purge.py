@@ -8,24 +8,24 @@ from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Purged, Refused, TaskChange, TaskChanged
 from raftd.scheduler.state.values import task_args
-from tests.scheduler.world import World, resubmission, submission
+from tests.scheduler.world import SchedulerWorld, resubmission, submission
 
 S, F, C = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 
 
-def purged(world: World, command: Purge) -> tuple[int, dict[str, str]]:
+def purged(world: SchedulerWorld, command: Purge) -> tuple[int, dict[str, str]]:
     """Return how many records a purge has deleted, and the codes of its refusals by id."""
     reply = world.do(command)
     assert isinstance(reply, Purged), reply
     return reply.count, {name: refusal.code for name, refusal in reply.refused}
 
 
-def kept(world: World) -> list[int]:
+def kept(world: SchedulerWorld) -> list[int]:
     return [task.id for task in world.state.tasks.values()]
 
 
 def test_a_purge_deletes_ended_tasks_and_refuses_the_others() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     done, running, pending, other = (world.submit() for _ in range(4))
     world.run(done)
     world.run(other)
@@ -38,7 +38,7 @@ def test_a_purge_deletes_ended_tasks_and_refuses_the_others() -> None:
 
 
 def test_the_request_id_of_a_purged_task_is_remembered() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     submit = submission("same", TaskSpec("noop"))
     task_id = world.accept(submit).first_task_id
     world.run(task_id)
@@ -47,7 +47,7 @@ def test_the_request_id_of_a_purged_task_is_remembered() -> None:
 
 
 def test_a_job_is_purged_only_when_all_of_its_tasks_have_ended() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     done, going = world.submit_array(3), world.submit_array(2)
     for task_id in (*done.task_ids, going.task_ids[0]):
         world.run(task_id)
@@ -57,7 +57,7 @@ def test_a_job_is_purged_only_when_all_of_its_tasks_have_ended() -> None:
 
 
 def test_a_job_is_deleted_with_its_last_purged_task() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     world.cancel_job(1)
     assert purged(world, Purge((job.task_ids[0],))) == (1, {})
@@ -67,7 +67,7 @@ def test_a_job_is_deleted_with_its_last_purged_task() -> None:
 
 
 def test_a_purge_by_time_deletes_only_the_requested_states() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(5)]
     for task_id, how in zip(tasks, (S, F, C, S, F), strict=True):
         world.later(10)
@@ -84,7 +84,7 @@ def test_a_purge_by_time_deletes_only_the_requested_states() -> None:
 
 def test_a_purge_deletes_a_limited_number_of_tasks_the_oldest_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "MAX_PURGED", 3)
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(5)]
     for task_id in reversed(tasks):
         world.later(1)
@@ -110,12 +110,12 @@ def test_a_purge_deletes_a_limited_number_of_tasks_the_oldest_first(monkeypatch:
     ],
 )
 def test_an_ambiguous_purge_is_refused(command: Purge) -> None:
-    assert World(["n1"]).refused(command) == "invalid_request"
+    assert SchedulerWorld(["n1"]).refused(command) == "invalid_request"
 
 
 @pytest.mark.parametrize("how", [S, F, C])
 def test_a_retry_creates_a_new_task(how: TaskState) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", args=("x",), priority=3, delay_ms=50)
     old = world.accept(submission("a", spec)).first_task_id
     if how is C:
@@ -133,7 +133,7 @@ def test_a_retry_creates_a_new_task(how: TaskState) -> None:
 
 
 def test_a_retry_of_an_array_task_does_not_change_the_job() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), ArraySpec(5, 6)))
     world.run(job.task_ids[1], AttemptOutcome.FAILED)
     again = world.accept(resubmission("b", job.task_ids[1])).first_task_id
@@ -143,7 +143,7 @@ def test_a_retry_of_an_array_task_does_not_change_the_job() -> None:
 
 
 def test_a_repeated_retry_creates_one_task() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     world.run(first)
     world.run(second)
@@ -154,7 +154,7 @@ def test_a_repeated_retry_creates_one_task() -> None:
 
 
 def test_a_retry_of_an_unfinished_or_unknown_task_is_refused() -> None:
-    world = World(["n1"], settings=Settings(max_queue=1))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=1))
     pending = world.submit()
     assert world.refused(resubmission("a", pending)) == "rejected"
     world.occupy(pending)
@@ -167,7 +167,7 @@ def test_a_retry_of_an_unfinished_or_unknown_task_is_refused() -> None:
 
 
 def test_dependents_do_not_wait_for_a_retry() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     world.run(first, AttemptOutcome.FAILED)
     reply = world.do(resubmission("a", first))

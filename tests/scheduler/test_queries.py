@@ -8,11 +8,11 @@ from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.search import Search
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.values import task_args
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 
 def test_the_two_tables() -> None:
-    world = World(["n2", "n1"], slots=2)
+    world = SchedulerWorld(["n2", "n1"], slots=2)
     task_id = world.submit()
     world.occupy(task_id, "n2", 1)
     (row,) = queries.executing(world.state)
@@ -24,7 +24,7 @@ def test_the_two_tables() -> None:
 
 
 def test_counts_follow_the_states() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     a, b, c, d = (world.submit() for _ in range(4))
     world.run(a)
     world.run(b, AttemptOutcome.FAILED)
@@ -40,7 +40,7 @@ def test_counts_follow_the_states() -> None:
 def test_pages_put_together_are_the_whole_list(
     limit: int, states: set[TaskState], of_job: bool, newest_first: bool
 ) -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     world.submit()
     job = world.submit_array(9)
     for _ in range(3):
@@ -80,7 +80,7 @@ def test_pages_put_together_are_the_whole_list(
 def test_pages_of_jobs_put_together_are_the_whole_list(
     limit: int, unfinished_only: bool, newest_first: bool
 ) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     jobs = [world.submit_array(1) for _ in range(5)]
     world.run(jobs[1].task_ids[0])
     found: list[int] = []
@@ -96,7 +96,7 @@ def test_pages_of_jobs_put_together_are_the_whole_list(
 
 
 def test_a_page_examines_a_limited_number_of_records() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     for _ in range(2):
         world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(0, 9_999)))
     rare = world.accept(submission("rare", TaskSpec("noop", name="rare"))).first_task_id
@@ -118,7 +118,7 @@ def test_a_page_examines_a_limited_number_of_records() -> None:
     ids=["many stars", "long arguments"],
 )
 def test_an_expensive_search_examines_fewer_records(spec: TaskSpec, name_pattern: str, text: str) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.accept(submission(world.new_request_id(), spec, ArraySpec(0, 199)))
     page = queries.task_page(world.state, search=Search(name_pattern, text, lambda task: task))
     assert page.tasks == ()
@@ -126,7 +126,7 @@ def test_an_expensive_search_examines_fewer_records(spec: TaskSpec, name_pattern
 
 
 def test_one_page_finds_rare_ends_among_many_tasks() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     last = queries.MAX_SCANNED + 1_000
     world.submit_array(last)
     world.cancel(last)
@@ -136,7 +136,7 @@ def test_one_page_finds_rare_ends_among_many_tasks() -> None:
 
 
 def test_pages_without_matches_are_empty() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     assert queries.task_page(world.state, job_id=5).tasks == ()
     assert queries.task_page(world.state, after=10**9).tasks == ()
     assert world.state.jobs.get(5) is None
@@ -144,7 +144,7 @@ def test_pages_without_matches_are_empty() -> None:
 
 
 def test_the_next_pending_are_in_the_order_in_which_they_are_placed() -> None:
-    world = World(["n1"], slots=1)
+    world = SchedulerWorld(["n1"], slots=1)
     low = world.submit("sleep", priority=-1)
     first, second = world.submit("noop"), world.submit("sleep")
     assert [task.id for task in queries.next_pending(world.state, 2)] == [first, second]
@@ -152,7 +152,7 @@ def test_the_next_pending_are_in_the_order_in_which_they_are_placed() -> None:
 
 
 def test_the_latest_ended_come_first() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(4)]
     for task_id in (tasks[2], tasks[0], tasks[3]):
         world.later(1)
@@ -161,7 +161,7 @@ def test_the_latest_ended_come_first() -> None:
 
 
 def test_an_assignment_contains_the_array_index_in_its_arguments() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     spec = TaskSpec(
         "render-tile", ("{}", "--seed={}{}", "plain"), b"scene", (("A", "1"),), run_timeout_ms=5_000
     )
@@ -183,7 +183,7 @@ def test_an_assignment_contains_the_array_index_in_its_arguments() -> None:
 
 
 def test_an_assignment_says_whether_a_failure_would_be_retried() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     for is_last in (False, True):
         world.occupy(task_id)
@@ -193,6 +193,6 @@ def test_an_assignment_says_whether_a_failure_would_be_retried() -> None:
 
 
 def test_braces_are_not_replaced_without_an_array() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(args=("{}",))
     assert task_args(world.task(task_id)) == ("{}",)

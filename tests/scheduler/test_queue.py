@@ -23,25 +23,25 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Affected, Expired, Refused, TaskChange, TaskChanged
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 P, F = TaskState.PENDING, TaskState.FAILED
 
 
-def patient(world: World, queue_timeout_ms: int = 1_000, delay_ms: int = 0, retries: int = 0) -> int:
+def patient(world: SchedulerWorld, queue_timeout_ms: int = 1_000, delay_ms: int = 0, retries: int = 0) -> int:
     """Submit a task with this queue timeout, and return its id."""
     spec = TaskSpec("noop", queue_timeout_ms=queue_timeout_ms, delay_ms=delay_ms, retries=retries)
     return world.accept(submission(world.new_request_id(), spec)).first_task_id
 
 
 def test_priority_goes_first_and_then_the_order_of_submission() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     low, first, second, high = (world.submit(priority=priority) for priority in (-1, 0, 0, 1))
     assert world.queue() == [high, first, second, low]
 
 
 def test_a_new_priority_moves_a_task_in_the_queue() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, second, third = (world.submit() for _ in range(3))
     assert world.do(SetPriority(5, task_id=third)) == Affected(1, P)
     assert world.do(SetPriority(-5, task_id=first)) == Affected(1, P)
@@ -53,7 +53,7 @@ def test_a_new_priority_moves_a_task_in_the_queue() -> None:
 
 
 def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     waiting = world.submit_after(Dependency(first)).first_task_id
     delayed = patient(world, delay_ms=1_000)
@@ -68,7 +68,7 @@ def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
 
 
 def test_the_new_priority_of_a_running_task_counts_when_it_returns_to_the_queue() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     running, other = world.submit(), world.submit(priority=1)
     world.occupy(running)
     assert world.do(SetPriority(2, task_id=running)) == Affected(1, TaskState.RUNNING)
@@ -78,7 +78,7 @@ def test_the_new_priority_of_a_running_task_counts_when_it_returns_to_the_queue(
 
 
 def test_a_new_priority_of_a_job_applies_to_its_tasks_that_have_not_ended() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     single = world.submit()
     job = world.submit_array(3)
     ended, running, pending = job.task_ids
@@ -91,7 +91,7 @@ def test_a_new_priority_of_a_job_applies_to_its_tasks_that_have_not_ended() -> N
 
 
 def test_the_priority_of_ended_and_unknown_tasks_and_jobs_cannot_change() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     ended, job = world.submit(), world.submit_array(1)
     world.run(ended)
     world.cancel_job(1)
@@ -108,7 +108,7 @@ def test_the_priority_of_ended_and_unknown_tasks_and_jobs_cannot_change() -> Non
 
 
 def test_one_step_of_priority_is_worth_ageing_ms_of_waiting() -> None:
-    world = World(["n1"], settings=Settings(ageing_ms=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=1_000))
     old = world.submit()
     world.later(999)
     younger = world.submit(priority=1)
@@ -120,7 +120,7 @@ def test_one_step_of_priority_is_worth_ageing_ms_of_waiting() -> None:
 
 
 def test_a_task_does_not_starve_behind_tasks_with_higher_priority() -> None:
-    world = World(["n1"], settings=Settings(ageing_ms=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=1_000))
     poor = world.submit(priority=-5)
     for _ in range(11):
         world.submit(priority=5)
@@ -134,7 +134,7 @@ def test_a_task_does_not_starve_behind_tasks_with_higher_priority() -> None:
 
 
 def test_without_ageing_priority_is_strict() -> None:
-    world = World(["n1"], settings=Settings(ageing_ms=0))
+    world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=0))
     old = world.submit()
     world.later(10**12)
     assert world.queue() == [old]
@@ -143,7 +143,7 @@ def test_without_ageing_priority_is_strict() -> None:
 
 
 def test_a_change_of_ageing_sorts_the_queue_again() -> None:
-    world = World(["n1"], settings=Settings(ageing_ms=0))
+    world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=0))
     old = world.submit()
     world.later(5_000)
     young = world.submit(priority=1)
@@ -158,7 +158,7 @@ def test_a_change_of_ageing_sorts_the_queue_again() -> None:
 
 
 def test_extreme_priorities_and_times_are_sorted_correctly() -> None:
-    world = World(["n1"], settings=Settings(ageing_ms=MAX_TIME_MS))
+    world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=MAX_TIME_MS))
     most = 2**31 - 1
     low, middle, high = (world.submit(priority=priority) for priority in (-most, 0, most))
     world.now_ms = MAX_TIME_MS
@@ -168,7 +168,7 @@ def test_extreme_priorities_and_times_are_sorted_correctly() -> None:
 
 
 def test_a_delay_counts_from_the_submission() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", delay_ms=1_000)
     job = world.accept(submission("job", spec, ArraySpec(0, 1)))
     assert [world.task(task_id).not_before_ms for task_id in job.task_ids] == [world.now_ms + 1_000] * 2
@@ -182,7 +182,7 @@ def test_a_delay_counts_from_the_submission() -> None:
 
 
 def test_a_task_fails_if_it_does_not_start_within_its_queue_timeout() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     running = world.submit()
     world.occupy(running)
     task_id = patient(world)
@@ -202,7 +202,7 @@ def test_a_task_fails_if_it_does_not_start_within_its_queue_timeout() -> None:
 
 
 def test_the_queue_timeout_counts_from_the_end_of_the_delay() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = patient(world, delay_ms=500)
     world.later(1_499)
     assert world.refused(Expire(task_id)) == "rejected"
@@ -211,7 +211,7 @@ def test_the_queue_timeout_counts_from_the_end_of_the_delay() -> None:
 
 
 def test_a_task_is_either_placed_or_expired() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     late = patient(world)
     world.later(1_000)
     assert world.plan() == (Expire(late),)
@@ -226,7 +226,7 @@ def test_a_task_is_either_placed_or_expired() -> None:
 
 
 def test_the_queue_timeout_does_not_apply_after_the_first_start() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = patient(world, retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
     world.later(100_000)
@@ -237,7 +237,7 @@ def test_the_queue_timeout_does_not_apply_after_the_first_start() -> None:
 
 
 def test_attempts_that_are_not_in_the_record_any_more_count_as_starts() -> None:
-    world = World(["n1"], settings=Settings(max_attempts_kept=2))
+    world = SchedulerWorld(["n1"], settings=Settings(max_attempts_kept=2))
     head, task_id = world.submit(), patient(world, retries=9)
     world.run(task_id, AttemptOutcome.FAILED)
     world.occupy(head)
@@ -251,7 +251,7 @@ def test_attempts_that_are_not_in_the_record_any_more_count_as_starts() -> None:
 
 
 def test_a_withdrawn_reservation_does_not_count_as_a_start() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     head, task_id = world.submit(), patient(world)
     world.occupy(head)
     world.later(900)
@@ -266,7 +266,7 @@ def test_a_withdrawn_reservation_does_not_count_as_a_start() -> None:
 
 
 def test_a_reservation_on_a_lost_node_does_not_count_as_a_start() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     head, task_id = world.submit(), patient(world)
     world.occupy(head)
     assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, reserve=True)), Refused)
@@ -276,7 +276,7 @@ def test_a_reservation_on_a_lost_node_does_not_count_as_a_start() -> None:
 
 
 def test_an_expired_task_counts_as_a_failure_of_its_job() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
     job = world.accept(submission("job", spec, ArraySpec(0, 2, max_failures=1)))
     world.later(1_000)
@@ -288,7 +288,7 @@ def test_an_expired_task_counts_as_a_failure_of_its_job() -> None:
 
 @pytest.mark.parametrize("task_id", [1, 2, 3, 77])
 def test_only_pending_tasks_with_a_queue_timeout_expire(task_id: int) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.submit()
     patient(world)
     patient(world)
@@ -299,7 +299,7 @@ def test_only_pending_tasks_with_a_queue_timeout_expire(task_id: int) -> None:
 
 
 def test_reserved_tasks_are_counted_as_pending() -> None:
-    world = World(["n1"], settings=Settings(max_queue=3))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=3))
     job = world.submit_array(3)
     world.occupy(job.task_ids[0])
     assert not isinstance(world.do(Occupy(job.task_ids[1], "n1", 1, 0, reserve=True)), Refused)

@@ -14,7 +14,7 @@ from raftd.scheduler.state.model import (
     StopReason,
     TaskState,
 )
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 from tests.support import EFFORT
 
 BINPACK = Settings(placement=Placement.BINPACK)
@@ -32,7 +32,7 @@ def places(commands: tuple[Command, ...]) -> list[tuple[int, str, tuple[int, ...
 
 
 def test_a_task_runs_only_on_nodes_with_all_required_labels() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", slots=4)
     world.register("n2", slots=4, labels=(("gpu", "a100"),))
     world.register("n3", slots=4, labels=(("gpu", "a100"), ("zone", "b")))
@@ -45,7 +45,7 @@ def test_a_task_runs_only_on_nodes_with_all_required_labels() -> None:
 
 
 def test_tasks_with_unknown_labels_do_not_block_others() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     world.submit(require=(("gpu", "a100"),), priority=9)
     world.submit(slots=3, priority=8)
     plain = [world.submit(), world.submit()]
@@ -53,7 +53,7 @@ def test_tasks_with_unknown_labels_do_not_block_others() -> None:
 
 
 def test_tasks_with_required_labels_are_spread_too() -> None:
-    world = World()
+    world = SchedulerWorld()
     for name in ("n1", "n2"):
         world.register(name, slots=2, labels=(("zone", "a"),))
     world.register("n3", slots=9)
@@ -66,7 +66,7 @@ def test_tasks_with_required_labels_are_spread_too() -> None:
 
 
 def test_binpack_fills_one_node_before_the_next() -> None:
-    world = World(["n1", "n2", "n3"], slots=2, settings=BINPACK)
+    world = SchedulerWorld(["n1", "n2", "n3"], slots=2, settings=BINPACK)
     for _ in range(5):
         world.submit()
     nodes = [node for _, node, _ in places(world.plan())]
@@ -74,7 +74,7 @@ def test_binpack_fills_one_node_before_the_next() -> None:
 
 
 def test_binpack_includes_commands_in_flight() -> None:
-    world = World(["n1", "n2", "n3"], slots=3, settings=BINPACK)
+    world = SchedulerWorld(["n1", "n2", "n3"], slots=3, settings=BINPACK)
     in_flight = InFlight()
     world.submit()
     world.submit("sleep")
@@ -85,7 +85,7 @@ def test_binpack_includes_commands_in_flight() -> None:
 
 
 def test_binpack_counts_tasks_of_all_kinds() -> None:
-    world = World(["n1", "n2", "n3"], slots=4, settings=BINPACK)
+    world = SchedulerWorld(["n1", "n2", "n3"], slots=4, settings=BINPACK)
     world.occupy(world.submit(), "n2")
     world.submit("sleep")
     world.submit("noop", require=())
@@ -93,7 +93,7 @@ def test_binpack_counts_tasks_of_all_kinds() -> None:
 
 
 def test_a_new_placement_policy_applies_to_the_next_plan() -> None:
-    world = World(["n1", "n2"], slots=2)
+    world = SchedulerWorld(["n1", "n2"], slots=2)
     world.occupy(world.submit(), "n1")
     world.submit()
     assert places(world.plan())[0][1] == "n2"
@@ -105,7 +105,7 @@ def test_a_new_placement_policy_applies_to_the_next_plan() -> None:
 
 
 def test_a_task_gets_all_its_slots_on_one_node() -> None:
-    world = World(["n1", "n2"], slots=2)
+    world = SchedulerWorld(["n1", "n2"], slots=2)
     world.register("n3", slots=4)
     world.occupy(world.submit(), "n3", 1)
     big = world.submit(slots=3)
@@ -113,7 +113,7 @@ def test_a_task_gets_all_its_slots_on_one_node() -> None:
 
 
 def test_slots_are_held_back_for_a_task_that_needs_several() -> None:
-    world = World(["n1", "n2"], slots=2)
+    world = SchedulerWorld(["n1", "n2"], slots=2)
     first = [world.submit() for _ in range(4)]
     world.place()
     big = world.submit(slots=2)
@@ -129,7 +129,7 @@ def test_slots_are_held_back_for_a_task_that_needs_several() -> None:
 
 
 def test_earlier_tasks_are_placed_on_slots_that_are_held_back() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     running = world.submit()
     world.occupy(running)
     world.submit(slots=2)
@@ -138,7 +138,7 @@ def test_earlier_tasks_are_placed_on_slots_that_are_held_back() -> None:
 
 
 def test_no_slots_are_held_back_on_an_unsuitable_node() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     world.register("n2", slots=4, kinds=("sleep",))
     world.register("n3", slots=4)
     world.set_eligibility("n3", Eligibility.CORDONED)
@@ -156,7 +156,7 @@ def test_a_task_that_needs_a_whole_node_does_not_starve(
     nodes: int, slots: int, before: int, placement: Placement
 ) -> None:
     names = [f"n{number}" for number in range(1, nodes + 1)]
-    world = World(names, slots=slots, settings=Settings(placement=placement))
+    world = SchedulerWorld(names, slots=slots, settings=Settings(placement=placement))
     total = nodes * slots
     for _ in range(total + before):
         world.submit()
@@ -176,7 +176,7 @@ def test_a_task_that_needs_a_whole_node_does_not_starve(
 
 
 def test_tasks_on_a_draining_node_move_at_the_deadline() -> None:
-    world = World(["n1", "n2"], slots=2)
+    world = SchedulerWorld(["n1", "n2"], slots=2)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
     deadline_ms = world.now_ms + 5_000
@@ -199,7 +199,7 @@ def test_tasks_on_a_draining_node_move_at_the_deadline() -> None:
 
 
 def test_a_drain_without_a_deadline_and_a_cordon_wait_for_ever() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     for node, eligibility in (("n1", Eligibility.DRAINING), ("n2", Eligibility.CORDONED)):
         world.occupy(world.submit(), node)
         world.set_eligibility(node, eligibility)
@@ -209,7 +209,7 @@ def test_a_drain_without_a_deadline_and_a_cordon_wait_for_ever() -> None:
 
 
 def test_a_drain_does_not_stop_an_attempt_twice() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.cancel(task_id)
@@ -220,7 +220,7 @@ def test_a_drain_does_not_stop_an_attempt_twice() -> None:
 
 
 def test_a_drained_node_stays_drained() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms + 5_000)

@@ -24,12 +24,12 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     Vacated,
 )
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 
-def world_with_line(length: int = 3, reserve_depth: int = 8) -> tuple[World, list[int]]:
+def world_with_line(length: int = 3, reserve_depth: int = 8) -> tuple[SchedulerWorld, list[int]]:
     """Return a world with one slot, a running task, and further tasks that are reserved on the slot."""
-    world = World(["n1"], settings=Settings(reserve_depth=reserve_depth))
+    world = SchedulerWorld(["n1"], settings=Settings(reserve_depth=reserve_depth))
     tasks = [world.submit() for _ in range(length)]
     world.occupy(tasks[0])
     for task_id in tasks[1:]:
@@ -37,11 +37,11 @@ def world_with_line(length: int = 3, reserve_depth: int = 8) -> tuple[World, lis
     return world, tasks
 
 
-def changes(world: World) -> list[tuple[int, TaskChange]]:
+def changes(world: SchedulerWorld) -> list[tuple[int, TaskChange]]:
     return [(effect.task.id, effect.change) for effect in world.caused(TaskChanged)]
 
 
-def costs(world: World, task_id: int) -> tuple[int, int, int]:
+def costs(world: SchedulerWorld, task_id: int) -> tuple[int, int, int]:
     task = world.task(task_id)
     return task.failures, task.crashes, task.returns
 
@@ -122,7 +122,7 @@ def test_the_number_of_reservations_on_a_slot_is_limited() -> None:
 
 
 def test_a_reservation_on_a_free_slot_starts_at_once() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.reserve(task_id)
     assert world.executing() == {("n1", 0): task_id}
@@ -130,7 +130,7 @@ def test_a_reservation_on_a_free_slot_starts_at_once() -> None:
 
 
 def test_the_assignments_of_a_node_include_reserved_tasks_in_order() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     tasks = [world.submit() for _ in range(5)]
     world.occupy(tasks[0], slot=1)
     world.occupy(tasks[1], slot=0)
@@ -161,7 +161,7 @@ def test_a_cancelled_reserved_attempt_is_asked_to_stop() -> None:
 
 
 def test_stopping_a_job_stops_its_reserved_tasks() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(4, max_failures=1)
     first, second, third, _ = job.task_ids
     world.occupy(first)
@@ -205,7 +205,7 @@ def test_a_withdrawn_attempt_that_had_started_ends_normally() -> None:
 
 
 def test_a_running_attempt_cannot_be_withdrawn() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     head, second = world.submit(), world.submit(run_timeout_ms=500)
     world.occupy(head)
     world.reserve(second)
@@ -223,7 +223,7 @@ def test_a_running_attempt_cannot_be_withdrawn() -> None:
 
 
 def test_the_run_timeout_does_not_count_while_a_task_is_reserved() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     head, second = world.submit(), world.submit(run_timeout_ms=500)
     world.occupy(head)
     world.reserve(second)
@@ -261,7 +261,7 @@ def test_the_loss_of_a_node_is_a_crash_only_for_the_running_task(how: str) -> No
 
 
 def test_a_new_task_can_be_placed_in_the_entry_of_its_submission() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     replies = world.apply(
         submission("a", TaskSpec("noop")),
         submission("b", TaskSpec("render-tile"), ArraySpec(0, 2)),
@@ -293,7 +293,7 @@ def test_a_new_task_can_be_placed_in_the_entry_of_its_submission() -> None:
     ],
 )
 def test_occupy_new_is_refused_without_a_matching_new_task(command: OccupyNew) -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     world.lose("n2")
     known = submission("known", TaskSpec("noop"))
     world.accept(known)
@@ -310,7 +310,7 @@ def test_occupy_new_is_refused_without_a_matching_new_task(command: OccupyNew) -
 
 
 def test_tasks_that_need_several_slots_have_no_reservations() -> None:
-    world = World(["n1"], slots=3)
+    world = SchedulerWorld(["n1"], slots=3)
     wide, single = world.submit(slots=2), world.submit()
     world.occupy(single, "n1", 2)
     assert world.refused(Occupy(wide, "n1", 1, 1, (2,), reserve=True)) == "rejected"

@@ -24,13 +24,13 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Effect, Refused
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 
 class Leader:
-    """The leader's planner for one `World`. It learns run times from the applied entries."""
+    """The leader's planner for one `SchedulerWorld`. It learns run times from the applied entries."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SchedulerWorld) -> None:
         self.world = world
         self.in_flight = InFlight()
         self.lines = ReservableSlots(world.state.nodes)
@@ -91,8 +91,8 @@ def reserved(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
     ]
 
 
-def leading(*names: str, slots: int = 1, reserve_depth: int = 4) -> tuple[World, Leader]:
-    world = World(names or ("n1",), slots=slots, settings=Settings(reserve_depth=reserve_depth))
+def leading(*names: str, slots: int = 1, reserve_depth: int = 4) -> tuple[SchedulerWorld, Leader]:
+    world = SchedulerWorld(names or ("n1",), slots=slots, settings=Settings(reserve_depth=reserve_depth))
     return world, Leader(world)
 
 
@@ -140,7 +140,7 @@ def test_long_tasks_are_not_reserved_and_have_no_reservations() -> None:
 
 
 def test_the_run_time_estimate_rises_fast_and_falls_slowly() -> None:
-    times, world = RunTimes(), World(["n1"])
+    times, world = RunTimes(), SchedulerWorld(["n1"])
     history = []
     for run_ms in (1, 1, 1_600, 1, 1, *(1,) * 20):
         task_id = world.submit()
@@ -154,7 +154,7 @@ def test_the_run_time_estimate_rises_fast_and_falls_slowly() -> None:
 
 
 def test_attempts_that_did_not_run_do_not_change_the_estimate() -> None:
-    times, world = RunTimes(), World(["n1"])
+    times, world = RunTimes(), SchedulerWorld(["n1"])
     task_id = world.submit()
     for outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.CRASHED, AttemptOutcome.LOST):
         world.later(100_000)

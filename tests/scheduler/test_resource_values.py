@@ -8,7 +8,7 @@ from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import Needs, TaskSpec
 from raftd.scheduler.state.replies import Refused
 from raftd.scheduler.state.resources import MAX_MEMORY_MIB, format_memory, parse_memory_mib, rounded_up
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 
 @pytest.mark.parametrize(
@@ -38,12 +38,12 @@ def test_rounding_leaves_few_sizes() -> None:
     ],
 )  # fmt: skip
 def test_the_state_machine_refuses_wrong_needs(needs: Needs) -> None:
-    assert isinstance(World(["n1"]).do(submission("r", TaskSpec("noop", needs=needs))), Refused)
+    assert isinstance(SchedulerWorld(["n1"]).do(submission("r", TaskSpec("noop", needs=needs))), Refused)
 
 
 @pytest.mark.parametrize(
     "label", [("mem", "lots"), ("mem", "8"), ("gpus", "yes"), ("gpus", "0,0"), ("gpus", "0,")]
 )
 def test_the_state_machine_refuses_wrong_labels(label: tuple[str, str]) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     assert isinstance(world.do(SetLabels("n1", (label,))), Refused)

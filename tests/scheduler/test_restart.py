@@ -14,7 +14,7 @@ from raftd.scheduler.state.commands import Batch, Header
 from raftd.scheduler.state.model import ArraySpec, Parameter, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from tests.scheduler import invariants
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 from tests.support import calls_of
 
 
@@ -28,7 +28,7 @@ def snapshot_of(state: State) -> list[bytes]:
 
 
 def test_tasks_that_differ_in_any_way_get_the_same_indexes_as_before() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     parameters = (Parameter("", tuple("x" * size for size in range(300))),)
     world.accept(submission("a", TaskSpec("noop", client="c"), ArraySpec(0, 299, parameters=parameters)))
     world.accept(submission("b", TaskSpec("noop", queue_timeout_ms=9), ArraySpec(0, 9, max_running=4)))
@@ -45,7 +45,7 @@ def test_tasks_that_differ_in_any_way_get_the_same_indexes_as_before() -> None:
 
 def test_tasks_that_an_earlier_version_has_encoded_are_encoded_again() -> None:
     """Otherwise this node would have other bytes than one that has read the log, and report a different state."""
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     for _ in range(3):
         world.submit_array(3)
 
@@ -59,7 +59,7 @@ def test_tasks_that_an_earlier_version_has_encoded_are_encoded_again() -> None:
 
 
 def test_a_task_of_an_array_needs_few_calls_both_from_the_log_and_from_a_snapshot() -> None:
-    world, count = World(["n1"]), 2_000
+    world, count = SchedulerWorld(["n1"]), 2_000
 
     def apply_arrays() -> None:
         for number in range(4):

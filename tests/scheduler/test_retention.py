@@ -4,15 +4,15 @@ from typing import Any
 
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Settings, TaskSpec
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 
-def kept(world: World) -> list[int]:
+def kept(world: SchedulerWorld) -> list[int]:
     return [task.id for task in world.state.tasks.values()]
 
 
 def test_the_oldest_ended_tasks_are_deleted_when_there_are_too_many() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=2))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=2))
     tasks = [world.submit() for _ in range(4)]
     for task_id in (tasks[1], tasks[0], tasks[2]):
         world.later(1)
@@ -21,7 +21,7 @@ def test_the_oldest_ended_tasks_are_deleted_when_there_are_too_many() -> None:
 
 
 def test_old_ended_tasks_are_deleted() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept_ms=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept_ms=1_000))
     old, running, pending = world.submit(), world.submit(), world.submit()
     world.run(old)
     world.occupy(running)
@@ -34,7 +34,7 @@ def test_old_ended_tasks_are_deleted() -> None:
 
 
 def test_an_entry_deletes_only_a_few_records() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept_ms=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept_ms=1_000))
     job = world.accept(submission("job", TaskSpec("noop"), ArraySpec(0, 499)))
     world.do(Cancel(job_id=job.job_id))
     world.later(10_000)
@@ -49,7 +49,7 @@ def test_an_entry_deletes_only_a_few_records() -> None:
 
 
 def test_the_number_of_ended_tasks_stays_at_the_limit() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
     for _ in range(10):
         job = world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(0, 99)))
         world.do(Cancel(job_id=job.job_id))
@@ -59,7 +59,7 @@ def test_the_number_of_ended_tasks_stays_at_the_limit() -> None:
 
 
 def test_a_job_is_deleted_with_its_last_task() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=1))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=1))
     job = world.submit_array(3)
     assert job.job_id is not None
     for task_id in job.task_ids:
@@ -73,7 +73,7 @@ def test_a_job_is_deleted_with_its_last_task() -> None:
 
 def test_request_ids_are_remembered_longer_than_their_tasks() -> None:
     settings = Settings(tasks_kept_ms=1_000, request_retention_ms=5_000)
-    world = World(["n1"], settings=settings)
+    world = SchedulerWorld(["n1"], settings=settings)
     world.run(world.submit(request_id="a"))
     world.later(1_001)
     world.apply()
@@ -84,7 +84,7 @@ def test_request_ids_are_remembered_longer_than_their_tasks() -> None:
     assert world.state.requests.get("a") is None
 
 
-def cancelled(world: World, owner: str, count: int = 1, **fields: Any) -> list[int]:
+def cancelled(world: SchedulerWorld, owner: str, count: int = 1, **fields: Any) -> list[int]:
     """Submit an array, cancel it, and return the ids of its tasks."""
     world.later(1)
     spec = TaskSpec("noop", owner=owner, **fields)
@@ -94,28 +94,28 @@ def cancelled(world: World, owner: str, count: int = 1, **fields: Any) -> list[i
 
 
 def test_only_your_own_tasks_push_out_yours() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=5))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=5))
     of_anna = cancelled(world, "anna", 3)
     of_sam = [cancelled(world, "sam", 5) for _ in range(3)]
     assert kept(world) == of_anna + of_sam[-1]
 
 
 def test_above_the_limit_in_bytes_the_owner_with_the_most_loses_the_oldest_tasks() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     of_anna = cancelled(world, "anna", args=("x" * 30_000,))
     of_sam = [cancelled(world, "sam", args=("x" * 20_000,)) for _ in range(9)]
     assert kept(world) == [*of_anna, *of_sam[-3], *of_sam[-2], *of_sam[-1]]
 
 
 def test_a_tie_in_bytes_goes_by_name() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     of_ben = cancelled(world, "ben", args=("x" * 60_000,))
     cancelled(world, "ada", args=("x" * 60_000,))
     assert kept(world) == of_ben
 
 
 def test_results_count_towards_the_limit_in_bytes() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=10_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=10_000))
     tasks = world.submit_array(5).task_ids
     for task_id in tasks:
         world.occupy(task_id)
@@ -124,7 +124,7 @@ def test_results_count_towards_the_limit_in_bytes() -> None:
 
 
 def test_one_large_task_makes_room_for_itself_at_once() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=70_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=70_000))
     cancelled(world, "sam", 500)
     large = cancelled(world, "sam", args=("x" * 60_000,))
     assert world.state.indexes.ended_sizes.size_bytes <= 70_000
@@ -132,7 +132,7 @@ def test_one_large_task_makes_room_for_itself_at_once() -> None:
 
 
 def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
-    world = World(["n1"], settings=Settings(max_array=1, max_queue_memory_bytes=100_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_array=1, max_queue_memory_bytes=100_000))
     array = ArraySpec.each([f"{number:0100}" for number in range(600)])
     for job_id in (1, 2):
         world.accept(submission(world.new_request_id(), TaskSpec("noop"), array))
@@ -141,7 +141,7 @@ def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
 
 
 def test_the_files_that_a_job_keeps_of_deleted_tasks_count_too() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
     job = world.submit_array(2)
     world.submit_after(Dependency(job.job_id or 0, True))
     first, last = job.task_ids
@@ -155,7 +155,7 @@ def test_the_files_that_a_job_keeps_of_deleted_tasks_count_too() -> None:
 
 
 def test_very_many_short_arguments_count_with_their_size_in_memory() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     args = ("ab",) * 1_000
     first = world.submit(args=args)
     assert world.refused(submission("second", TaskSpec("noop", args=args))) == "queue_full"

@@ -24,7 +24,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Accepted, Refused, Vacated
-from tests.scheduler.world import World, graph, job_resubmission, resubmission, submission
+from tests.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 from tests.support import EFFORT
 
 P, S, F, C = TaskState.PENDING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
@@ -34,7 +34,7 @@ def digest(number: int) -> str:
     return f"{number:064x}"
 
 
-def returning(world: World, task_id: int, *names: str, first: int | None = None) -> None:
+def returning(world: SchedulerWorld, task_id: int, *names: str, first: int | None = None) -> None:
     """Run a task that returns files. The digests are the numbers from ``first`` on; by default, from the task id on."""
     refs = [BlobRef(digest((task_id if first is None else first) + at), 7) for at in range(len(names))]
     for ref in refs:
@@ -45,7 +45,7 @@ def returning(world: World, task_id: int, *names: str, first: int | None = None)
 
 
 def submit(
-    world: World,
+    world: SchedulerWorld,
     *inputs: str,
     indexes: Iterable[int] = (),
     after: tuple[Dependency, ...] = (),
@@ -57,7 +57,7 @@ def submit(
     return world.accept(submission(world.new_request_id(), wanted, array, after))
 
 
-def files(world: World, task_id: int) -> dict[str, int]:
+def files(world: SchedulerWorld, task_id: int) -> dict[str, int]:
     """Return the files that a pending task will get, as numbers of their blobs."""
     world.occupy(task_id)
     found = {name: int(one, 16) for name, one in assignment(world.task(task_id)).files.items()}
@@ -65,13 +65,13 @@ def files(world: World, task_id: int) -> dict[str, int]:
     return found
 
 
-def reloaded(world: World) -> None:
+def reloaded(world: SchedulerWorld) -> None:
     """Replace the state by one that was decoded from a snapshot of it."""
     world.machine = StateMachine(decode_snapshot([*encode_snapshot(world.state.freeze())]))
 
 
 def test_a_task_waits_for_its_file_and_gets_it() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     second = submit(world, f"t{first}:model.bin").first_task_id
     assert world.queue() == [first]
@@ -84,7 +84,7 @@ def test_a_task_waits_for_its_file_and_gets_it() -> None:
 
 
 def test_a_task_gets_a_file_that_exists_already() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     returning(world, first, "model.bin")
     second = submit(world, f"t{first}:model.bin").first_task_id
@@ -94,7 +94,7 @@ def test_a_task_gets_a_file_that_exists_already() -> None:
 
 @pytest.mark.parametrize("outcome", ["fails", "is cancelled"])
 def test_a_task_is_cancelled_if_the_earlier_task_does_not_succeed(outcome: str) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     second = submit(world, f"t{first}:a", after=(Dependency(first, condition=Condition.ANY),)).first_task_id
     if outcome == "fails":
@@ -109,7 +109,7 @@ def test_a_task_is_cancelled_if_the_earlier_task_does_not_succeed(outcome: str) 
 
 
 def test_a_missing_file_fails_the_task_and_the_reason_names_the_others() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     array = submit(world, f"t{first}:modle.bin", indexes=range(2))
     returning(world, first, "model.bin", "log.txt")
@@ -127,7 +127,7 @@ def test_a_missing_file_fails_the_task_and_the_reason_names_the_others() -> None
 
 
 def test_a_task_is_refused_if_its_file_will_never_exist() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.register("n2", kinds=("noop", "shell"))
     first = world.submit()
     returning(world, first, "a-1", "a-2")
@@ -143,7 +143,7 @@ def test_a_task_is_refused_if_its_file_will_never_exist() -> None:
 
 
 def test_a_pattern_takes_the_files_of_all_tasks_of_a_job() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     later = submit(world, f"j{job.job_id}:part-*.csv").first_task_id
     returning(world, job.task_ids[0], "part-0.csv", "log")
@@ -153,7 +153,7 @@ def test_a_pattern_takes_the_files_of_all_tasks_of_a_job() -> None:
 
 
 def test_files_with_the_same_name_are_in_directories() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job, other = world.submit_array(2), world.submit_array(1)
     for task_id in (*job.task_ids, *other.task_ids):
         returning(world, task_id, "out.csv")
@@ -173,7 +173,7 @@ def test_files_with_the_same_name_are_in_directories() -> None:
 
 
 def test_in_an_array_each_task_gets_the_file_with_its_index() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     later = submit(world, f"j{job.job_id}:part-{{}}.csv", indexes=range(2))
     same_name = submit(world, f"j{job.job_id}:{{}}/out.csv", indexes=range(2))
@@ -199,14 +199,14 @@ def test_in_an_array_each_task_gets_the_file_with_its_index() -> None:
     ],
 )
 def test_a_file_in_a_returned_directory_brings_the_whole_directory(returned: str, wanted: str) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     returning(world, first, returned)
     assert files(world, submit(world, f"t{first}:{wanted}").first_task_id) == {returned: first}
 
 
 def test_directories_with_the_same_name_are_in_directories() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     for task_id in job.task_ids:
         returning(world, task_id, "./")
@@ -217,7 +217,7 @@ def test_directories_with_the_same_name_are_in_directories() -> None:
 
 
 def test_a_waiting_task_keeps_its_files_when_the_earlier_task_is_deleted() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first, other = world.submit(), world.submit()
     second = submit(world, f"t{first}:a", after=(Dependency(other),)).first_task_id
     returning(world, first, "a")
@@ -234,7 +234,7 @@ def test_a_waiting_task_keeps_its_files_when_the_earlier_task_is_deleted() -> No
 
 @pytest.mark.parametrize("how", ["purge", "retention"])
 def test_the_files_of_a_job_are_kept_until_it_has_ended(how: str) -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=100 if how == "purge" else 0))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=100 if how == "purge" else 0))
     job = world.submit_array(3)
     later = submit(world, f"j{job.job_id}:*").first_task_id
     for task_id in job.task_ids[:2]:
@@ -250,7 +250,7 @@ def test_the_files_of_a_job_are_kept_until_it_has_ended(how: str) -> None:
 
 
 def test_the_files_of_a_job_are_not_kept_if_no_task_waits_for_them_any_more() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(3)
     later = submit(world, f"j{job.job_id}:*").first_task_id
     first, second, third = job.task_ids
@@ -263,13 +263,13 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_waits_for_them_any_more() ->
     assert world.state.blob(digest(first)) is None
 
 
-def kept_files(world: World, job_id: int | None) -> int:
+def kept_files(world: SchedulerWorld, job_id: int | None) -> int:
     """Return how many files are kept for a job although the records of their tasks were deleted."""
     return len(world.state.jobs[job_id or 0].returned)
 
 
 def test_the_files_of_a_job_are_not_kept_for_its_own_tasks() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
     array = ArraySpec(0, 4, max_running=1)
     job = world.accept(submission("r", TaskSpec("noop"), array))
     for task_id in job.task_ids[:3]:
@@ -282,7 +282,7 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_may_get_them(
     limit: str, kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retention, limit, 1)
-    world = World(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
     job = world.submit_array(6)
     world.submit_after(Dependency(job.job_id or 0, job=True))
     for task_id in job.task_ids[:4]:
@@ -291,7 +291,7 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_may_get_them(
 
 
 def test_a_task_with_inputs_can_be_retried() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     second = submit(world, f"t{first}:a", retries=1).first_task_id
     returning(world, first, "a")
@@ -308,7 +308,7 @@ def test_a_task_with_inputs_can_be_retried() -> None:
 
 
 def test_a_retried_task_waits_for_an_earlier_task_that_still_runs() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     array = submit(world, f"t{first}:a", indexes=range(2))
     assert array.job_id is not None
@@ -321,7 +321,7 @@ def test_a_retried_task_waits_for_an_earlier_task_that_still_runs() -> None:
 
 
 def test_the_tasks_of_a_graph_get_files_of_each_other() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     before = world.submit()
     returning(world, before, "config")
     first, second = (
@@ -336,7 +336,7 @@ def test_the_tasks_of_a_graph_get_files_of_each_other() -> None:
 
 
 def test_a_graph_is_refused_if_one_of_its_files_will_never_exist() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", kinds=("shell",))
     later = GraphTask(TaskSpec("shell", inputs=("#0:a",)))
     reply = world.do(graph("g", GraphTask(TaskSpec("shell")), later))
@@ -348,7 +348,7 @@ def test_a_graph_is_refused_if_one_of_its_files_will_never_exist() -> None:
 
 
 def test_a_graph_whose_files_form_a_cycle_is_refused() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = GraphTask(TaskSpec("noop", inputs=("#1:b",)))
     second = GraphTask(TaskSpec("noop"), (GraphEdge(0),))
     assert world.refused(graph("g", first, second)) == "invalid_request"
@@ -357,13 +357,13 @@ def test_a_graph_whose_files_form_a_cycle_is_refused() -> None:
 
 @pytest.mark.parametrize("text", ["model.bin", "t1:", "x1:a", "t1.bin", "#0:a", "t-1:a", "t1" * 20])
 def test_an_input_that_names_no_task_is_refused(text: str) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.submit()
     assert world.refused(submission("r", TaskSpec("noop", inputs=(text,)))) == "invalid_request"
 
 
 def test_inputs_from_unknown_tasks_and_incomplete_jobs_are_refused() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     assert world.refused(submission("r", TaskSpec("noop", inputs=("t7:a",)))) == "task_not_found"
     job = world.submit_array(2)
     returning(world, job.task_ids[0], "a")
@@ -374,7 +374,7 @@ def test_inputs_from_unknown_tasks_and_incomplete_jobs_are_refused() -> None:
 
 def test_too_many_files_fail_the_task(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(returned_files, "MAX_RECEIVED", 1)
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     task_id = submit(world, f"t{first}:*").first_task_id
     returning(world, first, "a", "b")
@@ -386,7 +386,7 @@ def test_the_number_of_files_that_later_tasks_get_together_is_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(returned_files, "MAX_GIVEN", 3)
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     later = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("*", "?", "[ab]")]
     returning(world, first, "a", "b")
@@ -404,7 +404,7 @@ def test_equal_tasks_get_the_same_files_after_a_snapshot(
 ) -> None:
     monkeypatch.setattr(returned_files, limit, 3)
     for has_restarted in (False, True):
-        world = World(["n1"])
+        world = SchedulerWorld(["n1"])
         first = world.submit()
         later = world.accept(graph("g", *[GraphTask(TaskSpec("noop", inputs=(f"t{first}:*",)))] * 3))
         if has_restarted:
@@ -415,7 +415,7 @@ def test_equal_tasks_get_the_same_files_after_a_snapshot(
 
 def test_the_names_of_the_files_of_a_task_must_fit_into_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(returned_files, "MAX_RECEIVED_BYTES", 1_000)
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     later = submit(world, f"t{first}:*").first_task_id
     returning(world, first, "\U0001f600" * 250)
@@ -424,7 +424,7 @@ def test_the_names_of_the_files_of_a_task_must_fit_into_a_message(monkeypatch: p
 
 
 def test_files_of_earlier_tasks_count_as_inputs_in_memory() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=500))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=500))
     first = world.submit()
     later = submit(world, f"t{first}:*").first_task_id
     returning(world, first, *"abcdefgh")
@@ -443,7 +443,7 @@ class Pipelines:
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
-        self.world = World(["n1"], slots=4, settings=Settings(tasks_kept=6, blob_retention_ms=5))
+        self.world = SchedulerWorld(["n1"], slots=4, settings=Settings(tasks_kept=6, blob_retention_ms=5))
         self.wanted: dict[int, set[int]] = {}
         """For each task that takes files, the ids of the tasks that return them."""
         self.checked_count = 0
@@ -517,7 +517,7 @@ def test_the_random_pipelines_pass_files_on() -> None:
     ids=["directories", "brackets", "ranges"],
 )
 def test_a_slow_pattern_fails_its_tasks_and_does_not_stall_the_nodes(pattern: str, reason: str) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     second = submit(world, f"t{first}:{pattern}", indexes=[0]).first_task_id
     returning(world, first, "a")
@@ -526,7 +526,7 @@ def test_a_slow_pattern_fails_its_tasks_and_does_not_stall_the_nodes(pattern: st
 
 def test_the_patterns_of_all_waiting_tasks_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(returned_files, "MAX_SEARCHED_CHARS", 10)
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit()
     tasks = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("mod*", "mode*", "m*")]
     returning(world, first, "model")

@@ -7,7 +7,7 @@ from raftd.scheduler.rules.settings import LIMITS
 from raftd.scheduler.state.commands import SetSettings
 from raftd.scheduler.state.model import Placement, Settings, TaskSpec
 from raftd.scheduler.state.replies import Refused, SettingsSet
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 
 def test_every_default_is_within_the_limits_of_its_setting() -> None:
@@ -18,7 +18,7 @@ def test_every_default_is_within_the_limits_of_its_setting() -> None:
 
 
 def test_settings_change_together() -> None:
-    world = World()
+    world = SchedulerWorld()
     assert world.do(SetSettings((("max_queue", 3), ("placement", 2)))) == SettingsSet()
     settings = world.state.settings
     assert (settings.max_queue, settings.placement) == (3, Placement.BINPACK)
@@ -26,14 +26,14 @@ def test_settings_change_together() -> None:
 
 
 def test_one_invalid_change_refuses_all_changes() -> None:
-    world = World()
+    world = SchedulerWorld()
     for bad in (("no_such_setting", 1), ("max_queue", 0), ("max_queue", 5), ("placement", 3)):
         assert world.refused(SetSettings((("max_queue", 9), bad))) == "invalid_request"
 
 
 @pytest.mark.parametrize("name", list(LIMITS))
 def test_a_value_outside_of_the_limits_is_refused(name: str) -> None:
-    world = World()
+    world = SchedulerWorld()
     limits = LIMITS[name]
     for value in (limits.least - 1, limits.most + 1, 2**64 - 1):
         reply = world.do(SetSettings(((name, value),)))
@@ -43,19 +43,19 @@ def test_a_value_outside_of_the_limits_is_refused(name: str) -> None:
 
 
 def test_lease_ms_can_only_be_raised() -> None:
-    world = World()
+    world = SchedulerWorld()
     assert world.do(SetSettings((("lease_ms", 12_000),))) == SettingsSet()
     assert world.refused(SetSettings((("lease_ms", 6_000),))) == "rejected"
 
 
 def test_request_retention_ms_can_only_be_lowered() -> None:
-    world = World()
+    world = SchedulerWorld()
     assert world.do(SetSettings((("request_retention_ms", 600_000),))) == SettingsSet()
     assert world.refused(SetSettings((("request_retention_ms", 3_600_000),))) == "rejected"
 
 
 def test_a_lower_queue_limit_keeps_accepted_tasks() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(3)]
     world.do(SetSettings((("max_queue", 2),)))
     assert world.refused(submission("more", TaskSpec("noop"))) == "queue_full"

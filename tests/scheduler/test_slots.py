@@ -6,11 +6,11 @@ from raftd.scheduler.reads import queries
 from raftd.scheduler.state.commands import Occupy
 from raftd.scheduler.state.model import StopReason, TaskState
 from raftd.scheduler.state.replies import SlotFreed
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 
 def test_one_attempt_can_occupy_several_slots() -> None:
-    world = World(["n1"], slots=4)
+    world = SchedulerWorld(["n1"], slots=4)
     task_id = world.submit(slots=3)
     world.occupy(task_id, "n1", 0, 2, 3)
     assert world.executing() == {("n1", slot): task_id for slot in (0, 2, 3)}
@@ -21,7 +21,7 @@ def test_one_attempt_can_occupy_several_slots() -> None:
 
 
 def test_the_end_of_an_attempt_frees_all_its_slots() -> None:
-    world = World(["n1"], slots=3)
+    world = SchedulerWorld(["n1"], slots=3)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 1, 2)
     world.end(task_id)
@@ -32,7 +32,7 @@ def test_the_end_of_an_attempt_frees_all_its_slots() -> None:
 
 @pytest.mark.parametrize("restarted", [False, True])
 def test_the_loss_of_a_node_ends_an_attempt_on_several_slots_once(restarted: bool) -> None:
-    world = World(["n1"], slots=3)
+    world = SchedulerWorld(["n1"], slots=3)
     task_id = world.submit(slots=3)
     world.occupy(task_id, "n1", 0, 1, 2)
     if restarted:
@@ -45,7 +45,7 @@ def test_the_loss_of_a_node_ends_an_attempt_on_several_slots_once(restarted: boo
 
 
 def test_a_stopping_attempt_keeps_all_its_slots() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
     world.stop(task_id, StopReason.CANCELLED)
@@ -58,14 +58,14 @@ def test_a_stopping_attempt_keeps_all_its_slots() -> None:
     ids=["too few", "too many", "descending", "one twice", "none such", "occupied", "negative"],
 )
 def test_slots_that_do_not_fit_are_refused(slots: tuple[int, ...]) -> None:
-    world = World(["n1"], slots=4)
+    world = SchedulerWorld(["n1"], slots=4)
     world.occupy(world.submit(), "n1", 3)
     task_id = world.submit(slots=2)
     assert world.refused(Occupy(task_id, "n1", 1, slots[0], slots[1:])) == "rejected"
 
 
 def test_a_task_is_refused_on_a_node_without_a_required_label() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(require=(("gpu", "a100"),))
     assert world.refused(Occupy(task_id, "n1", 1, 0)) == "rejected"
     world.set_labels("n1", ("gpu", "h100"))

@@ -11,7 +11,7 @@ from raftd.scheduler.state.commands import Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec
 from tests.scheduler.test_needs import cluster, needs, running
 from tests.scheduler.test_planner import apply_unchecked
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 from tests.support import EFFORT
 
 MAX_ENDS = 400
@@ -24,12 +24,12 @@ def random_spec(random: Random, owner: str) -> TaskSpec:
     return TaskSpec("sleep", owner=owner, slots=slots, needs=None if wanted == needs() else wanted)
 
 
-def submit(world: World, spec: TaskSpec) -> int:
+def submit(world: SchedulerWorld, spec: TaskSpec) -> int:
     apply_unchecked(world, submission(world.new_request_id(), spec))
     return len(world.state.tasks)
 
 
-def start_tasks(world: World) -> list[Task]:
+def start_tasks(world: SchedulerWorld) -> list[Task]:
     """Start and return the tasks that can start. Submit an equal one for each, so that the queue stays as long."""
     started = []
     while commands := world.plan():
@@ -40,14 +40,14 @@ def start_tasks(world: World) -> list[Task]:
     return started
 
 
-def end_oldest(world: World, task_ids: set[int]) -> None:
+def end_oldest(world: SchedulerWorld, task_ids: set[int]) -> None:
     task_id = min(task_ids, key=lambda one: world.attempt(one).token)
     attempt = world.attempt(task_id)
     world.later(1_000)
     apply_unchecked(world, Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.SUCCEEDED))
 
 
-def has_spare_slots(world: World) -> bool:
+def has_spare_slots(world: SchedulerWorld) -> bool:
     view = PlanningView(world.state, InFlight(), last=world.last_plan)
     kept = sum(held.wanted.slots for held in held_now(view, Observations(), world.now_ms) if held.node)
     return sum(world.free().values()) > kept

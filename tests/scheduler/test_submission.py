@@ -13,11 +13,11 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, JobChanged, Refused, TaskChange, TaskChanged
 from tests.scheduler import invariants
 from tests.scheduler.invariants import request_records
-from tests.scheduler.world import START_MS, World, submission
+from tests.scheduler.world import START_MS, SchedulerWorld, submission
 
 
 def test_a_submission_creates_one_pending_task() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     reply = world.accept(submission("a", TaskSpec("noop", args=("x",), priority=3)))
     assert reply == Accepted(first_task_id=1, count=1)
     task = world.task(1)
@@ -27,7 +27,7 @@ def test_a_submission_creates_one_pending_task() -> None:
 
 
 def test_a_request_that_is_repeated_twenty_times_creates_one_task() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     submit = submission("same", TaskSpec("noop"))
     first = world.accept(submit)
     again = [world.accept(submit) for _ in range(19)]
@@ -37,7 +37,7 @@ def test_a_request_that_is_repeated_twenty_times_creates_one_task() -> None:
 
 
 def test_a_request_that_is_repeated_in_one_entry_creates_one_task() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     submit = submission("same", TaskSpec("noop"))
     first, second = world.apply(submit, submit).replies
     assert first == Accepted(1, 1)
@@ -45,7 +45,7 @@ def test_a_request_that_is_repeated_in_one_entry_creates_one_task() -> None:
 
 
 def test_a_repeated_request_is_answered_after_its_task_was_deleted() -> None:
-    world = World(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
     submit = submission("same", TaskSpec("noop"))
     task_id = world.accept(submit).first_task_id
     world.occupy(task_id)
@@ -55,14 +55,14 @@ def test_a_repeated_request_is_answered_after_its_task_was_deleted() -> None:
 
 
 def test_another_request_with_the_same_id_is_refused() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.accept(submission("same", TaskSpec("noop")))
     assert world.refused(submission("same", TaskSpec("sleep"))) == "request_id_conflict"
     assert world.refused(submission("same", TaskSpec("noop"), ArraySpec(0, 0))) == "request_id_conflict"
 
 
 def test_an_id_with_an_age_above_the_retention_is_refused() -> None:
-    world = World(["n1"], settings=Settings(request_retention_ms=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
     submit = submission(f"{START_MS:012x}-k3", TaskSpec("noop"))
     assert submit.created_ms == START_MS
     world.accept(submit)
@@ -82,7 +82,7 @@ def test_an_id_with_an_age_above_the_retention_is_refused() -> None:
 @pytest.mark.parametrize("transit_ms", [0, 1, 250, 499, 500])
 def test_a_request_with_a_long_transit_is_accepted_once(transit_ms: int) -> None:
     settings = Settings(request_retention_ms=1_000)
-    world = World(["n1"], settings=settings)
+    world = SchedulerWorld(["n1"], settings=settings)
     submit = submission("a", TaskSpec("noop"))
     world.accept(replace(submit, created_ms=created_ms(0, world.now_ms, settings)))
     for elapsed_ms in range(0, 3_000, 50):
@@ -96,7 +96,7 @@ def test_a_request_with_a_long_transit_is_accepted_once(transit_ms: int) -> None
 
 
 def test_an_id_without_an_age_is_new_again_after_its_task_was_deleted() -> None:
-    world = World(["n1"], settings=Settings(request_retention_ms=1_000, tasks_kept_ms=5_000))
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, tasks_kept_ms=5_000))
     submit = submission("nightly", TaskSpec("noop"))
     world.accept(submit)
     world.later(20_000)
@@ -112,7 +112,7 @@ def test_an_id_without_an_age_is_new_again_after_its_task_was_deleted() -> None:
 
 
 def test_the_id_of_an_array_is_held_until_its_last_task_was_deleted() -> None:
-    world = World(["n1"], settings=Settings(request_retention_ms=1_000, tasks_kept_ms=5_000))
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, tasks_kept_ms=5_000))
     submit = submission("nightly", TaskSpec("noop"), ArraySpec(0, 1))
     world.accept(submit)
     world.run(1)
@@ -128,7 +128,7 @@ def test_the_id_of_an_array_is_held_until_its_last_task_was_deleted() -> None:
 
 
 def test_held_ids_are_in_snapshots() -> None:
-    world = World(["n1"], settings=Settings(request_retention_ms=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
     submit = submission("nightly", TaskSpec("noop"))
     world.accept(submit)
     world.accept(submission("another", TaskSpec("noop")))
@@ -144,7 +144,7 @@ def test_held_ids_are_in_snapshots() -> None:
 
 
 def test_a_purge_deletes_the_held_id_of_its_task() -> None:
-    world = World(["n1"], settings=Settings(request_retention_ms=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
     submit = submission("nightly", TaskSpec("noop"))
     world.accept(submit)
     world.run(1)
@@ -154,7 +154,7 @@ def test_a_purge_deletes_the_held_id_of_its_task() -> None:
 
 
 def test_an_array_is_one_job_with_contiguous_task_ids() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.submit()
     reply = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), ArraySpec(10, 13)))
     assert reply == Accepted(first_task_id=2, count=4, job_id=1)
@@ -168,7 +168,7 @@ def test_an_array_is_one_job_with_contiguous_task_ids() -> None:
 
 
 def test_an_array_that_does_not_fit_into_the_queue_can_be_retried() -> None:
-    world = World(["n1"], settings=Settings(max_queue=5))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=5))
     for _ in range(3):
         world.submit()
     submit = submission("job", TaskSpec("noop"), ArraySpec(0, 2))
@@ -181,7 +181,7 @@ def test_an_array_that_does_not_fit_into_the_queue_can_be_retried() -> None:
 
 
 def test_a_full_queue_does_not_affect_accepted_tasks() -> None:
-    world = World(["n1"], settings=Settings(max_queue=2))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
     kept = [world.submit(), world.submit()]
     assert world.refused(submission("more", TaskSpec("noop"))) == "queue_full"
     assert world.queue() == kept
@@ -220,19 +220,19 @@ def test_a_full_queue_does_not_affect_accepted_tasks() -> None:
 def test_a_submission_over_a_limit_is_refused_and_changes_nothing(
     spec: TaskSpec, array: ArraySpec | None, code: str
 ) -> None:
-    world = World(["n1"], settings=Settings(max_payload_bytes=10, max_args_bytes=100, max_queue=100))
+    world = SchedulerWorld(["n1"], settings=Settings(max_payload_bytes=10, max_args_bytes=100, max_queue=100))
     assert world.refused(submission("a", spec, array)) == code
 
 
 def test_the_number_of_required_labels_is_limited() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     labels = tuple((f"label-{number:02}", "") for number in range(65))
     assert world.refused(submission("a", TaskSpec("noop", require=labels))) == "invalid_request"
     assert world.accept(submission("a", TaskSpec("noop", require=labels[:64], slots=1_024))).count == 1
 
 
 def test_equal_specs_of_one_entry_are_stored_once() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     # The specs are large, because a small one is stored with each task.
     world.apply(*(submission(f"r{number}", TaskSpec("noop", args=("x" * 2000,))) for number in range(9)))
     specs = [world.task(task_id).spec for task_id in range(1, 10)]
@@ -240,13 +240,13 @@ def test_equal_specs_of_one_entry_are_stored_once() -> None:
 
 
 def test_empty_and_long_request_ids_are_refused() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     for request_id in ("", "x" * 129):
         assert world.refused(submission(request_id, TaskSpec("noop"))) == "invalid_request"
 
 
 def test_a_refused_request_is_not_remembered() -> None:
-    world = World(["n1"], settings=Settings(max_queue=1))
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=1))
     world.submit()
     submit = submission("later", TaskSpec("noop"))
     assert world.refused(submit) == "queue_full"
@@ -255,7 +255,7 @@ def test_a_refused_request_is_not_remembered() -> None:
 
 
 def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     replies = world.apply(
         submission("a", TaskSpec("noop")), submission("b", TaskSpec("bad")), submission("c", TaskSpec("noop"))
     ).replies
@@ -264,7 +264,7 @@ def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
 
 
 def test_a_kind_stays_known_when_the_nodes_that_offered_it_are_lost() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.lose("n1")
     assert world.submit("render-tile") == 1
 
@@ -303,7 +303,7 @@ def test_a_request_can_be_repeated_after_the_environment_of_its_client_has_chang
 
 
 def test_a_digest_of_any_form_is_accepted() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     odd = Submit("a", b"", 0, TaskSpec("noop"))
     assert world.do(odd) == Accepted(1, 1)
     assert world.do(odd) == Accepted(1, 1, duplicate=True)

@@ -16,7 +16,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Refused
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 P, R, S, F, C, W = (
     TaskState.PENDING,
@@ -28,8 +28,8 @@ P, R, S, F, C, W = (
 )
 
 
-def world_with_task_in(state: TaskState) -> tuple[World, int]:
-    world = World(["n1"])
+def world_with_task_in(state: TaskState) -> tuple[SchedulerWorld, int]:
+    world = SchedulerWorld(["n1"])
     if state is TaskState.SCHEDULED:
         command = replace(submission("r", TaskSpec("noop", cron="* * * * *")), schedule=Schedule(1, 2))
         return world, world.accept(command).first_task_id
@@ -114,7 +114,7 @@ def test_every_event_in_every_state_is_allowed_by_the_table(state: TaskState, ev
 def test_the_effect_of_each_outcome_on_the_task(
     outcome: AttemptOutcome, stopping: StopReason | None, state: TaskState, charge: Charge
 ) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.occupy(task_id)
     if stopping is StopReason.CANCELLED:

@@ -11,17 +11,22 @@ from raftd.scheduler.state.model import ArraySpec, Needs, Settings, TaskSpec
 from tests.scheduler.test_explain import explained
 from tests.scheduler.test_needs import cluster, needs, running
 from tests.scheduler.test_reserving import Leader, placed_at_once
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 
 def submit(
-    world: World, owner: str, count: int, kind: str = "sleep", slots: int = 1, needs: Needs | None = None
+    world: SchedulerWorld,
+    owner: str,
+    count: int,
+    kind: str = "sleep",
+    slots: int = 1,
+    needs: Needs | None = None,
 ) -> None:
     spec = TaskSpec(kind, owner=owner, slots=slots, needs=needs)
     world.accept(submission(world.new_request_id(), spec, ArraySpec(1, count)))
 
 
-def slots_of(world: World) -> dict[str, int]:
+def slots_of(world: SchedulerWorld) -> dict[str, int]:
     return Counter(world.task(task_id).spec.owner for task_id in world.executing().values())
 
 

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from raftd.scheduler.reads.queries import assignment
 from raftd.scheduler.state.model import ArraySpec, TaskSpec, Value
 from raftd.scheduler.state.values import MAX_TITLE_CHARS, PARTS, fill, task_args, task_title
-from tests.scheduler.world import World, job_resubmission, resubmission, submission
+from tests.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
 
 NAMES = st.text("ab{}$.*\\", max_size=3)
 
 
-def tasks_of(array: ArraySpec, spec: TaskSpec) -> World:
-    world = World(["n1"])
+def tasks_of(array: ArraySpec, spec: TaskSpec) -> SchedulerWorld:
+    world = SchedulerWorld(["n1"])
     world.accept(submission("r", spec, array))
     return world
 
@@ -117,13 +117,13 @@ def test_a_retry_keeps_the_values() -> None:
 def test_a_task_is_shown_with_its_index_or_values(
     array: ArraySpec | None, spec: TaskSpec, title: str
 ) -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     world.accept(submission("r", spec, array))
     assert task_title(world.task(1)) == title
 
 
 def test_a_program_is_shown_without_its_kind() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("n1", kinds=("shell",))
     world.accept(submission("r", TaskSpec("shell", ("convert", "{}")), ArraySpec.each(["a.png"])))
     assert task_title(world.task(1)) == "convert a.png"

@@ -7,11 +7,11 @@ from raftd.scheduler.reads.queries import explain
 from raftd.scheduler.state.commands import Occupy, OccupyNew, SetWaiting, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Refused
-from tests.scheduler.world import World, submission
+from tests.scheduler.world import SchedulerWorld, submission
 
 
 def test_another_task_runs_in_the_place_of_a_waiting_one() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
     inner, other = world.submit(), world.submit()
@@ -28,7 +28,7 @@ def test_another_task_runs_in_the_place_of_a_waiting_one() -> None:
 
 
 def test_recursion_ends_with_one_slot() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     chain = []
     for _ in range(5):
         chain.append(world.submit())
@@ -43,7 +43,7 @@ def test_recursion_ends_with_one_slot() -> None:
 
 def test_nothing_starts_until_a_task_that_goes_on_has_its_slot_back() -> None:
     """The outer task waits, and the inner task runs in its place. The outer one goes on before the inner one ends."""
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
     world.wait(outer)
@@ -62,7 +62,7 @@ def test_nothing_starts_until_a_task_that_goes_on_has_its_slot_back() -> None:
 
 
 def test_a_plan_does_not_use_an_added_slot_twice() -> None:
-    world = World(["n1"], slots=2)
+    world = SchedulerWorld(["n1"], slots=2)
     first, second = world.submit(), world.submit()
     world.place()
     world.wait(first)
@@ -77,7 +77,7 @@ def test_a_plan_does_not_use_an_added_slot_twice() -> None:
 
 
 def test_a_task_of_several_slots_lends_all_of_them() -> None:
-    world = World(["n1"], slots=3)
+    world = SchedulerWorld(["n1"], slots=3)
     outer = world.submit(slots=3)
     world.place()
     inner = world.submit(slots=3)
@@ -88,7 +88,7 @@ def test_a_task_of_several_slots_lends_all_of_them() -> None:
 
 def test_nothing_is_reserved_behind_a_waiting_task() -> None:
     """Both tasks could wait forever: the reserved one for the slot, and the one on the slot for the reserved one."""
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     outer, inner = world.submit(), world.submit()
     world.occupy(outer)
     world.wait(outer)
@@ -96,7 +96,7 @@ def test_nothing_is_reserved_behind_a_waiting_task() -> None:
 
 
 def test_a_task_that_was_reserved_behind_a_waiting_one_can_be_returned() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     outer, inner = world.submit(), world.submit()
     world.occupy(outer)
     world.reserve(inner)
@@ -108,7 +108,7 @@ def test_a_task_that_was_reserved_behind_a_waiting_one_can_be_returned() -> None
 
 def test_a_restart_and_a_loss_of_the_node_leave_no_added_slot() -> None:
     for is_restart in (True, False):
-        world = World(["n1"])
+        world = SchedulerWorld(["n1"])
         outer = world.submit()
         world.place()
         world.wait(outer)
@@ -124,7 +124,7 @@ def test_a_restart_and_a_loss_of_the_node_leave_no_added_slot() -> None:
 
 
 def test_the_end_of_a_waiting_task_removes_its_added_slot() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
     world.wait(outer)
@@ -133,7 +133,7 @@ def test_the_end_of_a_waiting_task_removes_its_added_slot() -> None:
 
 
 def test_old_attempts_and_incarnations_do_not_wait() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.place()
     world.do(SetWaiting("n1", 1, (FencingToken(9, 9),)))
@@ -148,7 +148,7 @@ def test_an_entry_that_ends_a_waiting_task_does_not_start_two_others() -> None:
     The leader can propose to start a task on the second slot before it knows that the outer task has ended. Here, one
     entry ends the outer task, starts task a on the first slot, and starts task b on the second. The last is refused.
     """
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
     world.wait(outer)
@@ -164,7 +164,7 @@ def test_an_entry_that_ends_a_waiting_task_does_not_start_two_others() -> None:
 
 
 def test_attempts_on_an_added_slot_never_overlap_although_it_was_removed_between_them() -> None:
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
     began_ms, runs = world.now_ms, []

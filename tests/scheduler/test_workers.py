@@ -11,7 +11,7 @@ from raftd.scheduler.state.commands import ForgetNode, NodeLost, RecordBlob, Reg
 from raftd.scheduler.state.indexes import class_of
 from raftd.scheduler.state.model import BlobRef, Eligibility, NodeRole, TaskSpec, TaskState
 from tests.scheduler.test_reserving import Leader
-from tests.scheduler.world import START_MS, World, registration, submission
+from tests.scheduler.world import START_MS, SchedulerWorld, registration, submission
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS
@@ -23,13 +23,13 @@ def worker(incarnation: int = 1, *, temporary: bool = False, left_ms: int = 0) -
     return replace(plain, temporary=temporary, ends_at_ms=left_ms and START_MS + left_ms)
 
 
-def with_worker(command: RegisterNode) -> World:
-    world = World()
+def with_worker(command: RegisterNode) -> SchedulerWorld:
+    world = SchedulerWorld()
     world.do(command)
     return world
 
 
-def timed(world: World, run_timeout_ms: int, grace_ms: int = 0) -> int:
+def timed(world: SchedulerWorld, run_timeout_ms: int, grace_ms: int = 0) -> int:
     """Submit a task with these times, and return its id."""
     spec = TaskSpec("noop", run_timeout_ms=run_timeout_ms, grace_ms=grace_ms)
     return world.accept(submission(world.new_request_id(), spec)).first_task_id

@@ -121,7 +121,7 @@ def job_resubmission(request_id: str, job_id: int, *, failed_only: bool = False)
     return Retry(0, request_id, digest, made_ms(request_id), job_id, failed_only)
 
 
-class World:
+class SchedulerWorld:
     """One replica of the state machine, with methods that apply commands to it and return the results."""
 
     def __init__(

@@ -41,7 +41,7 @@ from raftd.transport.channels import RemoteNode
 from raftd.transport.member_calls import PeerCalls
 from raftd.transport.network import Network
 from tests.certificates import member_file, member_node, worker_node
-from tests.node.cluster import CLUSTER_ID, Cluster, Member
+from tests.node.cluster import CLUSTER_ID, Member, MemberCluster
 from tests.services.hosts import FakeBlobs, FakeStores, channel_of, channel_to, no_starts
 from tests.support import free_port
 from tests.transport.cuts import OwnFaults
@@ -137,7 +137,7 @@ def _registry() -> Registry:
 class ServedCluster:
     """A cluster with a server for each member."""
 
-    def __init__(self, cluster: Cluster, path: Path) -> None:
+    def __init__(self, cluster: MemberCluster, path: Path) -> None:
         self.cluster = cluster
         self.served: dict[int, ServedMember] = {}
         self._path = path
@@ -219,7 +219,7 @@ class ServedCluster:
 @asynccontextmanager
 async def served_cluster(path: Path, size: int) -> AsyncIterator[ServedCluster]:
     """Run a cluster with this many members."""
-    async with Cluster(size) as cluster, AsyncExitStack() as stack:
+    async with MemberCluster(size) as cluster, AsyncExitStack() as stack:
         served = ServedCluster(cluster, path)
         for member in cluster.members:
             await served.serve(member, stack)

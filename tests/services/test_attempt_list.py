@@ -9,15 +9,15 @@ from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services import attempt_list
 from raftd.services.attempt_list import list_attempts
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 
-async def messages_of(world: World) -> list[pb.ListAttemptsResponse]:
+async def messages_of(world: SchedulerWorld) -> list[pb.ListAttemptsResponse]:
     return [message async for message in list_attempts(world.state)]
 
 
 async def test_the_list_contains_each_attempt_that_has_begun() -> None:
-    world = World(["n1", "n2"])
+    world = SchedulerWorld(["n1", "n2"])
     first = world.submit_array(2).first_task_id
     second = first + 1
     alone = world.submit()
@@ -43,7 +43,7 @@ async def test_the_list_contains_each_attempt_that_has_begun() -> None:
 
 async def test_long_lists_are_sent_in_parts_and_each_text_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     first = world.submit_array(300).first_task_id  # the state stores 256 tasks in one chunk
     last = first + 299
     for task_id in (first, last):

@@ -22,9 +22,9 @@ from raftd.services.tokens import AttemptId
 from raftd.transport.channels import Metadata, open_channel
 from raftd.transport.stream import WRITE_FAILED
 from tests.certificates import client_encryption
-from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.node import Node
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 
 ATTEMPT = AttemptId(17, FencingToken(2, 5))
 
@@ -50,20 +50,20 @@ async def refusal(
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with Cluster(3, slots=8) as made:
+def cluster() -> Iterator[ThreadedCluster]:
+    with ThreadedCluster(3, slots=8) as made:
         made.start_worker("w1")
         yield made
 
 
-def started(cluster: Cluster, node: str) -> tuple[str, str]:
+def started(cluster: ThreadedCluster, node: str) -> tuple[str, str]:
     """Start a new task on a node. Return its id and its token."""
     cluster.submit()
     task_id = list(cluster.tasks)[-1]
     return task_id, cluster.start(task_id, on=node).credentials["RAFTCTL_TOKEN"]
 
 
-def accepting(cluster: Cluster, token: str) -> set[str]:
+def accepting(cluster: ThreadedCluster, token: str) -> set[str]:
     """Return the names of the nodes that accept a token."""
 
     async def accepts(node: Node) -> bool:
@@ -82,7 +82,9 @@ def accepting(cluster: Cluster, token: str) -> set[str]:
 
 
 @pytest.mark.parametrize("node", ["n2", "w1"])
-def test_a_token_is_valid_under_each_leader_until_its_attempt_ends(cluster: Cluster, node: str) -> None:
+def test_a_token_is_valid_under_each_leader_until_its_attempt_ends(
+    cluster: ThreadedCluster, node: str
+) -> None:
     task_id, token = started(cluster, node)
     assert accepting(cluster, token) == {"n1", "n2", "n3", node}
     cluster.lead("n3" if cluster.leader == "n1" else "n1")
@@ -95,7 +97,9 @@ def test_a_token_is_valid_under_each_leader_until_its_attempt_ends(cluster: Clus
     assert not accepting(cluster, token)
 
 
-def test_no_token_can_be_made_from_another_one_or_with_the_secret_of_a_worker(cluster: Cluster) -> None:
+def test_no_token_can_be_made_from_another_one_or_with_the_secret_of_a_worker(
+    cluster: ThreadedCluster,
+) -> None:
     (_, own), (_, beside), (other_id, other) = (started(cluster, node) for node in ("w1", "w1", "n2"))
     leader = cluster.nodes[cluster.leader]
     session = leader.leadership.sessions.session("w1")
@@ -105,7 +109,7 @@ def test_no_token_can_be_made_from_another_one_or_with_the_secret_of_a_worker(cl
         assert not accepting(cluster, token)
 
 
-def test_no_node_stores_a_token_or_a_secret(cluster: Cluster) -> None:
+def test_no_node_stores_a_token_or_a_secret(cluster: ThreadedCluster) -> None:
     _, token = started(cluster, "n2")
     sessions = map(cluster.nodes[cluster.leader].leadership.sessions.session, cluster.nodes)
     secrets = [bytes.fromhex(token[-32:]), *(one.hello.secret for one in sessions if one is not None)]
@@ -115,7 +119,7 @@ def test_no_node_stores_a_token_or_a_secret(cluster: Cluster) -> None:
 
 async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attempts() -> None:
     """A task may call its node before the node has applied its start. A stranger must not cause such a wait."""
-    world = World(["n1"])
+    world = SchedulerWorld(["n1"])
     task_id, seal, reads = world.submit(), new_seal(b"secret"), 0
     attempt = AttemptId(task_id, FencingToken(world.state.epoch, world.state.token_counter + 1))
     token = token_of(b"secret", seal, task_id, attempt.token)

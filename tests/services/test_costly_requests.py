@@ -14,19 +14,19 @@ from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import ArraySpec
 from raftd.security.encryption import store_name
 from raftd.services import submissions
-from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.services.hosts import channel_to
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with Cluster(1) as made:
+def cluster() -> Iterator[ThreadedCluster]:
+    with ThreadedCluster(1) as made:
         made.submit(array=ArraySpec(0, 2))
         made.propose(commands.Cancel(None, 1))
         yield made
 
 
-def call(cluster: Cluster, method: str, request: object) -> Any:
+def call(cluster: ThreadedCluster, method: str, request: object) -> Any:
     """Return the answer to a call, or the first answer of a stream."""
 
     async def ask() -> Any:
@@ -86,13 +86,15 @@ def with_values(*values: str, **fields: Any) -> pb.Submission:
         "many arguments",
     ],
 )
-def test_values_cannot_make_a_task_large(cluster: Cluster, submission: pb.Submission, reason: str) -> None:
+def test_values_cannot_make_a_task_large(
+    cluster: ThreadedCluster, submission: pb.Submission, reason: str
+) -> None:
     [reply] = call(cluster, "Submit", pb.SubmitRequest(submissions=[submission])).replies
     assert reason in reply.refusal.message
 
 
 def test_retries_create_no_more_tasks_than_submissions(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_TASKS", 5)
     item = pb.RetryItem(job_id="j1")
@@ -102,7 +104,7 @@ def test_retries_create_no_more_tasks_than_submissions(
 
 
 def test_requests_that_read_many_records_do_not_share_an_entry(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def entries_of(method: str, request: object) -> list[int]:
         ids = [
@@ -124,7 +126,7 @@ def test_requests_that_read_many_records_do_not_share_an_entry(
     assert first < second
 
 
-def test_a_purge_that_the_rule_refuses_has_a_typed_error(cluster: Cluster) -> None:
+def test_a_purge_that_the_rule_refuses_has_a_typed_error(cluster: ThreadedCluster) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match="cannot be purged"):
         call(cluster, "Purge", pb.PurgeRequest(older_than_ms=1, states=[pb.TASK_STATE_RUNNING]))
 
@@ -133,7 +135,7 @@ MANY = 200_000
 
 
 @pytest.mark.parametrize("method", ["Watch", "Submit", "Run"])
-def test_a_very_long_list_is_refused(cluster: Cluster, method: str) -> None:
+def test_a_very_long_list_is_refused(cluster: ThreadedCluster, method: str) -> None:
     request = {
         "Watch": pb.WatchRequest(task_ids=["t1"] * MANY),
         "Submit": pb.SubmitRequest(submissions=[pb.Submission(kind="noop", args=[""] * MANY)]),

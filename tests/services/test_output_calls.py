@@ -25,7 +25,7 @@ from raftd.services.grpc_status import OwnCall, status_code, trailing_metadata
 from raftd.services.output_calls import OutputCalls
 from raftd.transport.caller import Caller, CallFailed
 from raftd.transport.channels import RemoteNode
-from tests.scheduler.world import World
+from tests.scheduler.world import SchedulerWorld
 from tests.support import eventually, no_free_descriptor
 
 
@@ -40,7 +40,7 @@ class Net:
     """
 
     def __init__(self, path: Path, *names: str) -> None:
-        self.world = World(list(names))
+        self.world = SchedulerWorld(list(names))
         self.members = tuple(MemberView(name, int(name[1:]), name, voter=name[0] == "n") for name in names)
         self.down: set[str] = set()
         self.frozen: set[str] = set()

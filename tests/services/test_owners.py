@@ -20,7 +20,7 @@ from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import ArraySpec, Backoff, Parameter
 from raftd.security.encryption import store_name
 from raftd.services.submissions import Submissions
-from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.services.hosts import channel_to
 
 Connect: TypeAlias = Callable[..., Any]
@@ -31,14 +31,14 @@ SECRET = "secret"
 
 
 @pytest.fixture(params=[1, 2], ids=["leader", "follower"])
-def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+def cluster(request: pytest.FixtureRequest) -> Iterator[ThreadedCluster]:
     """Return a cluster whose last member is the leader, and then one whose last member is a follower."""
-    with Cluster(request.param) as made:
+    with ThreadedCluster(request.param) as made:
         yield made
 
 
 @asynccontextmanager
-async def connections_to(cluster: Cluster) -> AsyncIterator[Connect]:
+async def connections_to(cluster: ThreadedCluster) -> AsyncIterator[Connect]:
     """Yield a function that connects to the last member, or to another node. Close its channels afterwards."""
     tokens = {name: cluster.invite(name, role).token for name, role in ROLES.items()}
     last = f"n{len(cluster.nodes)}"
@@ -56,7 +56,7 @@ async def connections_to(cluster: Cluster) -> AsyncIterator[Connect]:
         await asyncio.gather(*(one.close() for one in channels))
 
 
-def token_of_attempt(cluster: Cluster, task_id: str, on: str = "") -> str:
+def token_of_attempt(cluster: ThreadedCluster, task_id: str, on: str = "") -> str:
     return cluster.start(task_id, on).credentials["RAFTCTL_TOKEN"]
 
 
@@ -105,7 +105,7 @@ async def error_of(call: Awaitable[object]) -> str:
     return str(raised.value.trailing_metadata()["raftd-error"])
 
 
-async def test_the_owner_comes_from_the_token(cluster: Cluster) -> None:
+async def test_the_owner_comes_from_the_token(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         anna = connect("anna")
         await submit(anna, owner="bob")
@@ -126,7 +126,7 @@ async def test_the_owner_comes_from_the_token(cluster: Cluster) -> None:
         assert (await connect(cluster.token).SubmitGraph(mixed)).reply.refusal.code == "invalid_request"
 
 
-async def test_the_tasks_of_others_cannot_be_used(cluster: Cluster) -> None:
+async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         cluster.submit(owner="anna")
         cluster.submit(array=ArraySpec(0, 0), owner="anna")
@@ -175,7 +175,7 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: Cluster) -> None:
         ]
 
 
-async def test_output_is_not_found_beside_the_check(cluster: Cluster) -> None:
+async def test_output_is_not_found_beside_the_check(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         cluster.start_worker("w1")
         cluster.submit(owner="anna")
@@ -199,7 +199,7 @@ async def test_output_is_not_found_beside_the_check(cluster: Cluster) -> None:
         assert await error_of(read_all(connect("bob", "n1").Logs(of_deleted))) == "task_not_found"
 
 
-async def test_an_id_is_refused_before_another_owner_gets_it(cluster: Cluster) -> None:
+async def test_an_id_is_refused_before_another_owner_gets_it(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         anna, bob = connect("anna"), connect("bob")
         for number in range(1, 11):
@@ -211,7 +211,7 @@ async def test_an_id_is_refused_before_another_owner_gets_it(cluster: Cluster) -
         assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_PENDING}
 
 
-async def test_each_owner_has_its_own_request_ids_and_programs(cluster: Cluster) -> None:
+async def test_each_owner_has_its_own_request_ids_and_programs(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         same = {"request_id": "x" * 128, "client": "one", "program": "one.1"}
         streams = [await open_run(connect(name), **same) for name in ("anna", "bob")]
@@ -246,7 +246,7 @@ async def everything_about(stub: Any, last_index: int) -> list[Message]:
     ]
 
 
-async def test_others_are_listed_without_their_data(cluster: Cluster) -> None:
+async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         digest = cluster.put_blob(b"input")
         cluster.submit(
@@ -303,7 +303,7 @@ def test_a_new_field_about_tasks_is_noticed() -> None:
     assert {message: len(message.DESCRIPTOR.fields) for message in CHECKED_FIELDS} == CHECKED_FIELDS
 
 
-async def test_a_submission_that_waits_does_not_outlive_its_invitation(cluster: Cluster) -> None:
+async def test_a_submission_that_waits_does_not_outlive_its_invitation(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         # Large calls are checked one after the other, so a caller can make its own calls wait for minutes.
         check, waiting, withdrawn = Submissions._check_one, threading.Event(), threading.Event()

@@ -17,7 +17,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.encryption import cluster_name
 from raftd.services import unread
 from tests.certificates import signer_of
-from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.services.hosts import channel_to
 from tests.support import eventually
 
@@ -56,9 +56,9 @@ def writes(monkeypatch: pytest.MonkeyPatch) -> Writes:
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
+def cluster() -> Iterator[ThreadedCluster]:
     """Return a cluster with a running task t1 of anna, which has much output, and many large changes."""
-    with Cluster(1) as made:
+    with ThreadedCluster(1) as made:
         made.submit(owner="anna")
         made.write("t1", bytes(LARGE))
         made.submit(5, owner="anna", args=("x" * (LARGE // 5),))
@@ -71,7 +71,7 @@ def allow_one_large_message(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def opening(cluster: Cluster, kind: str) -> AsyncIterator[Callable[[str], Any]]:
+async def opening(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Callable[[str], Any]]:
     """Yield a function that opens a stream with a large message, with a token."""
     digest = cluster.put_blob(bytes(LARGE))
     options = [("grpc.ssl_target_name_override", cluster_name(CLUSTER_ID)), ("grpc.http2.bdp_probe", 0)]
@@ -98,7 +98,7 @@ async def outcome(call: Any) -> str:
 
 @pytest.mark.parametrize("kind", ["events", "output", "file"])
 async def test_unread_bytes_count_for_their_owner_until_they_are_read_or_dropped(
-    cluster: Cluster, writes: Writes, monkeypatch: pytest.MonkeyPatch, kind: str
+    cluster: ThreadedCluster, writes: Writes, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     allow_one_large_message(monkeypatch)
     anna, olga = cluster.invite("anna", "submitter").token, cluster.invite("olga", "operator").token
@@ -117,7 +117,7 @@ async def test_unread_bytes_count_for_their_owner_until_they_are_read_or_dropped
             pass
 
 
-async def test_200_slow_readers_of_output_fit(cluster: Cluster, writes: Writes) -> None:
+async def test_200_slow_readers_of_output_fit(cluster: ThreadedCluster, writes: Writes) -> None:
     cluster.write("t1", bytes(LARGE))
     anna = cluster.invite("anna", "submitter").token
     async with opening(cluster, "output") as open_stream:
@@ -128,7 +128,7 @@ async def test_200_slow_readers_of_output_fit(cluster: Cluster, writes: Writes) 
 
 @pytest.mark.parametrize("kind", ["events", "output"])
 async def test_an_idle_stream_does_not_keep_its_last_message(
-    cluster: Cluster, writes: Writes, kind: str
+    cluster: ThreadedCluster, writes: Writes, kind: str
 ) -> None:
     async with opening(cluster, kind) as open_stream:
         call = open_stream(cluster.endpoints.token)
@@ -139,7 +139,7 @@ async def test_an_idle_stream_does_not_keep_its_last_message(
 
 
 async def test_a_run_stream_ends_with_a_retryable_error(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unread, "MAX_UNREAD_DATA_BYTES", LARGE)
     cluster.end("t1", inline=bytes(LARGE))

@@ -30,7 +30,7 @@ from tests.sim.network import Host
 
 if TYPE_CHECKING:
     from tests.sim.machine import SimulatedNode
-    from tests.sim.world import World
+    from tests.sim.world import SimulatedWorld
 
 T = TypeVar("T")
 
@@ -161,7 +161,7 @@ class BlobsKept:
     It is checked when an entry is applied for the first time, and after each change of a blob store.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
         self._records: list[BlobRecord] = []
         self._copy_count = 0

@@ -46,7 +46,7 @@ from tests.sim.steward import LABELS
 
 if TYPE_CHECKING:
     from tests.sim.machine import SimulatedNode
-    from tests.sim.world import World
+    from tests.sim.world import SimulatedWorld
 
 T = TypeVar("T")
 
@@ -72,7 +72,7 @@ class Client:
         number: its number.
     """
 
-    def __init__(self, world: World, number: int) -> None:
+    def __init__(self, world: SimulatedWorld, number: int) -> None:
         self._world = world
         self._number = number
         self._random = Random(f"{world.plan.seed}/client/{number}")

@@ -23,13 +23,13 @@ from tests.sim.plan import DATA
 
 if TYPE_CHECKING:
     from tests.sim.machine import Machine, SimulatedNode
-    from tests.sim.world import World
+    from tests.sim.world import SimulatedWorld
 
 
 class Faults:
     """Injects the faults of a plan."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
         self._random = Random(f"{world.plan.seed}/faults")
         self._under_way: set[asyncio.Task[None]] = set()

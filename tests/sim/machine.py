@@ -59,7 +59,7 @@ from tests.sim.steward import own_labels
 from tests.sim.storage import Durable, NotOnTheMedium, SteppedStorage, WatchedLog
 
 if TYPE_CHECKING:
-    from tests.sim.world import World
+    from tests.sim.world import SimulatedWorld
 
 
 GRACE_MS = 500
@@ -477,7 +477,7 @@ class SimulatedNode:
 class Machine:
     """A machine, with everything that survives a restart of its node."""
 
-    def __init__(self, world: World, store_id: int, *, joins: bool = False) -> None:
+    def __init__(self, world: SimulatedWorld, store_id: int, *, joins: bool = False) -> None:
         self.world = world
         self.store_id = store_id
         self.name = name_of(store_id)

@@ -15,7 +15,7 @@ from tests.sim.network import Host
 
 if TYPE_CHECKING:
     from tests.sim.machine import Machine, SimulatedNode
-    from tests.sim.world import World
+    from tests.sim.world import SimulatedWorld
 
 MOST_MACHINES = 9
 """Highest number of machines in one run, including removed ones."""
@@ -26,7 +26,7 @@ CHANGE_S = 4.0
 class Operator:
     """Changes the members, transfers the leadership and requests snapshots during a run."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
         self._random = Random(f"{world.plan.seed}/operator")
         self._busy = False

@@ -17,7 +17,7 @@ from tests.sim.network import Host
 
 if TYPE_CHECKING:
     from tests.sim.machine import SimulatedNode
-    from tests.sim.world import World
+    from tests.sim.world import SimulatedWorld
 
 LABELS = ("disk", "zone")
 """Every node has both labels, each with the value 0 or 1. Some tasks require the value 1 for one label or both."""
@@ -35,7 +35,7 @@ def own_labels(seed: int, store_id: int) -> dict[str, str]:
 class Steward:
     """Changes the settings and labels of the cluster during a run."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
         self._random = Random(f"{world.plan.seed}/steward")
 

@@ -10,10 +10,10 @@ from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import ArraySpec, TaskSpec, TaskState
 from tests.sim.loop import Process, sleep
 from tests.sim.plan import Plan
-from tests.sim.world import World
+from tests.sim.world import SimulatedWorld
 
 
-class CalmWorld(World):
+class CalmWorld(SimulatedWorld):
     """Three nodes that run one job of many ``noop`` tasks, which do nothing.
 
     Attributes:
@@ -39,7 +39,7 @@ class CalmWorld(World):
         self.entry_count = leader.raw.state.log.last_index - first_index
 
 
-class IdleWorld(World):
+class IdleWorld(SimulatedWorld):
     """Three nodes without tasks, with the heartbeat interval and the election timeout of a real node.
 
     Attributes:

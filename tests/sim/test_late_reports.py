@@ -13,10 +13,10 @@ from tests.sim.blobs import GRACE_S, NodeBlobs
 from tests.sim.loop import sleep
 from tests.sim.machine import SimulatedNode
 from tests.sim.plan import Plan
-from tests.sim.world import World
+from tests.sim.world import SimulatedWorld
 
 
-class Story(World):
+class Story(SimulatedWorld):
     """Three nodes with one task each."""
 
     async def begin(self, task_ms: int) -> tuple[SimulatedNode, SimulatedNode, SimulatedNode]:

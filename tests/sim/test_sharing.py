@@ -15,7 +15,7 @@ from raftd.scheduler.state.replies import Accepted, Reply
 from tests.sim.loop import sleep
 from tests.sim.machine import SimulatedNode
 from tests.sim.plan import Plan
-from tests.sim.world import World
+from tests.sim.world import SimulatedWorld
 from tests.support import EFFORT
 
 pytestmark = pytest.mark.nightly
@@ -35,7 +35,7 @@ def sleeps(ms: int, owner: str, needs: Needs | None = None, slots: int = 1) -> T
     return TaskSpec("sleep", (str(ms),), owner=owner, needs=needs, slots=slots)
 
 
-class SharedWorld(World, ABC):
+class SharedWorld(SimulatedWorld, ABC):
     """Three nodes with four slots, 8G and two GPUs each. A subclass says what happens on them."""
 
     def __init__(self, seed: int) -> None:

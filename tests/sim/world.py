@@ -63,7 +63,7 @@ class Outcome:
             raise self.failure
 
 
-class World:
+class SimulatedWorld:
     """One simulated run: its machines, network, clients, faults and checks."""
 
     def __init__(self, plan: Plan, tell: Callable[[str], None] | None = None) -> None:
@@ -288,7 +288,7 @@ def run(plan: Plan, tell: Callable[[str], None] | None = None) -> Outcome:
     logging.getLogger("raftd").setLevel(logging.CRITICAL + 1)
     random.seed(f"{plan.seed}/global")  # the executor draws its backoff from the global generator
     try:
-        return World(plan, tell).run()
+        return SimulatedWorld(plan, tell).run()
     finally:
         random.setstate(state)
         logging.getLogger("raftd").setLevel(level)
@@ -296,4 +296,4 @@ def run(plan: Plan, tell: Callable[[str], None] | None = None) -> Outcome:
             gc.enable()
 
 
-__all__ = ["Outcome", "Process", "World", "run"]
+__all__ = ["Outcome", "Process", "SimulatedWorld", "run"]

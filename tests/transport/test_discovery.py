@@ -61,7 +61,7 @@ class FakeSources:
             self.reports_of[member.address].put_nowait(None)
 
 
-class World:
+class DiscoveryWorld:
     """A worker's search for the leader, with fake members."""
 
     def __init__(self, sources: FakeSources, *join: str, known: Sequence[Member] = ()) -> None:
@@ -87,7 +87,7 @@ class World:
 
 
 @asynccontextmanager
-async def searching(world: World) -> AsyncIterator[World]:
+async def searching(world: DiscoveryWorld) -> AsyncIterator[DiscoveryWorld]:
     """Let the worker search for the leader until the block ends."""
     search = asyncio.create_task(world.found.run())
     try:
@@ -104,7 +104,7 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_about() -> None:
-    async with searching(World(FakeSources(B), "h:9", "h:2")) as world:
+    async with searching(DiscoveryWorld(FakeSources(B), "h:9", "h:2")) as world:
         await world.listening(B)
         world.sources.say(B, A, 3)
         await world.leads(A)
@@ -122,14 +122,14 @@ async def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_abou
 
 
 async def test_stored_members_are_asked_if_the_configured_ones_are_gone() -> None:
-    async with searching(World(FakeSources(C), "h:1", known=(A, C))) as world:
+    async with searching(DiscoveryWorld(FakeSources(C), "h:1", known=(A, C))) as world:
         await world.listening(C)
         world.sources.say(C, B, 7)
         await world.leads(B)
 
 
 async def test_a_member_reports_a_new_leader_without_a_new_request() -> None:
-    async with searching(World(FakeSources(A, B, C), known=(A, B, C))) as world:
+    async with searching(DiscoveryWorld(FakeSources(A, B, C), known=(A, B, C))) as world:
         guide = await world.listening(A, B, C)
         world.sources.say(guide, A, 3)
         await world.leads(A)
@@ -146,7 +146,7 @@ async def test_a_member_reports_a_new_leader_without_a_new_request() -> None:
 
 
 async def test_a_leader_of_an_older_term_is_ignored(hasty: None) -> None:
-    async with searching(World(FakeSources(A, B, C), known=(A, B, C))) as world:
+    async with searching(DiscoveryWorld(FakeSources(A, B, C), known=(A, B, C))) as world:
         first = await world.listening(A, B, C)
         world.sources.say(first, B, 5)
         await world.leads(B)
@@ -161,7 +161,7 @@ async def test_a_leader_of_an_older_term_is_ignored(hasty: None) -> None:
 
 
 async def test_another_member_is_asked_if_the_reported_leader_does_not_work(hasty: None) -> None:
-    async with searching(World(FakeSources(A, B), known=(A, B, C))) as world:
+    async with searching(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
         first = await world.listening(A, B)
         world.sources.say(first, C, 5)
         await world.leads(C)
@@ -178,7 +178,7 @@ async def test_another_member_is_asked_if_the_reported_leader_does_not_work(hast
 
 
 async def test_another_member_is_asked_if_the_current_one_knows_no_leader(hasty: None) -> None:
-    async with searching(World(FakeSources(A, B), known=(A, B, C))) as world:
+    async with searching(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
         first = await world.listening(A, B)
         world.sources.say(first, None, 0)
         second = await world.listening(A, B, other_than=first.name)
@@ -187,7 +187,7 @@ async def test_another_member_is_asked_if_the_current_one_knows_no_leader(hasty:
 
 
 async def test_added_members_are_asked_and_removed_ones_are_not() -> None:
-    async with searching(World(FakeSources(A), known=(A, B))) as world:
+    async with searching(DiscoveryWorld(FakeSources(A), known=(A, B))) as world:
         await world.listening(A)
         world.sources.say(A, A, 3, A, C)
         await world.leads(A)
@@ -200,7 +200,7 @@ async def test_added_members_are_asked_and_removed_ones_are_not() -> None:
 
 
 async def test_members_are_known_even_if_they_cannot_be_stored() -> None:
-    class Full(World):
+    class Full(DiscoveryWorld):
         def __init__(self) -> None:
             super().__init__(FakeSources(A))
             self.found = Discovery(self.sources.reports, lambda: [A.address], (), self._refuse)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from tests.e2e.conftest import Cluster, show_logs, take_down
+from tests.e2e.conftest import ProcessCluster, show_logs, take_down
 from tests.e2e.workload.job import JobReport, Sizes, run_job
 from tests.e2e.workload.run import PLUGIN, Plan, Report, again, run
 
@@ -62,10 +62,10 @@ def main(words: list[str]) -> int:
     return 1 if report.failures else 0
 
 
-def _on_a_new_cluster(work: Callable[[Cluster], R]) -> R:
+def _on_a_new_cluster(work: Callable[[ProcessCluster], R]) -> R:
     with tempfile.TemporaryDirectory(prefix="wl-") as scratch:
         home = Path(scratch)
-        cluster = Cluster("workload", home, (PLUGIN,))
+        cluster = ProcessCluster("workload", home, (PLUGIN,))
         held = False
         try:
             cluster.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s")

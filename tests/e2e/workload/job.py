@@ -20,7 +20,7 @@ from typing import TypeVar
 from raftctl import AsyncClient
 from raftctl.client import models as m
 from raftctl.client.errors import Unavailable
-from tests.e2e.conftest import Cluster
+from tests.e2e.conftest import ProcessCluster
 from tests.e2e.workload import ledger
 from tests.e2e.workload.truth import CountsTold, Explained, ran_wrongly, untruths
 
@@ -84,14 +84,14 @@ def diamonds(count: int) -> list[tuple[int, ...]]:
     return after
 
 
-def run_job(sizes: Sizes, cluster: Cluster, directory: Path, seed: int = 1) -> JobReport:
+def run_job(sizes: Sizes, cluster: ProcessCluster, directory: Path, seed: int = 1) -> JobReport:
     """Run the workload on a running cluster of five nodes that offers the workload's task kinds."""
     directory.mkdir(parents=True, exist_ok=True)
     return asyncio.run(_Run(sizes, cluster, directory, seed).run())
 
 
 class _Run:
-    def __init__(self, sizes: Sizes, cluster: Cluster, directory: Path, seed: int) -> None:
+    def __init__(self, sizes: Sizes, cluster: ProcessCluster, directory: Path, seed: int) -> None:
         self._sizes = sizes
         self._cluster = cluster
         self._random = Random(seed)

@@ -17,7 +17,7 @@ from raftctl.cluster import cuts
 from raftctl.cluster.cuts import Pair
 from raftctl.discovery.cluster_files import replace_file
 from raftctl.discovery.process import send_signal
-from tests.e2e.conftest import Cluster
+from tests.e2e.conftest import ProcessCluster
 from tests.e2e.workload.history import FAULT, History
 
 NODES = ("n1", "n2", "n3", "n4", "n5")
@@ -54,7 +54,7 @@ class Nemesis:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: ProcessCluster,
         seed: int,
         history: History,
         leader: Callable[[], str],

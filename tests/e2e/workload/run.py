@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from tests.e2e.conftest import Cluster
+from tests.e2e.conftest import ProcessCluster
 from tests.e2e.workload import ledger
 from tests.e2e.workload.audit import audit
 from tests.e2e.workload.clients import (
@@ -93,7 +93,7 @@ def how_to_repeat(report: Report) -> str:
     )
 
 
-def run(plan: Plan, cluster: Cluster, directory: Path) -> Report:
+def run(plan: Plan, cluster: ProcessCluster, directory: Path) -> Report:
     """Run the plan on a cluster of five nodes that offers the workload's task kinds; undo all faults at the end."""
     directory.mkdir(parents=True, exist_ok=True)
     history = History(directory / "history.jsonl")
@@ -112,7 +112,7 @@ def again(directory: Path) -> Report:
     return Report(Plan(**found), directory, events, failures)
 
 
-async def _run(plan: Plan, cluster: Cluster, directory: Path, history: History) -> None:
+async def _run(plan: Plan, cluster: ProcessCluster, directory: Path, history: History) -> None:
     shared = Shared(plan.seed, cluster.endpoints(), str(directory / "ledger"), history, plan.pause_s)
     stopping = threading.Event()
     loop = asyncio.get_running_loop()

@@ -13,7 +13,7 @@ from raftctl.client.routing import router as channel
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.admin_pb2 import TransferLeadershipRequest
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
+from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
 pytestmark = pytest.mark.cluster(3)
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.cluster(3)
 NEW = ("n4", "00000000000000d4", "127.0.0.1:9")
 
 
-async def test_members_come_from_the_leader(cluster: Cluster) -> None:
+async def test_members_come_from_the_leader(cluster: ThreadedCluster) -> None:
     cluster.lead("n2")
     async with client_of(cluster) as client:
         found = await client.admin.members()
@@ -30,20 +30,20 @@ async def test_members_come_from_the_leader(cluster: Cluster) -> None:
 
 
 @pytest.mark.cluster(1)
-async def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: Cluster) -> None:
+async def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     async with client_of(cluster) as client:
         assert (await client.admin.members()).leads is False
 
 
-async def test_one_address_is_enough_to_find_the_leader(cluster: Cluster) -> None:
+async def test_one_address_is_enough_to_find_the_leader(cluster: ThreadedCluster) -> None:
     only = cluster.nodes["n3"]
     async with AsyncClient(Endpoints((("", only.address),), cluster.token, CERTIFICATES)) as client:
         found = await client.admin.members()
         assert (found.answered_by, found.leads) == ("n1", True)
 
 
-async def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Cluster) -> None:
+async def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: ThreadedCluster) -> None:
     """The node was restarted at another port, and the client still knows the old address."""
     before = (("n2", "127.0.0.1:1"), ("n2", "127.0.0.1:2"))
 
@@ -59,14 +59,14 @@ async def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Cl
 
 
 @pytest.mark.cluster(1)
-async def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: Cluster) -> None:
+async def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: ThreadedCluster) -> None:
     endpoints = replace(cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses))
     async with AsyncClient(endpoints) as client:
         view = await client.cluster_view()
         assert (view.silent, view.degraded) == ((), False)
 
 
-async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: Cluster) -> None:
+async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.failures["RemoveMember"] = [Failure("no_leader"), Failure("not_leader")]
     cluster.nodes["n1"].failures["RemoveMember"] += [Failure("change_pending")]
@@ -77,7 +77,7 @@ async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: Cluster) -
 
 
 @pytest.mark.cluster(1)
-async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Cluster) -> None:
+async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
     async with client_of(cluster, timeout_s=1.5) as client:
@@ -88,7 +88,7 @@ async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Clus
 
 @pytest.mark.parametrize("code", ["invalid_change", "name_taken", "store_removed", "transfer_failed"])
 @pytest.mark.cluster(2)
-async def test_a_final_error_of_a_change_is_raised_at_once(cluster: Cluster, code: str) -> None:
+async def test_a_final_error_of_a_change_is_raised_at_once(cluster: ThreadedCluster, code: str) -> None:
     cluster.nodes["n1"].always["TransferLeadership"] = Failure(code, "no")
     async with client_of(cluster) as client:
         with pytest.raises(errors.RaftdError, match=r"^no$") as caught:
@@ -101,7 +101,9 @@ async def test_a_final_error_of_a_change_is_raised_at_once(cluster: Cluster, cod
     "failure", [Failure("outcome_unknown", after_applying=True), Failure("", after_applying=True)]
 )
 @pytest.mark.cluster(2)
-async def test_a_change_whose_answer_is_lost_is_not_repeated(cluster: Cluster, failure: Failure) -> None:
+async def test_a_change_whose_answer_is_lost_is_not_repeated(
+    cluster: ThreadedCluster, failure: Failure
+) -> None:
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
     async with client_of(cluster) as client:
         with pytest.raises(errors.OutcomeUnknown, match="the outcome is unknown") as caught:
@@ -111,7 +113,7 @@ async def test_a_change_whose_answer_is_lost_is_not_repeated(cluster: Cluster, f
 
 
 @pytest.mark.usefixtures("_impatient")
-async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: Cluster) -> None:
+async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("NodeInfo")
     async with client_of(cluster) as client:
         await client.admin.remove_member("n3")
@@ -119,7 +121,7 @@ async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: Cluster) -> No
 
 
 @pytest.mark.usefixtures("_impatient")
-async def test_a_change_without_a_quorum_raises_no_quorum(cluster: Cluster) -> None:
+async def test_a_change_without_a_quorum_raises_no_quorum(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
     async with client_of(cluster, timeout_s=0.5) as client:
@@ -127,7 +129,7 @@ async def test_a_change_without_a_quorum_raises_no_quorum(cluster: Cluster) -> N
             await client.admin.add_member(*NEW)
 
 
-async def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: Cluster) -> None:
+async def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         assert (await client.admin.transfer_leadership("n3")).leader == "n3"
         found = await client.admin.transfer_leadership()
@@ -136,7 +138,7 @@ async def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: Cluste
 
 @pytest.mark.cluster(1)
 async def test_the_last_try_of_a_change_has_time_for_its_answer(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If a try timed out just because it began late, the error would say that the outcome is unknown."""
     limits_s: list[float] = []

@@ -18,7 +18,7 @@ from raftd.errors import StorageError
 from tests.backup.test_archive import ABOUT, WHOLE, content
 from tests.kills import in_new_process, kill_before_each_change
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
 
@@ -27,14 +27,14 @@ def is_whole(path: Path) -> bool:
     return check_backup(path).about.cluster_id == f"{CLUSTER_ID:016x}"
 
 
-async def make(cluster: Cluster, path: Path, *, force: bool = False) -> None:
+async def make(cluster: ThreadedCluster, path: Path, *, force: bool = False) -> None:
     async with client_of(cluster) as client:
         await client.admin.backup(path, force=force)
 
 
 @pytest.mark.cluster(3)
 async def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(
-    cluster: Cluster, tmp_path: Path
+    cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     await make(cluster, tmp_path / "a.backup")
     assert is_whole(tmp_path / "a.backup")
@@ -43,7 +43,7 @@ async def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(
 
 
 @pytest.mark.cluster(2)
-async def test_another_node_is_asked_if_one_breaks_off(cluster: Cluster, tmp_path: Path) -> None:
+async def test_another_node_is_asked_if_one_breaks_off(cluster: ThreadedCluster, tmp_path: Path) -> None:
     cluster.nodes["n2"].always["Backup"] = Failure("unavailable", after_messages=1)
     await make(cluster, tmp_path / "a.backup")
     assert is_whole(tmp_path / "a.backup")
@@ -52,7 +52,7 @@ async def test_another_node_is_asked_if_one_breaks_off(cluster: Cluster, tmp_pat
 
 @pytest.mark.parametrize("damaged", [False, True])
 async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
-    cluster: Cluster, tmp_path: Path, damaged: bool
+    cluster: ThreadedCluster, tmp_path: Path, damaged: bool
 ) -> None:
     if damaged:
         cluster.nodes["n1"].lie("Backup", data=WHOLE[:-1])
@@ -71,7 +71,7 @@ async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
     ids=["empty", "text", "another cluster"],
 )
 async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
-    cluster: Cluster, tmp_path: Path, before: bytes
+    cluster: ThreadedCluster, tmp_path: Path, before: bytes
 ) -> None:
     path = tmp_path / "thesis.tex"
     path.write_bytes(before)
@@ -85,7 +85,7 @@ async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
     assert is_whole(path)
 
 
-async def test_a_pipe_is_never_replaced(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_pipe_is_never_replaced(cluster: ThreadedCluster, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     for force in (False, True):
         with pytest.raises((errors.Rejected, OSError)):
@@ -104,7 +104,7 @@ def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
             assert failure.value.filename == str(path)
 
 
-def test_a_failed_write_names_the_file(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_failed_write_names_the_file(cluster: ThreadedCluster, tmp_path: Path) -> None:
     in_new_process(
         write_to_full_disk, cluster.endpoints, tmp_path / "file"
     )  # the limit would also hit the node

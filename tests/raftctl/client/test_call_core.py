@@ -54,7 +54,7 @@ def ended(request_id: str, *, is_blob: bool = False) -> pb.TaskEnd:
     return end
 
 
-class World:
+class CallWorld:
     """A `CallCore` and its caller. The blobs of a call are stored only when the test says so."""
 
     def __init__(self, max_in_flight: int = MAX_IN_FLIGHT) -> None:
@@ -112,7 +112,7 @@ class World:
 
 
 def test_calls_are_sent_in_order_while_there_is_room() -> None:
-    world = World(max_in_flight=2)
+    world = CallWorld(max_in_flight=2)
     calls = [world.call() for _ in range(3)]
     world.connect()
     first, second = (call.request_id for call in calls[:2])
@@ -124,7 +124,7 @@ def test_calls_are_sent_in_order_while_there_is_room() -> None:
 
 
 def test_a_lost_connection_sends_again_only_what_was_not_answered() -> None:
-    world = World()
+    world = CallWorld()
     calls = [world.call() for _ in range(4)]
     world.connect()
     one, two, three, four = (call.request_id for call in calls)
@@ -137,7 +137,7 @@ def test_a_lost_connection_sends_again_only_what_was_not_answered() -> None:
 
 
 def test_blobs_are_stored_before_a_call_is_sent_and_the_order_is_kept() -> None:
-    world = World()
+    world = CallWorld()
     calls = [world.call("a"), world.call("a"), world.call()]
     world.connect()
     assert world.take_done() == [Store(calls[:2])]
@@ -150,14 +150,14 @@ def test_blobs_are_stored_before_a_call_is_sent_and_the_order_is_kept() -> None:
 
 
 def test_calls_with_different_blobs_are_stored_independently() -> None:
-    world = World()
+    world = CallWorld()
     calls = [world.call("a"), world.call("b"), world.call("b")]
     world.connect()
     assert world.take_done() == [Store(calls[:1]), Store(calls[1:])]
 
 
 def test_a_full_queue_gets_only_as_many_calls_as_it_had_room_for() -> None:
-    world = World(max_in_flight=100)
+    world = CallWorld(max_in_flight=100)
     calls = [world.call() for _ in range(50)]
     world.connect()
     replies = [accepted(call.request_id) for call in calls[:10]]
@@ -172,7 +172,7 @@ def test_a_full_queue_gets_only_as_many_calls_as_it_had_room_for() -> None:
 
 def test_a_refused_call_keeps_its_request_id() -> None:
     # The leader may have accepted the first copy, whose answer was lost. With a new id, the function would run twice.
-    world = World()
+    world = CallWorld()
     world.call()
     world.connect()
     [[first]] = world.take_sent()
@@ -185,7 +185,7 @@ def test_a_refused_call_keeps_its_request_id() -> None:
 
 
 def test_a_cancelled_call_is_not_sent_or_its_task_is_cancelled() -> None:
-    world = World(max_in_flight=2)
+    world = CallWorld(max_in_flight=2)
     calls = [world.call() for _ in range(3)]
     world.connect()
     world.receive(pb.RunResponse(replies=[accepted(calls[0].request_id)]))
@@ -201,7 +201,7 @@ def test_a_cancelled_call_is_not_sent_or_its_task_is_cancelled() -> None:
 
 
 def test_a_call_whose_record_was_deleted_fails() -> None:
-    world = World()
+    world = CallWorld()
     call = world.call()
     world.connect()
     world.receive(pb.RunResponse(replies=[accepted(call.request_id)]))
@@ -213,15 +213,15 @@ def test_a_call_whose_record_was_deleted_fails() -> None:
 
 
 def test_large_calls_do_not_share_a_message() -> None:
-    world = World()
+    world = CallWorld()
     calls = [world.call(payload=bytes(BATCH_BYTES // 2)) for _ in range(3)]
     world.connect()
     assert world.take_sent() == [[call.request_id] for call in calls]
 
 
-def busy_world() -> World:
+def busy_world() -> CallWorld:
     """Return a client that has just sent a thousand calls."""
-    world = World(max_in_flight=10_000)
+    world = CallWorld(max_in_flight=10_000)
     for _ in range(1_000):
         world.call()
     world.connect()
@@ -230,7 +230,7 @@ def busy_world() -> World:
 
 
 def test_the_first_calls_of_a_burst_are_sent_at_once() -> None:
-    world = World(max_in_flight=10_000)
+    world = CallWorld(max_in_flight=10_000)
     world.connect()
     for _ in range(10):
         call = world.call()
@@ -271,7 +271,7 @@ def test_a_call_does_not_wait_after_a_pause_or_when_the_others_have_ended() -> N
 
 
 def test_requests_are_collected_until_the_last_message_is_answered() -> None:
-    world = World()
+    world = CallWorld()
     world.connect()
     world.request()
     world.send()
@@ -293,7 +293,7 @@ def test_requests_are_collected_until_the_last_message_is_answered() -> None:
 
 
 def test_an_overloaded_leader_gets_nothing_for_a_while() -> None:
-    world = World()
+    world = CallWorld()
     world.connect()
     world.request()
     world.send()
@@ -310,7 +310,7 @@ def test_an_overloaded_leader_gets_nothing_for_a_while() -> None:
 # --- random events ----------------------------------------------------------------------------------------------------
 
 
-class RandomWorld(World):
+class RandomWorld(CallWorld):
     """A client with a cluster and a network, in which random events happen. It checks what the client sends."""
 
     def __init__(self, random: Random) -> None:

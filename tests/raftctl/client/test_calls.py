@@ -33,7 +33,7 @@ from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
 from raftd.services import run_stream
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
 from tests.support import eventually, wait_until
@@ -68,7 +68,7 @@ class Unpicklable:
 
 
 @pytest.fixture
-def client(cluster: Cluster, slots: Functions) -> Iterator[Client]:
+def client(cluster: ThreadedCluster, slots: Functions) -> Iterator[Client]:
     with Client(cluster.endpoints) as made:
         yield made
 
@@ -83,7 +83,7 @@ def test_a_lambda_is_sent_with_its_closure(client: Client) -> None:
 
 
 def test_all_calls_of_a_map_get_the_same_environment(
-    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def languages() -> Iterator[int]:
         for number in range(3):
@@ -110,7 +110,7 @@ def test_if_the_program_cannot_be_described_each_future_says_why(
             future.result(DEADLINE_S)
 
 
-def test_the_task_of_a_call_has_the_name_of_the_function(cluster: Cluster, client: Client) -> None:
+def test_the_task_of_a_call_has_the_name_of_the_function(cluster: ThreadedCluster, client: Client) -> None:
     calls: list[Future[Any]] = [
         client.call(add, 1, 2),
         client.call(partial(partial(add, 1), 2)),
@@ -123,7 +123,7 @@ def test_the_task_of_a_call_has_the_name_of_the_function(cluster: Cluster, clien
     assert names == ["add", "add", "<lambda>", "divmod", "mine"]
 
 
-def test_a_call_is_a_task_with_the_options_of_a_submission(cluster: Cluster, client: Client) -> None:
+def test_a_call_is_a_task_with_the_options_of_a_submission(cluster: ThreadedCluster, client: Client) -> None:
     careful = client.with_options(priority=5, retries=2).with_options(name="careful")
     future = careful.call(add, 1, 1)
     assert future.result(DEADLINE_S) == 2
@@ -196,7 +196,7 @@ def test_an_exception_comes_back_with_its_remote_traceback(client: Client) -> No
     assert "The above exception was the direct cause" in shown
 
 
-def test_large_calls_and_large_results_travel_as_blobs(cluster: Cluster, client: Client) -> None:
+def test_large_calls_and_large_results_travel_as_blobs(cluster: ThreadedCluster, client: Client) -> None:
     large = b"x" * (INLINE_BYTES + 1)
     future = client.call(lambda data: data + b"!", large)
     assert future.result(DEADLINE_S) == large + b"!"
@@ -209,7 +209,7 @@ add_values: Callable[..., int] = add  # with this type, mypy also accepts future
 add_all: Callable[..., int] = sum
 
 
-def test_a_future_as_an_argument_is_replaced_by_its_value(cluster: Cluster, client: Client) -> None:
+def test_a_future_as_an_argument_is_replaced_by_its_value(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     total = client.call(add_values, 1, 2)
     for _ in range(50):
@@ -233,7 +233,7 @@ def test_a_call_fails_with_the_error_of_its_argument(client: Client) -> None:
         failed.result(DEADLINE_S)
 
 
-def test_a_call_is_cancelled_with_its_argument(cluster: Cluster, client: Client) -> None:
+def test_a_call_is_cancelled_with_its_argument(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     argument = client.call(add_values, 1, 2)
     dependent = client.call(add_values, argument, 1)
@@ -243,7 +243,7 @@ def test_a_call_is_cancelled_with_its_argument(cluster: Cluster, client: Client)
     assert dependent.cancelled()
 
 
-def test_closing_fails_calls_that_wait_for_an_argument(cluster: Cluster) -> None:
+def test_closing_fails_calls_that_wait_for_an_argument(cluster: ThreadedCluster) -> None:
     never: concurrent.futures.Future[int] = concurrent.futures.Future()
     with Client(cluster.endpoints) as client:
         dependents = [client.call(add_values, never, 1)]
@@ -271,12 +271,12 @@ def test_a_result_that_cannot_be_unpickled_is_a_typed_error(client: Client) -> N
 
 
 @pytest.mark.cluster(allow=())
-def test_a_refusal_is_raised_by_the_future(cluster: Cluster) -> None:
+def test_a_refusal_is_raised_by_the_future(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client, pytest.raises(errors.UnknownKind):
         client.call(add, 1, 2).result(DEADLINE_S)
 
 
-def test_a_task_that_ends_without_a_result_says_why(cluster: Cluster, client: Client) -> None:
+def test_a_task_that_ends_without_a_result_says_why(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     future = client.call(add, 1, 2)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
@@ -285,7 +285,7 @@ def test_a_task_that_ends_without_a_result_says_why(cluster: Cluster, client: Cl
         future.result(DEADLINE_S)
 
 
-def test_many_calls_share_few_submissions_and_one_watch(cluster: Cluster, client: Client) -> None:
+def test_many_calls_share_few_submissions_and_one_watch(cluster: ThreadedCluster, client: Client) -> None:
     futures = client.map(add, range(100), range(100))
     assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(100)]
     assert len(cluster.batches) < 50, "calls that wait for the connection share a request"
@@ -293,7 +293,7 @@ def test_many_calls_share_few_submissions_and_one_watch(cluster: Cluster, client
     assert cluster.asked("Get") == 0, "nothing is polled"
 
 
-def test_max_in_flight_limits_the_calls_in_the_cluster(cluster: Cluster, slots: Functions) -> None:
+def test_max_in_flight_limits_the_calls_in_the_cluster(cluster: ThreadedCluster, slots: Functions) -> None:
     cluster.hold()
     with Client(cluster.endpoints, max_in_flight=3) as client:
         futures = client.map(add, range(8), range(8))
@@ -302,7 +302,7 @@ def test_max_in_flight_limits_the_calls_in_the_cluster(cluster: Cluster, slots: 
         assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(8)]
 
 
-def test_the_age_of_a_call_counts_from_when_it_is_sent(cluster: Cluster, slots: Functions) -> None:
+def test_the_age_of_a_call_counts_from_when_it_is_sent(cluster: ThreadedCluster, slots: Functions) -> None:
     """The cluster refuses request ids that are too old, and a call may wait in the client for hours."""
     cluster.hold()
     with Client(cluster.endpoints, max_in_flight=1) as client:
@@ -330,7 +330,7 @@ def test_concurrent_futures_wait_accepts_these_futures(client: Client) -> None:
     assert set(concurrent.futures.as_completed(futures, DEADLINE_S)) == set(futures)
 
 
-def test_waiting_for_calls_times_out(cluster: Cluster, client: Client) -> None:
+def test_waiting_for_calls_times_out(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     futures = client.map(add, range(3), range(3))
     with pytest.raises(errors.WaitTimedOut, match="3 of 3 calls"):
@@ -358,14 +358,16 @@ def test_a_call_that_raises_system_exit_does_not_stop_the_client(
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
 
 
-async def test_a_call_that_raises_stop_iteration_can_be_awaited(cluster: Cluster, slots: Functions) -> None:
+async def test_a_call_that_raises_stop_iteration_can_be_awaited(
+    cluster: ThreadedCluster, slots: Functions
+) -> None:
     async with client_of(cluster) as client:
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(RuntimeError, match="StopIteration"):
                 await client.call(next, iter(()))
 
 
-async def test_cancelling_the_await_cancels_the_call(cluster: Cluster, slots: Functions) -> None:
+async def test_cancelling_the_await_cancels_the_call(cluster: ThreadedCluster, slots: Functions) -> None:
     cluster.hold()
     async with client_of(cluster) as client:
         future = client.call(add, 1, 2)
@@ -377,7 +379,7 @@ async def test_cancelling_the_await_cancels_the_call(cluster: Cluster, slots: Fu
             await future
 
 
-async def test_a_future_can_be_awaited(cluster: Cluster, slots: Functions) -> None:
+async def test_a_future_can_be_awaited(cluster: ThreadedCluster, slots: Functions) -> None:
     async with client_of(cluster) as client:
         assert await client.call(add, 1, 2) == 3
         futures = client.map(add, range(5), range(5))
@@ -389,7 +391,7 @@ async def test_a_future_can_be_awaited(cluster: Cluster, slots: Functions) -> No
 
 
 async def test_waiting_on_the_loop_that_receives_the_result_is_refused(
-    cluster: Cluster, slots: Functions
+    cluster: ThreadedCluster, slots: Functions
 ) -> None:
     async with client_of(cluster) as client:
         future = client.call(add, 1, 2)
@@ -432,7 +434,9 @@ def test_only_the_future_keeps_a_result_in_memory(client: Client) -> None:
 # --- cancelling ------------------------------------------------------------------------------------------------------
 
 
-def test_a_pending_call_is_cancelled_at_once_and_on_the_cluster(cluster: Cluster, client: Client) -> None:
+def test_a_pending_call_is_cancelled_at_once_and_on_the_cluster(
+    cluster: ThreadedCluster, client: Client
+) -> None:
     cluster.hold()
     future = client.call(add, 1, 2)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
@@ -445,7 +449,9 @@ def test_a_pending_call_is_cancelled_at_once_and_on_the_cluster(cluster: Cluster
     )
 
 
-def test_a_call_that_is_being_sent_is_cancelled_when_it_is_accepted(cluster: Cluster, client: Client) -> None:
+def test_a_call_that_is_being_sent_is_cancelled_when_it_is_accepted(
+    cluster: ThreadedCluster, client: Client
+) -> None:
     cluster.hold()
     cluster.refuse("Submit", Failure("no_leader"))
     future = client.call(add, 1, 2)
@@ -460,7 +466,7 @@ def test_a_call_that_is_being_sent_is_cancelled_when_it_is_accepted(cluster: Clu
 
 
 def test_closing_waits_for_what_was_cancelled_while_it_was_being_sent(
-    cluster: Cluster, slots: Functions
+    cluster: ThreadedCluster, slots: Functions
 ) -> None:
     cluster.hold()
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
@@ -473,7 +479,9 @@ def test_closing_waits_for_what_was_cancelled_while_it_was_being_sent(
     assert cluster.tasks["t1"].state == pb.TASK_STATE_CANCELLED
 
 
-def test_a_call_that_is_cancelled_before_its_turn_is_never_sent(cluster: Cluster, slots: Functions) -> None:
+def test_a_call_that_is_cancelled_before_its_turn_is_never_sent(
+    cluster: ThreadedCluster, slots: Functions
+) -> None:
     cluster.hold()
     with Client(cluster.endpoints, max_in_flight=1) as client:
         first, second, third = client.map(add, range(3), range(3))
@@ -484,7 +492,7 @@ def test_a_call_that_is_cancelled_before_its_turn_is_never_sent(cluster: Cluster
     assert len(cluster.tasks) == 2
 
 
-def test_a_call_that_runs_is_cancelled_only_by_the_client(cluster: Cluster, client: Client) -> None:
+def test_a_call_that_runs_is_cancelled_only_by_the_client(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     future = client.call(add, 1, 2)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
@@ -497,7 +505,7 @@ def test_a_call_that_runs_is_cancelled_only_by_the_client(cluster: Cluster, clie
     assert isinstance(caught.value, errors.TaskCancelled)
 
 
-def test_a_pending_call_that_is_cancelled_elsewhere_ends(cluster: Cluster, client: Client) -> None:
+def test_a_pending_call_that_is_cancelled_elsewhere_ends(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     future = client.call(add, 1, 2)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
@@ -507,7 +515,7 @@ def test_a_pending_call_that_is_cancelled_elsewhere_ends(cluster: Cluster, clien
     assert future.cancelled()
 
 
-def test_cancelling_takes_ids_and_futures_side_by_side(cluster: Cluster, client: Client) -> None:
+def test_cancelling_takes_ids_and_futures_side_by_side(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     cluster.refuse("Run", Failure("no_leader"))  # so that the next call stays unsent until it is cancelled
     unsent = client.call(add, 1, 2)
@@ -522,7 +530,7 @@ def test_cancelling_takes_ids_and_futures_side_by_side(cluster: Cluster, client:
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-def test_calls_outlive_the_node_that_is_watched(cluster: Cluster, client: Client) -> None:
+def test_calls_outlive_the_node_that_is_watched(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     futures = client.map(add, range(10), range(10))
     wait_until(lambda: len(cluster.tasks) == 10 and cluster.connected() == 1, DEADLINE_S, "all are sent")
@@ -534,7 +542,9 @@ def test_calls_outlive_the_node_that_is_watched(cluster: Cluster, client: Client
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-def test_results_that_one_node_did_not_send_come_from_the_next(cluster: Cluster, client: Client) -> None:
+def test_results_that_one_node_did_not_send_come_from_the_next(
+    cluster: ThreadedCluster, client: Client
+) -> None:
     cluster.hold()
     futures = client.map(add, range(5), range(5))
     wait_until(lambda: all(future.task_id for future in futures), DEADLINE_S, "all are accepted")
@@ -552,7 +562,7 @@ def test_results_that_one_node_did_not_send_come_from_the_next(cluster: Cluster,
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
 def test_a_call_whose_acceptance_was_lost_is_found_by_its_request_id(
-    cluster: Cluster, client: Client
+    cluster: ThreadedCluster, client: Client
 ) -> None:
     cluster.hold()
     first = client.call(add, 1, 1)
@@ -567,7 +577,7 @@ def test_a_call_whose_acceptance_was_lost_is_found_by_its_request_id(
 
 
 @pytest.mark.cluster(3)
-def test_a_call_whose_record_was_deleted_fails(cluster: Cluster, client: Client) -> None:
+def test_a_call_whose_record_was_deleted_fails(cluster: ThreadedCluster, client: Client) -> None:
     cluster.hold()
     future = client.call(add, 1, 1)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
@@ -580,7 +590,7 @@ def test_a_call_whose_record_was_deleted_fails(cluster: Cluster, client: Client)
         future.result(DEADLINE_S)
 
 
-def test_an_unknown_outcome_makes_no_second_task(cluster: Cluster, client: Client) -> None:
+def test_an_unknown_outcome_makes_no_second_task(cluster: ThreadedCluster, client: Client) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
@@ -588,7 +598,7 @@ def test_an_unknown_outcome_makes_no_second_task(cluster: Cluster, client: Clien
 
 
 def test_a_full_queue_is_waited_for(
-    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call_core, "FIRST_PAUSE_S", 0.01)
     full = Failure("queue_full", status=grpc.StatusCode.RESOURCE_EXHAUSTED)
@@ -603,7 +613,7 @@ def shorten_timeouts(client: Client, unreachable_timeout_s: float) -> None:
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_calls_outlive_an_outage_that_is_not_too_long(cluster: Cluster, slots: Functions) -> None:
+def test_calls_outlive_an_outage_that_is_not_too_long(cluster: ThreadedCluster, slots: Functions) -> None:
     with Client(cluster.endpoints) as client:
         assert client.call(add, 1, 1).result(DEADLINE_S) == 2
         shorten_timeouts(client, unreachable_timeout_s=60)
@@ -621,7 +631,7 @@ def test_calls_outlive_an_outage_that_is_not_too_long(cluster: Cluster, slots: F
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.parametrize("sent", [True, False])
 def test_futures_fail_if_no_node_answers_for_a_long_time(
-    cluster: Cluster, slots: Functions, *, sent: bool
+    cluster: ThreadedCluster, slots: Functions, *, sent: bool
 ) -> None:
     with Client(cluster.endpoints) as client:
         cluster.hold()
@@ -639,7 +649,7 @@ def test_futures_fail_if_no_node_answers_for_a_long_time(
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-def test_futures_fail_if_the_nodes_die_one_by_one(cluster: Cluster, slots: Functions) -> None:
+def test_futures_fail_if_the_nodes_die_one_by_one(cluster: ThreadedCluster, slots: Functions) -> None:
     """The client watches a task on a node that dies. It finds another node, which dies before the client connects."""
     with Client(cluster.endpoints) as client:
         cluster.hold()
@@ -658,7 +668,7 @@ def test_futures_fail_if_the_nodes_die_one_by_one(cluster: Cluster, slots: Funct
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
 def test_a_client_returns_to_a_leader_that_has_failed_once(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It leaves a follower as soon as the leader answers, so it must not choose a follower again and again."""
     monkeypatch.setattr(run_stream, "PROGRESS_S", 600)  # the first answer would let it forget the failure
@@ -670,7 +680,7 @@ def test_a_client_returns_to_a_leader_that_has_failed_once(
         wait_until(lambda: cluster.tasks and leader.open["Run"], DEADLINE_S, "it uses the leader")
 
 
-def test_received_bytes_count_as_an_answer(cluster: Cluster, slots: Functions) -> None:
+def test_received_bytes_count_as_an_answer(cluster: ThreadedCluster, slots: Functions) -> None:
     """The transfer of a large result breaks off, and takes longer than `unreachable_timeout_s`.
 
     The call must not fail, because the node does answer.
@@ -682,7 +692,7 @@ def test_received_bytes_count_as_an_answer(cluster: Cluster, slots: Functions) -
         assert client.call(bytes, size).result(DEADLINE_S) == bytes(size)
 
 
-async def test_each_submission_keeps_its_own_timeout(cluster: Cluster) -> None:
+async def test_each_submission_keeps_its_own_timeout(cluster: ThreadedCluster) -> None:
     """All of them share one timer."""
     async with AsyncClient(cluster.endpoints) as client:
         cluster.nodes["n1"].hangs.add("Submit")
@@ -697,7 +707,7 @@ async def test_each_submission_keeps_its_own_timeout(cluster: Cluster) -> None:
     assert isinstance((await long)[0], errors.ClientClosed)
 
 
-def test_a_large_call_fails_when_the_disks_are_full(cluster: Cluster) -> None:
+def test_a_large_call_fails_when_the_disks_are_full(cluster: ThreadedCluster) -> None:
     """The call must fail soon, and say why."""
     cluster.refuse("BlobPut", Failure("disk_full", "the disk of n1 is full"))
     with Client(cluster.endpoints, timeout_s=10) as client:
@@ -705,7 +715,7 @@ def test_a_large_call_fails_when_the_disks_are_full(cluster: Cluster) -> None:
     assert isinstance(error, errors.DiskFull)
 
 
-def test_few_blobs_are_sent_at_a_time(cluster: Cluster, slots: Functions) -> None:
+def test_few_blobs_are_sent_at_a_time(cluster: ThreadedCluster, slots: Functions) -> None:
     with Client(cluster.endpoints) as client:
         # The first call also stores a blob with the environment of this program. Do not count it below.
         client.call(len, b"").result(DEADLINE_S)
@@ -719,7 +729,9 @@ def test_few_blobs_are_sent_at_a_time(cluster: Cluster, slots: Functions) -> Non
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.parametrize("method", ["Run", "Submit"])
-def test_calls_that_failed_are_not_sent_later(cluster: Cluster, slots: Functions, method: str) -> None:
+def test_calls_that_failed_are_not_sent_later(
+    cluster: ThreadedCluster, slots: Functions, method: str
+) -> None:
     with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=1.5) as client:
         cluster.refuse(method, Failure("no_leader"))
         with pytest.raises(errors.ClusterLost):
@@ -730,13 +742,13 @@ def test_calls_that_failed_are_not_sent_later(cluster: Cluster, slots: Functions
         assert len(cluster.tasks) == 1
 
 
-def test_calls_fail_if_the_stream_is_refused(cluster: Cluster, client: Client) -> None:
+def test_calls_fail_if_the_stream_is_refused(cluster: ThreadedCluster, client: Client) -> None:
     cluster.refuse("Run", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
     with pytest.raises(errors.Unauthenticated):
         client.call(add, 1, 2).result(DEADLINE_S)
 
 
-def test_a_failed_call_is_not_sent_with_the_next_one(cluster: Cluster, client: Client) -> None:
+def test_a_failed_call_is_not_sent_with_the_next_one(cluster: ThreadedCluster, client: Client) -> None:
     cluster.nodes["n1"].failures["Run"] = [Failure("error", status=grpc.StatusCode.INTERNAL)]
     with pytest.raises(errors.RaftdError, match="scripted"):
         client.call(add, 1, 2).result(DEADLINE_S)
@@ -745,7 +757,7 @@ def test_a_failed_call_is_not_sent_with_the_next_one(cluster: Cluster, client: C
     assert len(cluster.tasks) == 1
 
 
-def test_closing_fails_calls_that_have_not_ended(cluster: Cluster, slots: Functions) -> None:
+def test_closing_fails_calls_that_have_not_ended(cluster: ThreadedCluster, slots: Functions) -> None:
     cluster.hold()
     with Client(cluster.endpoints) as client:
         future = client.call(add, 1, 2)
@@ -755,7 +767,9 @@ def test_closing_fails_calls_that_have_not_ended(cluster: Cluster, slots: Functi
     assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
 
 
-def test_closing_fails_calls_whose_results_are_being_downloaded(cluster: Cluster, slots: Functions) -> None:
+def test_closing_fails_calls_whose_results_are_being_downloaded(
+    cluster: ThreadedCluster, slots: Functions
+) -> None:
     cluster.nodes["n1"].hangs.add("BlobGet")
     with Client(cluster.endpoints) as client:
         future = client.call(bytes, 2 * FRAME_BYTES)
@@ -765,7 +779,7 @@ def test_closing_fails_calls_whose_results_are_being_downloaded(cluster: Cluster
 
 
 async def test_an_idle_stream_is_closed(
-    cluster: Cluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "LINGER_S", 0.05)
     async with client_of(cluster) as client:
@@ -774,7 +788,7 @@ async def test_an_idle_stream_is_closed(
         assert await client.call(add, 1, 2) == 3
 
 
-async def test_without_calls_there_is_no_thread_for_futures(cluster: Cluster) -> None:
+async def test_without_calls_there_is_no_thread_for_futures(cluster: ThreadedCluster) -> None:
     before = set(threading.enumerate())  # a thread of an earlier test may still be ending
     async with client_of(cluster) as client:
         await client.status()

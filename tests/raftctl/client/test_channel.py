@@ -25,7 +25,7 @@ from raftd.errors import HANDLER_FAILED, ExitCode
 from raftd.pb.admin_pb2 import Cut
 from raftd.security import encryption
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
+from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import eventually, free_port
 
@@ -37,16 +37,16 @@ async def request(client: AsyncClient) -> None:
     await client.cancel("t1")
 
 
-def not_leader(cluster: Cluster) -> Failure:
+def not_leader(cluster: ThreadedCluster) -> Failure:
     return Failure("not_leader", leader=f"{cluster.leader}={cluster.nodes[cluster.leader].address}")
 
 
-def asked(cluster: Cluster, method: str) -> dict[str, int]:
+def asked(cluster: ThreadedCluster, method: str) -> dict[str, int]:
     return {name: node.calls[method] for name, node in cluster.nodes.items()}
 
 
 @pytest.mark.cluster(3)
-async def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: Cluster) -> None:
+async def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: ThreadedCluster) -> None:
     cluster.lead("n3")
     for name in ("n1", "n2"):
         cluster.nodes[name].always["Cancel"] = not_leader(cluster)
@@ -57,7 +57,7 @@ async def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: Cluster) ->
         assert asked(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 2}
 
 
-async def test_a_slow_connection_succeeds_at_the_first_try(cluster: Cluster) -> None:
+async def test_a_slow_connection_succeeds_at_the_first_try(cluster: ThreadedCluster) -> None:
     host, _, port = cluster.nodes["n1"].address.rpartition(":")
 
     async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, hold_s: float) -> None:
@@ -82,7 +82,7 @@ async def test_a_slow_connection_succeeds_at_the_first_try(cluster: Cluster) -> 
 
 
 @pytest.mark.cluster(3)
-async def test_an_unknown_leader_is_asked_for_the_members(cluster: Cluster) -> None:
+async def test_an_unknown_leader_is_asked_for_the_members(cluster: ThreadedCluster) -> None:
     """If a node names a leader that the client does not know, the cluster has new members.
 
     The client must ask for the list of all members, because the nodes that it knows may be removed soon.
@@ -97,7 +97,7 @@ async def test_an_unknown_leader_is_asked_for_the_members(cluster: Cluster) -> N
 
 @pytest.mark.cluster(3)
 async def test_a_long_lived_client_learns_new_members(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client knows only the first node of the cluster, which leads until it is removed."""
     first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
@@ -117,7 +117,7 @@ async def test_a_long_lived_client_learns_new_members(
 
 
 @pytest.mark.cluster(2)
-async def test_a_node_is_found_at_its_new_address(cluster: Cluster) -> None:
+async def test_a_node_is_found_at_its_new_address(cluster: ThreadedCluster) -> None:
     """A local node gets another port if a program has taken its own while it was stopped."""
     known = Endpoints(
         (("n1", f"127.0.0.1:{free_port()}"), ("n2", cluster.nodes["n2"].address)), cluster.token, CERTIFICATES
@@ -131,7 +131,7 @@ async def test_a_node_is_found_at_its_new_address(cluster: Cluster) -> None:
 
 @pytest.mark.cluster(3)
 async def test_a_client_that_only_makes_calls_learns_new_members(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All calls use one stream to one node. The client must learn the members before that node is removed."""
     monkeypatch.setattr(limits, "ASK_OTHER_S", 0.0)
@@ -148,7 +148,7 @@ async def test_a_client_that_only_makes_calls_learns_new_members(
 
 
 @pytest.mark.cluster(3)
-async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: Cluster) -> None:
+async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         with pytest.raises(errors.BlobNotFound):
             await client.blob_get("0" * 64, timeout_s=5.0)
@@ -161,7 +161,7 @@ async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: Clus
 
 
 @pytest.mark.cluster(3)
-async def test_a_removed_node_is_forgotten(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_removed_node_is_forgotten(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REFRESH_EVERY_S", 0.0)
     async with client_of(cluster) as client:
         cluster.stop("n3")
@@ -172,7 +172,7 @@ async def test_a_removed_node_is_forgotten(cluster: Cluster, monkeypatch: pytest
         assert not (await client.cluster_view()).degraded
 
 
-async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: Cluster) -> None:
+async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: ThreadedCluster) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
     async with client_of(cluster) as client:
@@ -183,7 +183,7 @@ async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: Clus
 
 @pytest.mark.cluster(2)
 async def test_a_node_that_hangs_uses_only_part_of_the_timeout(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FIRST_TRY_S", 0.2)
     cluster.nodes["n1"].hangs.add("Cancel")
@@ -198,7 +198,7 @@ async def test_a_node_that_hangs_uses_only_part_of_the_timeout(
 @pytest.mark.usefixtures("_hanging")
 @pytest.mark.parametrize("was_heard", [False, True])
 @pytest.mark.cluster(3)
-async def test_a_paused_node_is_not_waited_for(cluster: Cluster, was_heard: bool) -> None:
+async def test_a_paused_node_is_not_waited_for(cluster: ThreadedCluster, was_heard: bool) -> None:
     """The client must test whether a node answers before it sends a request.
 
     The paused node is the first in the list, and still accepts connections. It would use up the timeout, and could
@@ -219,7 +219,7 @@ async def test_a_paused_node_is_not_waited_for(cluster: Cluster, was_heard: bool
 
 @pytest.mark.usefixtures("_hanging")
 @pytest.mark.cluster(2)
-async def test_blobs_are_transferred_while_a_node_is_paused(cluster: Cluster) -> None:
+async def test_blobs_are_transferred_while_a_node_is_paused(cluster: ThreadedCluster) -> None:
     cluster.lead("n2")
     cluster.pause("n1")
 
@@ -240,7 +240,7 @@ async def test_blobs_are_transferred_while_a_node_is_paused(cluster: Cluster) ->
             await use(client)
 
 
-async def test_a_blob_that_makes_progress_does_not_time_out(cluster: Cluster) -> None:
+async def test_a_blob_that_makes_progress_does_not_time_out(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].delays_s.update(BlobPut=0.1, BlobGet=0.1)
     data = b"x" * 18 * FRAME_BYTES
     async with client_of(cluster, timeout_s=1.5) as client:
@@ -250,7 +250,7 @@ async def test_a_blob_that_makes_progress_does_not_time_out(cluster: Cluster) ->
 
 @pytest.mark.parametrize("status", [grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN])
 async def test_transfers_are_repeated_after_a_failure_of_grpc_itself(
-    cluster: Cluster, status: grpc.StatusCode
+    cluster: ThreadedCluster, status: grpc.StatusCode
 ) -> None:
     broken = Failure("", "Internal error from Core", status)
     for node in cluster.nodes.values():
@@ -264,7 +264,7 @@ async def upload(client: AsyncClient) -> None:
     await client.blob_put(b"x" * 600_000)
 
 
-async def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: Cluster) -> None:
+async def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].failures["BlobPut"] = [Failure("", HANDLER_FAILED, grpc.StatusCode.INTERNAL)]
     with pytest.raises(errors.RaftdError, match=HANDLER_FAILED):
         async with client_of(cluster) as client:
@@ -273,7 +273,7 @@ async def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: Cl
 
 @pytest.mark.cluster(3)
 async def test_an_upload_is_repeated_if_its_last_step_fails(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A test cannot break the connection at exactly this moment, so it raises the error that gRPC raises then.
     async def fail_once(_: object) -> None:
@@ -289,7 +289,7 @@ async def test_an_upload_is_repeated_if_its_last_step_fails(
     assert list(cluster.blobs.values()) == [b"x" * 600_000]
 
 
-async def test_a_late_election_is_waited_for(cluster: Cluster) -> None:
+async def test_a_late_election_is_waited_for(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.failures["Submit"] = [Failure("no_leader")] * 3
     async with client_of(cluster) as client:
@@ -297,7 +297,7 @@ async def test_a_late_election_is_waited_for(cluster: Cluster) -> None:
 
 
 @pytest.mark.cluster(2)
-async def test_a_final_error_is_raised_at_once(cluster: Cluster) -> None:
+async def test_a_final_error_is_raised_at_once(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         with pytest.raises(errors.UnknownKind) as raised:
             await client.submit(Submission("no-such-kind"))
@@ -309,7 +309,7 @@ async def test_a_final_error_is_raised_at_once(cluster: Cluster) -> None:
 
 
 @pytest.mark.cluster(2)
-async def test_after_a_wrong_token_no_other_node_is_tried(cluster: Cluster) -> None:
+async def test_after_a_wrong_token_no_other_node_is_tried(cluster: ThreadedCluster) -> None:
     stranger = Endpoints(cluster.endpoints.addresses, "not-the-token", CERTIFICATES)
     async with AsyncClient(stranger) as client:
         with pytest.raises(errors.Unauthenticated):
@@ -319,7 +319,7 @@ async def test_after_a_wrong_token_no_other_node_is_tried(cluster: Cluster) -> N
 
 
 @pytest.mark.cluster(2)
-async def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Cluster) -> None:
+async def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.always["BlobPut"] = Failure("disk_full", "no space", grpc.StatusCode.UNAVAILABLE)
     async with client_of(cluster, timeout_s=600) as client:
@@ -337,7 +337,7 @@ async def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Cluster)
 )
 @pytest.mark.cluster(3)
 async def test_if_disks_are_full_the_error_names_the_nodes(
-    cluster: Cluster, full: tuple[str, ...], message: str
+    cluster: ThreadedCluster, full: tuple[str, ...], message: str
 ) -> None:
     cluster.no_leader()
     for name in full:
@@ -349,7 +349,7 @@ async def test_if_disks_are_full_the_error_names_the_nodes(
         assert isinstance(raised.value, errors.DiskFull) is (len(full) > 1)
 
 
-async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: Cluster) -> None:
+async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     cluster.nodes["n1"].lie("NodeInfo", cuts=[Cut(from_node="n1", to_node="n2")])
     async with client_of(cluster, timeout_s=0.5) as client:
@@ -360,7 +360,7 @@ async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: Clust
 
 
 @pytest.mark.cluster(2)
-async def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: Cluster) -> None:
+async def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
     async with client_of(cluster, timeout_s=0.3) as client:
         with pytest.raises(errors.NodeUnreachable) as raised:
@@ -369,7 +369,7 @@ async def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: C
         assert raised.value.try_ == "raftctl cluster start"
 
 
-async def test_submissions_that_come_together_travel_together(cluster: Cluster) -> None:
+async def test_submissions_that_come_together_travel_together(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         answers = await asyncio.gather(*(client.submit(NOOP) for _ in range(200)))
         assert len({accepted.task_id for accepted in answers}) == 200
@@ -377,7 +377,9 @@ async def test_submissions_that_come_together_travel_together(cluster: Cluster) 
         assert len(cluster.batches) <= 3
 
 
-async def test_callers_that_submit_again_after_each_answer_share_their_requests(cluster: Cluster) -> None:
+async def test_callers_that_submit_again_after_each_answer_share_their_requests(
+    cluster: ThreadedCluster,
+) -> None:
     async with client_of(cluster) as client:
 
         async def submit_often() -> None:
@@ -389,7 +391,7 @@ async def test_callers_that_submit_again_after_each_answer_share_their_requests(
     assert cluster.batches == [20] * 5
 
 
-async def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: Cluster) -> None:
+async def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         batch = [NOOP, Submission("nonsense"), Submission("noop", priority=1 << 40), NOOP]
         good, bad, unfit, fine = await client.submit_many(batch)
@@ -399,7 +401,7 @@ async def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: Cluste
         assert not isinstance(fine, Exception)
 
 
-async def test_a_priority_is_changed_for_each_id_or_refused(cluster: Cluster) -> None:
+async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         await client.submit_many([NOOP] * 2)
         cluster.end("t2")
@@ -411,7 +413,7 @@ async def test_a_priority_is_changed_for_each_id_or_refused(cluster: Cluster) ->
             await client.set_priority("t1", priority=1 << 40)
 
 
-async def test_lists_come_page_by_page(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.client.async_client.PAGE_COUNT", 10)
     async with client_of(cluster) as client:
         await client.submit_many([NOOP] * 25)
@@ -421,7 +423,7 @@ async def test_lists_come_page_by_page(cluster: Cluster, monkeypatch: pytest.Mon
 
 
 async def test_tasks_are_listed_by_their_ids_in_one_call(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.async_client.PAGE_COUNT", 2)
     async with client_of(cluster) as client:
@@ -472,7 +474,7 @@ def test_the_most_useful_failure_is_reported() -> None:
 
 
 async def test_every_try_says_how_old_the_request_id_is_by_then(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
@@ -487,7 +489,7 @@ async def test_every_try_says_how_old_the_request_id_is_by_then(
 
 
 @pytest.mark.cluster(3)
-async def test_without_a_quorum_no_lost_node_is_suggested(cluster: Cluster) -> None:
+async def test_without_a_quorum_no_lost_node_is_suggested(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
 
@@ -502,7 +504,7 @@ async def test_without_a_quorum_no_lost_node_is_suggested(cluster: Cluster) -> N
 
 
 @pytest.mark.cluster(3)
-async def test_an_unknown_outcome_also_names_what_is_missing(cluster: Cluster) -> None:
+async def test_an_unknown_outcome_also_names_what_is_missing(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
     async with client_of(cluster) as client:
@@ -515,7 +517,7 @@ async def test_an_unknown_outcome_also_names_what_is_missing(cluster: Cluster) -
 
 
 async def test_a_task_on_a_worker_stores_and_reads_blobs(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The task knows only the worker's address, but only members store blobs. So its client must find one."""
     worker = cluster.start_worker("w1")
@@ -553,7 +555,7 @@ def test_grpc_prints_nothing_between_the_output_of_programs(monkeypatch: pytest.
 
 
 async def test_an_accepted_task_is_returned_even_if_the_client_is_closed_at_that_moment(
-    cluster: Cluster,
+    cluster: ThreadedCluster,
 ) -> None:
     """After the answer, the client begins to connect for the output. The caller must still learn the id of its task."""
 

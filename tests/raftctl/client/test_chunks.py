@@ -22,7 +22,7 @@ from raftctl.client.executor import RaftExecutor
 from raftctl.client.pickling import dump_arguments, load_value
 from raftctl.client.sync_client import Client
 from raftd.tasks import chunks
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
 from tests.support import wait_until
 
@@ -32,7 +32,7 @@ ran: list[int] = []
 
 
 @pytest.fixture
-def executor(cluster: Cluster, slots: Functions) -> Iterator[RaftExecutor]:
+def executor(cluster: ThreadedCluster, slots: Functions) -> Iterator[RaftExecutor]:
     gate.clear()
     ran.clear()
     with RaftExecutor(cluster=cluster.endpoints) as made:
@@ -57,7 +57,7 @@ def misbehave(how: Any) -> Any:
     return {"unreadable": Unreadable(), "lock": threading.Lock(), "fine": 1}[how]
 
 
-def test_quick_calls_share_tasks_by_default(cluster: Cluster, slots: Functions) -> None:
+def test_quick_calls_share_tasks_by_default(cluster: ThreadedCluster, slots: Functions) -> None:
     with RaftExecutor(2, cluster=cluster.endpoints) as executor:
         assert list(executor.map(abs, range(0, -1000, -1))) == list(range(1000))
     assert len(cluster.tasks) < 500
@@ -70,7 +70,7 @@ def test_quick_calls_share_tasks_by_default(cluster: Cluster, slots: Functions) 
      {"limits": {"db": 1}}, {"cwd": "private"}],
     ids=str,
 )  # fmt: skip
-def test_options_that_are_meant_for_each_call_prevent_chunks(cluster: Cluster, options: Any) -> None:
+def test_options_that_are_meant_for_each_call_prevent_chunks(cluster: ThreadedCluster, options: Any) -> None:
     cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints, **options)
     try:
@@ -113,7 +113,7 @@ def test_futures_and_large_values_can_be_arguments(executor: RaftExecutor) -> No
 
 
 def test_large_results_are_not_collected_in_one_task(
-    cluster: Cluster, executor: RaftExecutor, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, executor: RaftExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "RESULTS_BYTES", 150)
     assert list(executor.map(bytes, [100] * 4, chunksize=4)) == [bytes(100)] * 4
@@ -179,7 +179,7 @@ def test_a_child_that_a_call_has_forked_does_not_go_on_with_the_chunk(
 
 @pytest.mark.parametrize("progress", [False, True], ids=["one future", "a future for each call"])
 def test_a_chunk_that_is_cancelled_while_it_runs_is_not_sent_again(
-    cluster: Cluster, executor: RaftExecutor, progress: bool
+    cluster: ThreadedCluster, executor: RaftExecutor, progress: bool
 ) -> None:
     results = executor.map(note, range(3), chunksize=3, progress=progress)
     wait_until(lambda: " 3 running" in repr(executor), DEADLINE_S, "the chunk runs")
@@ -192,7 +192,9 @@ def test_a_chunk_that_is_cancelled_while_it_runs_is_not_sent_again(
 
 
 @pytest.mark.parametrize("how", ["timeout", "shutdown"])
-def test_chunks_that_have_not_started_are_cancelled(cluster: Cluster, slots: Functions, how: str) -> None:
+def test_chunks_that_have_not_started_are_cancelled(
+    cluster: ThreadedCluster, slots: Functions, how: str
+) -> None:
     gate.clear()
     ran.clear()
     with RaftExecutor(1, cluster=cluster.endpoints) as executor:
@@ -211,7 +213,9 @@ def test_chunks_that_have_not_started_are_cancelled(cluster: Cluster, slots: Fun
             next(results)
 
 
-def test_calls_that_do_not_end_all_reach_the_cluster(cluster: Cluster, executor: RaftExecutor) -> None:
+def test_calls_that_do_not_end_all_reach_the_cluster(
+    cluster: ThreadedCluster, executor: RaftExecutor
+) -> None:
     cluster.hold()
     executor.map(abs, range(70))
     wait_until(lambda: len(cluster.tasks) == 70, DEADLINE_S, "each call is a task")
@@ -227,7 +231,7 @@ def test_calls_run_although_their_results_are_never_read(executor: RaftExecutor)
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_all_calls_fail_when_the_cluster_is_lost(cluster: Cluster) -> None:
+def test_all_calls_fail_when_the_cluster_is_lost(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
 
     def first_result() -> object:

@@ -19,7 +19,7 @@ import raftctl
 from raftctl.client import errors
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
 from tests.raftctl.terminal import on_terminal
@@ -33,7 +33,7 @@ def square(x: int) -> int:
     return x * x
 
 
-def test_a_program_for_a_process_pool_runs_unchanged(cluster: Cluster, slots: Functions) -> None:
+def test_a_program_for_a_process_pool_runs_unchanged(cluster: ThreadedCluster, slots: Functions) -> None:
     with RaftExecutor(4, cluster=cluster.endpoints) as executor:
         futures = {executor.submit(square, n): n for n in range(10)}
         for future in concurrent.futures.as_completed(futures):
@@ -43,7 +43,7 @@ def test_a_program_for_a_process_pool_runs_unchanged(cluster: Cluster, slots: Fu
         executor.submit(square, 2)
 
 
-def test_map_calls_submit_as_in_other_executors(cluster: Cluster, slots: Functions) -> None:
+def test_map_calls_submit_as_in_other_executors(cluster: ThreadedCluster, slots: Functions) -> None:
     class Counting(RaftExecutor):
         count = 0
 
@@ -57,13 +57,13 @@ def test_map_calls_submit_as_in_other_executors(cluster: Cluster, slots: Functio
 
 
 @pytest.mark.parametrize("size", [1, 3, 10, 50])
-def test_map_in_chunks_returns_the_same(cluster: Cluster, slots: Functions, size: int) -> None:
+def test_map_in_chunks_returns_the_same(cluster: ThreadedCluster, slots: Functions, size: int) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         assert list(executor.map(square, range(20), chunksize=size)) == [n * n for n in range(20)]
         assert len(cluster.tasks) == -(-20 // size)
 
 
-def test_invalid_arguments_are_refused(cluster: Cluster) -> None:
+def test_invalid_arguments_are_refused(cluster: ThreadedCluster) -> None:
     with pytest.raises(ValueError, match="max_workers must be greater than 0"):
         RaftExecutor(0, cluster=cluster.endpoints)
     with pytest.raises(TypeError, match="colour"):
@@ -74,7 +74,7 @@ def test_invalid_arguments_are_refused(cluster: Cluster) -> None:
         executor.map(square, [1], chunksize=0)
 
 
-def test_objects_describe_themselves(cluster: Cluster, slots: Functions) -> None:
+def test_objects_describe_themselves(cluster: ThreadedCluster, slots: Functions) -> None:
     gate.clear()
     with RaftExecutor(cluster=cluster.endpoints) as executor, Client(cluster.endpoints) as client:
         futures = [executor.submit(wait_for_gate, n) for n in range(5)]
@@ -91,7 +91,7 @@ def test_objects_describe_themselves(cluster: Cluster, slots: Functions) -> None
 
 
 def test_progress_is_shown_on_a_terminal(
-    cluster: Cluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rich._console", None)  # rich then creates a console for this terminal
     gate.clear()
@@ -117,13 +117,13 @@ def test_tab_completion_offers_the_public_names() -> None:
     assert all(getattr(raftctl, name) for name in dir(raftctl))
 
 
-def test_options_are_those_of_a_submission(cluster: Cluster, slots: Functions) -> None:
+def test_options_are_those_of_a_submission(cluster: ThreadedCluster, slots: Functions) -> None:
     with RaftExecutor(cluster=cluster.endpoints, priority=7, retries=2) as executor:
         executor.submit(square, 3).result(DEADLINE_S)
     assert (cluster.tasks["t1"].priority, cluster.tasks["t1"].retries) == (7, 2)
 
 
-def test_max_workers_bounds_what_is_in_the_cluster(cluster: Cluster, slots: Functions) -> None:
+def test_max_workers_bounds_what_is_in_the_cluster(cluster: ThreadedCluster, slots: Functions) -> None:
     cluster.hold()
     with RaftExecutor(cluster=cluster.endpoints, max_workers=2) as executor:
         futures = [executor.submit(square, n) for n in range(6)]
@@ -132,7 +132,7 @@ def test_max_workers_bounds_what_is_in_the_cluster(cluster: Cluster, slots: Func
     assert [future.result() for future in futures] == [n * n for n in range(6)]
 
 
-def test_shutdown_can_cancel_calls_that_have_not_started(cluster: Cluster, slots: Functions) -> None:
+def test_shutdown_can_cancel_calls_that_have_not_started(cluster: ThreadedCluster, slots: Functions) -> None:
     cluster.hold()
     for node in cluster.nodes.values():
         node.failures["Cancel"] = [Failure("no_leader")]  # only the first try fails
@@ -153,7 +153,7 @@ def wait_for_gate(x: int) -> int:
 gate = threading.Event()
 
 
-def test_shutdown_does_not_cancel_calls_that_have_started(cluster: Cluster, slots: Functions) -> None:
+def test_shutdown_does_not_cancel_calls_that_have_started(cluster: ThreadedCluster, slots: Functions) -> None:
     gate.clear()
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=5)
     futures = [executor.submit(wait_for_gate, n) for n in range(50)]
@@ -165,7 +165,7 @@ def test_shutdown_does_not_cancel_calls_that_have_started(cluster: Cluster, slot
     assert [future.result() for future in futures if not future.cancelled()] == [0, 1]
 
 
-def test_shutdown_without_waiting_lets_everything_end(cluster: Cluster, slots: Functions) -> None:
+def test_shutdown_without_waiting_lets_everything_end(cluster: ThreadedCluster, slots: Functions) -> None:
     cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints)
     futures = [executor.submit(square, n) for n in range(6)]
@@ -179,7 +179,7 @@ def test_shutdown_without_waiting_lets_everything_end(cluster: Cluster, slots: F
     )
 
 
-def test_calls_end_after_their_executor_is_collected(cluster: Cluster, slots: Functions) -> None:
+def test_calls_end_after_their_executor_is_collected(cluster: ThreadedCluster, slots: Functions) -> None:
     cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints)
     results = executor.map(square, range(6))
@@ -195,7 +195,7 @@ def test_calls_end_after_their_executor_is_collected(cluster: Cluster, slots: Fu
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: Cluster, slots: Functions) -> None:
+def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: ThreadedCluster, slots: Functions) -> None:
     with RaftExecutor(cluster=cluster.endpoints, unreachable_timeout_s=0.5) as executor:
         executor.submit(square, 2).result(DEADLINE_S)
         cluster.stop(*cluster.nodes)
@@ -209,7 +209,7 @@ def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: Cluster, slots:
 
 
 def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
-    cluster: Cluster, slots: Functions, caplog: pytest.LogCaptureFixture
+    cluster: ThreadedCluster, slots: Functions, caplog: pytest.LogCaptureFixture
 ) -> None:
     gate.clear()
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=4)
@@ -228,7 +228,7 @@ def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
 
 
 def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
-    cluster: Cluster, slots: Functions
+    cluster: ThreadedCluster, slots: Functions
 ) -> None:
     gate.clear()
     cluster.nodes["n1"].lie("KeepAlive", timeout_ms=20)
@@ -246,7 +246,7 @@ def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
 
 
 def test_the_files_of_a_project_are_kept_while_the_executor_exists(
-    cluster: Cluster, slots: Functions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, slots: Functions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.executor.KEEP_EVERY_S", 0.01)
     (tmp_path / "requirements.txt").write_text("")
@@ -262,7 +262,10 @@ def test_the_files_of_a_project_are_kept_while_the_executor_exists(
 
 
 def test_ctrl_c_says_if_the_cluster_has_not_cancelled_the_calls_yet(
-    cluster: Cluster, slots: Functions, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster,
+    slots: Functions,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftctl.client.executor.INTERRUPT_S", 0.0)
     cluster.hold()
@@ -304,7 +307,7 @@ threading.Thread(target=tell, daemon=True).start()
     "then", ["executor.shutdown()", "running.result()", ""], ids=["shutdown", "result", "at exit"]
 )
 def test_ctrl_c_ends_a_program_that_waits_for_a_call(
-    cluster: Cluster, slots: Functions, tmp_path: Path, then: str
+    cluster: ThreadedCluster, slots: Functions, tmp_path: Path, then: str
 ) -> None:
     os.mkfifo(tmp_path / "pipe")  # a task that reads this pipe ends when the test writes to it
     packed = pickle.dumps(cluster.endpoints).hex()
@@ -350,7 +353,9 @@ for x in (-1, -2):
 
 
 @pytest.mark.parametrize("then", ["", "executor.shutdown(wait=False)", "sys.exit(0)"])
-def test_the_interpreter_waits_for_submitted_calls(cluster: Cluster, slots: Functions, then: str) -> None:
+def test_the_interpreter_waits_for_submitted_calls(
+    cluster: ThreadedCluster, slots: Functions, then: str
+) -> None:
     packed = pickle.dumps(cluster.endpoints).hex()
     ended = subprocess.run(
         [sys.executable, "-W", "error", "-c", PROGRAM.format(then=then), packed],
@@ -393,7 +398,7 @@ executor.shutdown()
 """
 
 
-def test_a_client_cannot_be_used_after_fork(cluster: Cluster, slots: Functions) -> None:
+def test_a_client_cannot_be_used_after_fork(cluster: ThreadedCluster, slots: Functions) -> None:
     """A forked child has none of the client's threads. So the client must raise an error there, and the child must be
     able to exit.
     """

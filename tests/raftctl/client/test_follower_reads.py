@@ -8,10 +8,10 @@ import pytest
 
 from raftctl.client import errors
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
-async def test_a_single_node_that_is_down_is_an_error(cluster: Cluster) -> None:
+async def test_a_single_node_that_is_down_is_an_error(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         reads = client.from_follower()
         assert (await reads.status()).leader == "n1"

@@ -10,13 +10,13 @@ from raftctl.client.reads.history import AttemptRow
 from raftctl.client.sync_client import Client
 from raftd.services import attempt_list
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 pytestmark = pytest.mark.cluster(2)
 
 
 @pytest.fixture
-def ran(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+def ran(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
     """Return a cluster with three attempts. The ids of the tasks are far apart, so there are several messages."""
     monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
     cluster.start_worker("w1")
@@ -30,7 +30,7 @@ def ran(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return cluster
 
 
-async def test_the_history_is_read_from_a_follower(ran: Cluster) -> None:
+async def test_the_history_is_read_from_a_follower(ran: ThreadedCluster) -> None:
     async with client_of(ran) as client:
         found = await client.attempts()
         lost, again, single = (found.row(number) for number in range(len(found)))
@@ -45,7 +45,7 @@ async def test_the_history_is_read_from_a_follower(ran: Cluster) -> None:
     assert ran.nodes["n1"].calls["ListAttempts"] == 0, "n1 leads"
 
 
-async def test_another_node_sends_the_history_if_one_does_not_answer(ran: Cluster) -> None:
+async def test_another_node_sends_the_history_if_one_does_not_answer(ran: ThreadedCluster) -> None:
     ran.stop("n2")
     async with client_of(ran) as client:
         assert len(await client.attempts()) == 3

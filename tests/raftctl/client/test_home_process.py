@@ -11,13 +11,15 @@ from raftctl.client.home_process import program_name
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.sync_client import Client
 from raftd.tasks import surroundings
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
 
 DEADLINE_S = 20
 
 
-def test_every_submission_names_the_program(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_submission_names_the_program(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def submit() -> set[str]:
         """Submit tasks in every way. Return the names of their programs."""
         earlier = cluster.tasks.keys()

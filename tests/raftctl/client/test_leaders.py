@@ -14,7 +14,7 @@ from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.routing import limits
 from raftd.pb.admin_pb2 import WatchMembersRequest
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import eventually
 
 NOOP = Submission("noop")
@@ -42,7 +42,7 @@ async def watch(client: AsyncClient) -> object:
 @pytest.mark.parametrize("use", [submit, call, read, watch])
 @pytest.mark.cluster(2)
 async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
 ) -> None:
     # The test would time out if the client waited for the silent leader.
     monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)
@@ -58,7 +58,7 @@ async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
 
 @pytest.mark.cluster(2)
 async def test_a_slow_leader_gets_each_request_only_once(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)
     monkeypatch.setattr(limits, "ELECTION_S", 60.0)
@@ -74,7 +74,9 @@ async def test_a_slow_leader_gets_each_request_only_once(
 
 
 @pytest.mark.cluster(2)
-async def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_that_wait_send_nothing(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "ELECTION_S", 60.0)  # on a busy machine, the first answer takes some time
     monkeypatch.setattr(limits, "SILENCE_S", 0.02)
     silent_count = 0
@@ -108,7 +110,7 @@ async def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pyt
             wait.cancel()
 
 
-async def test_a_cancellation_is_not_lost_while_a_stream_is_closed(cluster: Cluster) -> None:
+async def test_a_cancellation_is_not_lost_while_a_stream_is_closed(cluster: ThreadedCluster) -> None:
     """The search for a new leader would go on, and `close` of the client would wait for it forever."""
     async with client_of(cluster) as client:
         address = cluster.nodes["n1"].address

@@ -11,7 +11,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import eventually
 
@@ -74,7 +74,7 @@ def test_every_request_is_known_here() -> None:
 
 
 @pytest.mark.cluster(2)
-async def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: Cluster) -> None:
+async def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         for name, send in SENT_ONCE.items():
             method = f"Blob{name}" if name in ("Name", "Remove") else name
@@ -86,7 +86,7 @@ async def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: Cluster
 
 @pytest.mark.cluster(3)
 async def test_a_change_goes_to_another_node_if_the_first_one_refuses_the_connection(
-    cluster: Cluster,
+    cluster: ThreadedCluster,
 ) -> None:
     """The node has answered a moment ago, so the client does not check it first."""
     async with client_of(cluster) as client:

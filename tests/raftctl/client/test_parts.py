@@ -16,7 +16,7 @@ from raftd.errors import BlobNotFound
 from raftd.scheduler.state.commands import ForgetBlobs
 from raftd.scheduler.state.file_names import INLINE_BYTES
 from raftd.scheduler.state.model import MAX_FILES
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
 from tests.support import wait_until
@@ -59,13 +59,13 @@ def closure() -> Callable[[int], object]:
 
 
 @pytest.fixture
-def client(cluster: Cluster, slots: Functions) -> Iterator[Client]:
+def client(cluster: ThreadedCluster, slots: Functions) -> Iterator[Client]:
     with Client(cluster.endpoints) as made:
         made.call(len, b"").result(DEADLINE_S)  # stores the modules of this program
         yield made
 
 
-def stored_bytes(cluster: Cluster) -> int:
+def stored_bytes(cluster: ThreadedCluster) -> int:
     """Return the size of all payloads and blobs, except the modules of this program."""
     modules = set(cluster.tasks["t1"].files.values())
     blobs = (data for digest, data in cluster.blobs.items() if digest not in modules)
@@ -75,7 +75,7 @@ def stored_bytes(cluster: Cluster) -> int:
 
 @pytest.mark.parametrize("make", [global_table, bound_method, partial_function, closure])
 def test_equal_parts_of_calls_are_stored_once(
-    cluster: Cluster, client: Client, make: Callable[[], Callable[[int], object]]
+    cluster: ThreadedCluster, client: Client, make: Callable[[], Callable[[int], object]]
 ) -> None:
     function = make()
     numbers = [0, 5, 199_999, 1_000, 77_777]
@@ -87,13 +87,13 @@ def test_equal_parts_of_calls_are_stored_once(
     assert stored_bytes(cluster) - first_bytes < TABLE_BYTES // 4
 
 
-def test_an_argument_of_many_calls_is_stored_once(cluster: Cluster, client: Client) -> None:
+def test_an_argument_of_many_calls_is_stored_once(cluster: ThreadedCluster, client: Client) -> None:
     found = client.gather(client.map(pick, [TABLE] * 10, range(10)), timeout_s=DEADLINE_S)
     assert found == list(range(10))
     assert TABLE_BYTES < stored_bytes(cluster) < 1.5 * TABLE_BYTES
 
 
-def test_a_large_result_that_many_calls_get_is_stored_once(cluster: Cluster, client: Client) -> None:
+def test_a_large_result_that_many_calls_get_is_stored_once(cluster: ThreadedCluster, client: Client) -> None:
     def add(table: bytes, number: int) -> int:
         return len(table) + TABLE[number]
 
@@ -151,7 +151,7 @@ def test_the_task_of_a_large_call_is_small(argument: list[object]) -> None:
 
 
 def test_a_call_whose_blobs_were_deleted_while_it_waited_is_sent_again(
-    cluster: Cluster, client: Client
+    cluster: ThreadedCluster, client: Client
 ) -> None:
     node = cluster.nodes["n1"]
     node.always["Submit"] = Failure("queue_full")
@@ -165,7 +165,7 @@ def test_a_call_whose_blobs_were_deleted_while_it_waited_is_sent_again(
 
 
 def test_a_call_whose_blobs_were_deleted_on_its_way_is_sent_again_but_only_once(
-    cluster: Cluster, client: Client
+    cluster: ThreadedCluster, client: Client
 ) -> None:
     node = cluster.nodes["n1"]
     node.failures["Submit"].append(Failure("blob_not_found"))

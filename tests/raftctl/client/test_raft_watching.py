@@ -15,7 +15,7 @@ from raftctl.client.reads import raft_watching
 from raftctl.client.routing.survey import shift_between
 from raftd.pb import admin_pb2 as pb
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import eventually
 
@@ -30,7 +30,7 @@ def test_a_clock_is_moved_only_if_it_differs(shown_ms: float, shift_ms: float) -
 
 
 @pytest.mark.cluster(3)
-async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: Cluster) -> None:
+async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedCluster) -> None:
     """The clock of n2 is an hour ahead. n3 is down."""
     now_us = time.time_ns() // 1000
     ahead_us = now_us + 3_600_000_000
@@ -54,7 +54,7 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: Cluster) -> N
 
 @pytest.mark.cluster(3)
 async def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raft_watching, "RECONNECT_PAUSE_S", 0.02)
     monkeypatch.setattr(raft_watching, "COLLECT_S", 0.01)
@@ -85,7 +85,7 @@ async def test_each_event_arrives_once_although_a_connection_begins_with_old_one
 
 
 @pytest.mark.cluster(2)
-async def test_without_any_answer_the_reason_is_raised(cluster: Cluster) -> None:
+async def test_without_any_answer_the_reason_is_raised(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
     async with client_of(cluster) as client:
         with pytest.raises(errors.NodeUnreachable, match="no node answers"):

@@ -24,7 +24,7 @@ from raftd import __version__
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
 from tests.tasks.surroundings import decoded
 
@@ -221,7 +221,7 @@ def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: py
 
 
 def test_calls_share_the_blobs_with_their_surroundings(
-    cluster: Cluster, directory: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TZ", "UTC")
     with Functions(cluster), Client(cluster.endpoints) as client:
@@ -241,7 +241,7 @@ def test_calls_share_the_blobs_with_their_surroundings(
 
 
 def test_submissions_with_equal_surroundings_share_one_blob(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The environment is encrypted with a new key only if it has changed."""
     monkeypatch.setenv("TZ", "UTC")
@@ -265,7 +265,7 @@ def test_submissions_with_equal_surroundings_share_one_blob(
 
 
 def test_tasks_that_are_submitted_together_share_one_blob_for_all_their_variables(
-    cluster: Cluster,
+    cluster: ThreadedCluster,
 ) -> None:
     submissions = [Submission("shell", ("true",), env={"SEED": str(seed)}) for seed in (1, 2, 3, 2)]
     submissions += [Submission("noop", cwd="/"), Submission("shell", ("true",)), Submission("noop")]

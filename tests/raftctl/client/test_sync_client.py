@@ -22,7 +22,7 @@ from raftctl.client.nodes import Membership
 from raftctl.client.sync_client import BlockingAdministration, Client
 from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
+from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.support import eventually, wait_until
 
 DEADLINE_S = 20
@@ -45,7 +45,7 @@ def test_nothing_is_left_on_its_loop_when_it_is_closed() -> None:
     assert [task.cancelled() for task in left] == [True]
 
 
-def test_a_closed_client_raises_client_closed(cluster: Cluster) -> None:
+def test_a_closed_client_raises_client_closed(cluster: ThreadedCluster) -> None:
     client = Client(cluster.endpoints)
     client.close()
     with pytest.raises(errors.ClientClosed):
@@ -89,7 +89,7 @@ ASKS: dict[str, Callable[[Client], Any]] = {
 
 
 @pytest.mark.parametrize("method", ASKS)
-def test_closing_ends_the_requests_of_other_threads(cluster: Cluster, method: str) -> None:
+def test_closing_ends_the_requests_of_other_threads(cluster: ThreadedCluster, method: str) -> None:
     for node in cluster.nodes.values():
         node.hangs.add(method)
     client = Client(cluster.endpoints)
@@ -101,7 +101,7 @@ def test_closing_ends_the_requests_of_other_threads(cluster: Cluster, method: st
             asking.result(DEADLINE_S)
 
 
-async def test_closing_ends_the_requests_of_other_tasks(cluster: Cluster) -> None:
+async def test_closing_ends_the_requests_of_other_tasks(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.hangs |= {"Status", "Watch", "BlobPut"}
     async with client_of(cluster) as client:
@@ -118,7 +118,7 @@ async def test_closing_ends_the_requests_of_other_tasks(cluster: Cluster) -> Non
                 await client.call(len, "abc")
 
 
-def test_an_iterator_collected_on_the_clients_thread_is_closed(cluster: Cluster) -> None:
+def test_an_iterator_collected_on_the_clients_thread_is_closed(cluster: ThreadedCluster) -> None:
     """The garbage collector can run on any thread."""
     client = Client(cluster.endpoints)
     client.submit(Submission("noop"))
@@ -150,14 +150,14 @@ def ctrl_c_when(condition: Callable[[], object]) -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def test_ctrl_c_ends_an_iterator_that_waits(cluster: Cluster) -> None:
+def test_ctrl_c_ends_an_iterator_that_waits(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         with ctrl_c_when(cluster.all_watched), pytest.raises(KeyboardInterrupt):
             list(client.watch())
         wait_until(lambda: not cluster.all_watched(), DEADLINE_S, "there is no watch any more")
 
 
-def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: Cluster) -> None:
+def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("Cancel")
     client = Client(cluster.endpoints)
     cancelled, left = client.map(len, ["a", "b"])
@@ -192,7 +192,7 @@ def test_it_has_every_method_with_its_arguments_and_docstring(blocking: type, or
         assert found[name].__doc__ == expected[name].__doc__, name
 
 
-def test_its_methods_have_types(cluster: Cluster) -> None:
+def test_its_methods_have_types(cluster: ThreadedCluster) -> None:
     """mypy checks this test: it also reports an ``ignore`` on a line that has no error."""
     with Client(cluster.endpoints) as client:
         accepted = assert_type(client.submit(Submission("noop")), Accepted)

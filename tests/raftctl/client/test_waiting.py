@@ -12,12 +12,12 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Submission
 from raftctl.client.sync_client import Client
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import eventually, wait_until
 
 
-def enter(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, priority: int) -> None:
+def enter(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, priority: int) -> None:
     """Give this process the environment variables of a new task that runs on n1."""
     cluster.submit()
     for name, value in cluster.start(f"t{len(cluster.tasks)}").credentials.items():
@@ -26,18 +26,18 @@ def enter(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, priority: int) -> N
 
 
 @pytest.fixture
-def own(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+def own(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
     """A cluster in which this process is the task t1."""
     enter(cluster, monkeypatch, priority=5)
     return cluster
 
 
-def waiting_count(cluster: Cluster) -> int:
+def waiting_count(cluster: ThreadedCluster) -> int:
     """Return how many tasks have told n1 that they wait."""
     return len(cluster.call(cluster.nodes["n1"].slots.core.waiting))
 
 
-def test_a_task_waits_while_it_has_calls(own: Cluster) -> None:
+def test_a_task_waits_while_it_has_calls(own: ThreadedCluster) -> None:
     with Client() as client:
         future = client.with_options(priority=2).call(abs, -1)
         wait_until(lambda: waiting_count(own) == 1, 20, "the task waits")
@@ -48,7 +48,7 @@ def test_a_task_waits_while_it_has_calls(own: Cluster) -> None:
         wait_until(lambda: waiting_count(own) == 0, 20, "the task goes on")
 
 
-async def test_a_task_waits_while_it_watches_a_task(own: Cluster) -> None:
+async def test_a_task_waits_while_it_watches_a_task(own: ThreadedCluster) -> None:
     async with AsyncClient() as client:
         accepted = await client.submit(Submission("noop"))
         waiting = asyncio.create_task(client.wait([accepted.task_id]))
@@ -59,7 +59,7 @@ async def test_a_task_waits_while_it_watches_a_task(own: Cluster) -> None:
 
 
 def test_a_client_that_is_kept_acts_for_the_running_attempt(
-    own: Cluster, monkeypatch: pytest.MonkeyPatch
+    own: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Client() as client:
         client.call(abs, -1)
@@ -76,7 +76,9 @@ def test_a_client_that_is_kept_acts_for_the_running_attempt(
         assert own.asked("Run") == 2, "the stream of the first attempt is not used any more"
 
 
-def test_the_calls_of_a_function_outlive_its_attempt(own: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_calls_of_a_function_outlive_its_attempt(
+    own: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raftd.tasks.context._current", [object()])
     with Client() as client:
         future = client.call(abs, -1)
@@ -88,7 +90,7 @@ def test_the_calls_of_a_function_outlive_its_attempt(own: Cluster, monkeypatch: 
         assert future.result(20) == 1
 
 
-def test_the_calls_of_a_program_fail_when_its_attempt_has_ended(own: Cluster) -> None:
+def test_the_calls_of_a_program_fail_when_its_attempt_has_ended(own: ThreadedCluster) -> None:
     with Client() as client:
         future = client.call(abs, -1)
         wait_until(lambda: future.task_id, 20, "the call is accepted")
@@ -96,7 +98,7 @@ def test_the_calls_of_a_program_fail_when_its_attempt_has_ended(own: Cluster) ->
         assert isinstance(future.exception(20), errors.Unauthenticated)
 
 
-def test_calls_fail_if_too_many_tasks_wait(own: Cluster) -> None:
+def test_calls_fail_if_too_many_tasks_wait(own: ThreadedCluster) -> None:
     refusal = Failure("too_many_waiting", "the limit is 64", grpc.StatusCode.FAILED_PRECONDITION)
     own.refuse("DeclareWaiting", refusal)
     with Client() as client:
@@ -107,7 +109,7 @@ def test_calls_fail_if_too_many_tasks_wait(own: Cluster) -> None:
             client.wait([accepted.task_id], timeout_s=20)
 
 
-def test_a_program_outside_of_a_task_does_not_wait(cluster: Cluster) -> None:
+def test_a_program_outside_of_a_task_does_not_wait(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         future = client.call(abs, -1)
         wait_until(lambda: future.task_id is not None, 20, "the call is accepted")

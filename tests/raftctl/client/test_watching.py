@@ -16,7 +16,7 @@ from raftctl.client.sync_client import Client
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import eventually, wait_until
 
@@ -34,7 +34,9 @@ def titles(batches: list[WatchBatch]) -> list[str]:
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-async def test_a_watch_continues_on_another_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_watch_continues_on_another_node(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # The client must notice that the connection is broken, before the timeout for silent connections has passed.
     monkeypatch.setattr(limits, "SILENCE_S", 60.0)
     async with client_of(cluster) as client:
@@ -62,7 +64,7 @@ async def test_a_watch_continues_on_another_node(cluster: Cluster, monkeypatch: 
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(2)
-async def test_a_watch_leaves_a_silent_node(cluster: Cluster) -> None:
+async def test_a_watch_leaves_a_silent_node(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("Watch")
     async with client_of(cluster) as client, aclosing(client.watch(from_index=cluster.index + 1)) as batches:
         first = asyncio.ensure_future(anext(batch async for batch in batches if titles([batch])))
@@ -73,7 +75,7 @@ async def test_a_watch_leaves_a_silent_node(cluster: Cluster) -> None:
         assert cluster.nodes["n2"].open["Watch"] == 1
 
 
-async def test_a_gap_is_reported(cluster: Cluster) -> None:
+async def test_a_gap_is_reported(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         await client.submit(NOOP)
         cluster.forget_changes()
@@ -85,7 +87,7 @@ async def test_a_gap_is_reported(cluster: Cluster) -> None:
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-async def test_a_wait_continues_after_the_leader_dies(cluster: Cluster) -> None:
+async def test_a_wait_continues_after_the_leader_dies(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         await client.submit_many([NOOP] * 3)
         cluster.end("t2")
@@ -107,7 +109,7 @@ async def test_a_wait_continues_after_the_leader_dies(cluster: Cluster) -> None:
         ]
 
 
-async def test_a_wait_reads_again_after_a_gap(cluster: Cluster) -> None:
+async def test_a_wait_reads_again_after_a_gap(cluster: ThreadedCluster) -> None:
     """The change that ended t1 is missing: only reading the task again shows its end."""
     async with client_of(cluster) as client:
         await client.submit(NOOP)
@@ -121,7 +123,7 @@ async def test_a_wait_reads_again_after_a_gap(cluster: Cluster) -> None:
         assert task.state == "succeeded"
 
 
-async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Cluster) -> None:
+async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         await client.submit(NOOP)
         with pytest.raises(errors.WaitTimedOut) as raised:
@@ -132,7 +134,7 @@ async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Cluster
             await client.wait(["t1", "t7"], timeout_s=5)
 
 
-async def test_a_job_is_waited_for(cluster: Cluster) -> None:
+async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         accepted = await client.submit(Submission("sleep", args=("{}",), array=ArrayRange(0, 3)))
         assert accepted.task_ids == ("t1", "t2", "t3", "t4")
@@ -145,7 +147,7 @@ async def test_a_job_is_waited_for(cluster: Cluster) -> None:
         assert job.task_ids == accepted.task_ids
 
 
-async def test_an_id_may_be_a_bare_number(cluster: Cluster) -> None:
+async def test_an_id_may_be_a_bare_number(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         await client.submit(Submission("noop", array=ArrayRange(0, 1)))
         tasks = asyncio.create_task(client.wait(["1", "t02"], timeout_s=5))
@@ -159,7 +161,7 @@ async def test_an_id_may_be_a_bare_number(cluster: Cluster) -> None:
 
 
 @pytest.mark.cluster(2)
-async def test_results_are_inline_or_checked_blobs(cluster: Cluster) -> None:
+async def test_results_are_inline_or_checked_blobs(cluster: ThreadedCluster) -> None:
     picture = bytes(range(256)) * 20
     async with client_of(cluster) as client:
         await client.submit_many([NOOP] * 3)
@@ -180,7 +182,7 @@ async def test_results_are_inline_or_checked_blobs(cluster: Cluster) -> None:
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-async def test_logs_continue_after_a_reconnect_without_repetition(cluster: Cluster) -> None:
+async def test_logs_continue_after_a_reconnect_without_repetition(cluster: ThreadedCluster) -> None:
     long = bytes(range(250)) * 20
     cluster.submit()
     cluster.write("t1", long, b"oops\n")
@@ -199,7 +201,7 @@ async def test_logs_continue_after_a_reconnect_without_repetition(cluster: Clust
 
 
 async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_output, "CONFIRM_BYTES", 4)
     cluster.nodes["n1"].failures["ConfirmOutput"] = [Failure("unavailable")]
@@ -220,7 +222,7 @@ async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
         assert confirmed[-1] == (6, 5)
 
 
-async def test_complete_output_is_read_although_the_last_confirmation_fails(cluster: Cluster) -> None:
+async def test_complete_output_is_read_although_the_last_confirmation_fails(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"one\n")
     cluster.end("t1")
@@ -230,7 +232,7 @@ async def test_complete_output_is_read_although_the_last_confirmation_fails(clus
             assert [chunk.data async for chunk in client.logs("t1", follow=True, consume=True)] == [b"one\n"]
 
 
-def test_the_blocking_client_has_the_same_methods(cluster: Cluster) -> None:
+def test_the_blocking_client_has_the_same_methods(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         accepted = client.submit(NOOP)
         cluster.end(accepted.task_id, inline=b"done")
@@ -247,7 +249,7 @@ def test_the_blocking_client_has_the_same_methods(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("ends_first", [True, False])
 async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
-    cluster: Cluster, ends_first: bool
+    cluster: ThreadedCluster, ends_first: bool
 ) -> None:
     """This happens when a large array is cancelled."""
     async with client_of(cluster) as client:
@@ -264,7 +266,7 @@ async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
 
 @pytest.mark.cluster(3)
 async def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that is cut off still answers the client, but cannot reach the node that has the output."""
     monkeypatch.setattr(task_output, "PAUSES_S", (0.0, 0.0))

@@ -10,7 +10,7 @@ import pytest
 
 from raftctl.cli.dispatch import run
 from raftctl.discovery import last
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class Ran:
 class Shell:
     """A shell that adds the addresses of the cluster to every command."""
 
-    def __init__(self, cluster: Cluster, capture: pytest.CaptureFixture[str]) -> None:
+    def __init__(self, cluster: ThreadedCluster, capture: pytest.CaptureFixture[str]) -> None:
         self._cluster = cluster
         self._capture = capture
         last.note_leader("")  # the leader of an earlier test may have had a port that this cluster has now
@@ -43,6 +43,6 @@ class Shell:
 
 
 @pytest.fixture
-def shell(cluster: Cluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
+def shell(cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
     """Return a shell for the fixture `cluster`."""
     return Shell(cluster, capsys)

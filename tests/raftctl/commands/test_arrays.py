@@ -11,7 +11,7 @@ from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 from raftd.scheduler.state.file_names import from_utf8, to_utf8
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_names_that_are_not_utf8_return_unchanged(name: str) -> None:
     assert from_utf8(to_utf8(name).encode().decode()) == name
 
 
-def test_one_task_for_each_line(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
+def test_one_task_for_each_line(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     names = tmp_path / "names"
     names.write_bytes(b"a b.png\n\n{}.png\ncaf\xe9\n")
     ran = shell(
@@ -71,14 +71,14 @@ def test_one_task_for_each_line(shell: Shell, cluster: Cluster, tmp_path: Path) 
     ]
 
 
-def test_a_part_of_the_line_is_enough(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
+def test_a_part_of_the_line_is_enough(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     (tmp_path / "names").write_text("in/a.txt\n")
     given = ("--each-line", str(tmp_path / "names"), "--each", "text={1}")
     assert shell("submit", *given, "shell", "{/.}.old", "{text}").code == 0
     assert list(cluster.tasks["t1"].args) == ["a.old", "{1}"]
 
 
-def test_one_task_for_each_combination(shell: Shell, cluster: Cluster) -> None:
+def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -> None:
     given = ("--each", "lr=0.1,0.2", "--each", "depth=3,5", "--max-failures", "1")
     ran = shell("submit", *given, "shell", "--", "x", "--lr={lr}", "{depth}", "{}")
     assert ran.code == 0
@@ -108,7 +108,7 @@ def test_one_task_for_each_combination(shell: Shell, cluster: Cluster) -> None:
     ],
 )
 def test_options_that_cannot_mean_anything_are_refused(
-    shell: Shell, cluster: Cluster, words: str, message: str
+    shell: Shell, cluster: ThreadedCluster, words: str, message: str
 ) -> None:
     ran = shell("submit", *words.split())
     assert ran.code == ExitCode.USAGE
@@ -116,7 +116,7 @@ def test_options_that_cannot_mean_anything_are_refused(
     assert not cluster.tasks
 
 
-def test_an_array_with_a_single_index_says_how_to_get_several(shell: Shell, cluster: Cluster) -> None:
+def test_an_array_with_a_single_index_says_how_to_get_several(shell: Shell, cluster: ThreadedCluster) -> None:
     ran = shell("submit", "--array", "3", "noop")
     assert [task.array_index for task in cluster.tasks.values()] == [3]
     assert "for 3 tasks: --array 0-2" in ran.err

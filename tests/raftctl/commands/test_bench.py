@@ -12,12 +12,12 @@ from raftctl.commands.bench.measurements import Conditions, Figure, Measurement,
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
 
 
 @pytest.fixture
-def slots(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Functions]:
+def slots(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Functions]:
     """Slots that run the tasks of the benchmark. In these tests, the benchmark submits only a few."""
     monkeypatch.setattr(measurements, "ROUND_S", 0.0)
     monkeypatch.setattr(measurements, "BURST", 5)
@@ -26,7 +26,7 @@ def slots(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Functio
         yield made
 
 
-def test_everything_is_measured_and_deleted(shell: Shell, cluster: Cluster, slots: Functions) -> None:
+def test_everything_is_measured_and_deleted(shell: Shell, cluster: ThreadedCluster, slots: Functions) -> None:
     value = shell("bench", "--duration", "0s", "-o", "json").value
     rows = {one["name"]: one for one in value["measurements"]}
     assert tuple(rows) == tuple(measurements.MEASUREMENTS)
@@ -50,7 +50,7 @@ def test_the_results_fit_into_a_terminal(
 
 
 @pytest.mark.cluster(allow=())
-def test_calls_need_a_node_that_allows_them(shell: Shell, cluster: Cluster, slots: Functions) -> None:
+def test_calls_need_a_node_that_allows_them(shell: Shell, cluster: ThreadedCluster, slots: Functions) -> None:
     value = shell("bench", "--duration", "0s", "-o", "json").value
     assert list(value["skipped"]) == ["call", "calls"]
     ran = shell("bench", "calls")
@@ -61,7 +61,9 @@ def test_calls_need_a_node_that_allows_them(shell: Shell, cluster: Cluster, slot
     )
 
 
-def test_other_work_goes_on_and_is_mentioned(shell: Shell, cluster: Cluster, slots: Functions) -> None:
+def test_other_work_goes_on_and_is_mentioned(
+    shell: Shell, cluster: ThreadedCluster, slots: Functions
+) -> None:
     cluster.hold()
     shell("submit", "noop")
     ran = shell("bench", "commit", "--duration", "0s", "-q")
@@ -71,7 +73,7 @@ def test_other_work_goes_on_and_is_mentioned(shell: Shell, cluster: Cluster, slo
     assert list(cluster.tasks) == ["t1"]
 
 
-async def test_an_interrupted_run_leaves_nothing(cluster: Cluster, slots: Functions) -> None:
+async def test_an_interrupted_run_leaves_nothing(cluster: ThreadedCluster, slots: Functions) -> None:
     """The interrupted benchmark also deletes the tasks that it was submitting, although it does not know their ids."""
     async with client_of(cluster) as client:
         unfinished = asyncio.Event()

@@ -15,7 +15,7 @@ from raftctl.cluster import spawn
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.errors import ExitCode
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 
 DIGEST = "ab" * 32
@@ -79,15 +79,15 @@ READS = ("node list", "status", "raft members", "cluster wait --for leader")
 
 
 @pytest.fixture(scope="module")
-def servers() -> Iterator[tuple[Cluster, Cluster]]:
+def servers() -> Iterator[tuple[ThreadedCluster, ThreadedCluster]]:
     """Start two clusters: the default one, and the one that the user means."""
-    with Cluster() as default, Cluster() as meant:
+    with ThreadedCluster() as default, ThreadedCluster() as meant:
         for cluster in (default, meant):  # so that no command changes or waits for anything
             cluster.refuse(EVERYTHING, Failure("refused", status=grpc.StatusCode.PERMISSION_DENIED))
         yield default, meant
 
 
-def choose(way: str, meant: Cluster, file: str, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def choose(way: str, meant: ThreadedCluster, file: str, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Choose the cluster `meant` in one of the possible ways. Return the options for the command line."""
     addresses = ",".join(node.address for node in meant.nodes.values())
     match way:
@@ -112,7 +112,7 @@ def files(directory: ClusterDirectory) -> dict[str, bytes]:
 @pytest.mark.parametrize("way", ["--address", "RAFTCTL_ADDRESS", "-c", "RAFTCTL_CLUSTER", "cluster use"])
 @pytest.mark.parametrize("command", [*REMOTE, *LOCAL, *READS])
 def test_a_command_uses_only_the_chosen_cluster(
-    servers: tuple[Cluster, Cluster],
+    servers: tuple[ThreadedCluster, ThreadedCluster],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     command: str,

@@ -9,7 +9,7 @@ import pytest
 from raftctl.commands.dashboard import page_server
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 def test_without_the_packages_the_command_says_what_to_install(
@@ -30,7 +30,7 @@ def test_a_port_in_use_is_reported(shell: Shell) -> None:
     assert ran.out == ""
 
 
-def test_without_a_cluster_the_command_fails_at_once(shell: Shell, cluster: Cluster) -> None:
+def test_without_a_cluster_the_command_fails_at_once(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n1")
     ran = shell("dashboard", "--port", "0", "--timeout", "100ms")
     assert ran.code == ExitCode.UNAVAILABLE

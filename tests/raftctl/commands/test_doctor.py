@@ -27,7 +27,7 @@ from raftd.scheduler.state.model import Eligibility
 from raftd.storage.refusals import EntryFailed
 from tests.operations import rows, shape
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import wait_until
 
 HOUR_S = 3_600
@@ -51,7 +51,7 @@ def test_a_healthy_cluster_has_no_errors(shell: Shell) -> None:
 
 
 @pytest.mark.cluster(3)
-def test_faults_of_nodes_are_errors_with_a_next_step(shell: Shell, cluster: Cluster) -> None:
+def test_faults_of_nodes_are_errors_with_a_next_step(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].lie("NodeInfo", disk_full=True)
     cluster.stop("n3")
     ran = shell("doctor")
@@ -63,11 +63,11 @@ def test_faults_of_nodes_are_errors_with_a_next_step(shell: Shell, cluster: Clus
     assert "error    the disk of n2 is full\n         try: free some disk space" in ran.out
 
 
-def cordon_all(cluster: Cluster) -> None:
+def cordon_all(cluster: ThreadedCluster) -> None:
     cluster.propose(*(SetEligibility(name, Eligibility.CORDONED) for name in cluster.nodes))
 
 
-FAULTS: dict[Situation, Callable[[Cluster], object]] = {
+FAULTS: dict[Situation, Callable[[ThreadedCluster], object]] = {
     Situation.NODE_DOWN: lambda cluster: cluster.stop("n2"),
     Situation.DISK_FULL: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", disk_full=True),
     Situation.DISK_LOST: lambda cluster: cluster.nodes["n1"].lie(
@@ -93,7 +93,7 @@ def test_the_page_has_a_row_for_each_situation() -> None:
 @pytest.mark.parametrize("situation", FAULTS)
 @pytest.mark.cluster(3)
 def test_a_situation_is_named_with_the_words_of_the_page(
-    shell: Shell, cluster: Cluster, situation: Situation
+    shell: Shell, cluster: ThreadedCluster, situation: Situation
 ) -> None:
     FAULTS[situation](cluster)
     found = [one for one in shell("doctor", "-o", "json").value if one["see"]]
@@ -104,7 +104,10 @@ def test_a_situation_is_named_with_the_words_of_the_page(
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
 def test_a_lost_majority_is_named(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cluster: ThreadedCluster,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
 ) -> None:
     """These nodes have no files in the directory of the cluster, so the nodes that do not answer are lost."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -122,7 +125,10 @@ def test_a_lost_majority_is_named(
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
 def test_an_entry_that_has_ended_a_majority_is_named(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cluster: ThreadedCluster,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
@@ -143,7 +149,7 @@ def test_an_entry_that_has_ended_a_majority_is_named(
 
 
 @pytest.mark.cluster(3)
-def test_nodes_with_different_states_are_errors(shell: Shell, cluster: Cluster) -> None:
+def test_nodes_with_different_states_are_errors(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].lie("NodeInfo", other_states=["n2", "n3"])
     cluster.stop("n3")
     ran = shell("doctor")
@@ -154,7 +160,7 @@ def test_nodes_with_different_states_are_errors(shell: Shell, cluster: Cluster) 
 
 
 @pytest.mark.cluster(2)
-def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: Cluster) -> None:
+def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].lie("NodeInfo", old_certificate_ends_ms=1_700_000_000_000)
     assert re.search(
         "warning  the certificate of n2 ends at 2023-11-1[45] .* not renewed", shell("doctor").out
@@ -163,7 +169,7 @@ def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: Cl
 
 
 @pytest.mark.cluster(2)
-def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: Cluster) -> None:
+def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].lie("NodeInfo", version="0.1.0")
     assert f"warning  raftctl has version {__version__}, but n2 has 0.1.0\n" in shell("doctor").out
     assert re.search(r"n2 .*version 0\.1\.0", shell("status").out)
@@ -171,7 +177,7 @@ def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: Cluster) -> 
 
 
 @pytest.fixture
-def local(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ClusterDirectory:
+def local(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ClusterDirectory:
     """The files of a cluster whose only node has never run."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "_renderer", lambda: doctor.Finding("ok", "the renderer is here"))

@@ -10,14 +10,14 @@ from raftd.errors import ExitCode
 from raftd.pb import admin_pb2 as pb
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_watch import typed
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import wait_until
 
 ELECTED_US = 1_700_000_000_000_000
 
 
 @pytest.fixture
-def election(cluster: Cluster) -> Cluster:
+def election(cluster: ThreadedCluster) -> ThreadedCluster:
     """Return a cluster of which n3 is down, and n2 has restarted during the election."""
     asks = pb.RaftEvent(
         time_us=ELECTED_US - 2_000, event="asks_for_votes", message="n1 asks for votes in term 2"
@@ -33,7 +33,7 @@ def election(cluster: Cluster) -> Cluster:
 
 @pytest.mark.cluster(3)
 def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
-    shell: Shell, election: Cluster
+    shell: Shell, election: ThreadedCluster
 ) -> None:
     ran = shell("raft", "timeline")
     assert [line[14:] for line in ran.out.splitlines()] == [
@@ -62,7 +62,7 @@ def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
 
 
 @pytest.mark.cluster(2)
-def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster: Cluster) -> None:
+def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit()
     index = cluster.index
     cluster.no_leader()
@@ -78,7 +78,7 @@ def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster
 @pytest.mark.parametrize("words", [("events", "--follow"), ("raft", "timeline", "--follow")])
 @pytest.mark.usefixtures("joined")
 @pytest.mark.cluster(2)
-def test_new_events_are_printed_until_ctrl_c(cluster: Cluster, words: tuple[str, ...]) -> None:
+def test_new_events_are_printed_until_ctrl_c(cluster: ThreadedCluster, words: tuple[str, ...]) -> None:
     with typed(cluster, *words) as following:
         following.line("n1 leads in term 2")
         if words[0] == "events":
@@ -92,7 +92,7 @@ def test_new_events_are_printed_until_ctrl_c(cluster: Cluster, words: tuple[str,
 
 
 @pytest.mark.cluster(3)
-def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: Cluster) -> None:
+def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: ThreadedCluster) -> None:
     """n1 was cut off and has an entry that the others do not have. n3 lacks the last entry."""
     for name, terms, commit_index in (("n1", (1, 2, 2), 2), ("n2", (1, 2, 3, 3), 4), ("n3", (1, 2, 3), 2)):
         cluster.nodes[name].lie(

@@ -4,7 +4,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 @pytest.mark.cluster(2)
@@ -18,14 +18,14 @@ def test_nodes_are_cordoned_and_uncordoned(shell: Shell) -> None:
     assert shell("node", "uncordon").code == ExitCode.USAGE
 
 
-def test_a_drain_waits_for_the_running_tasks(shell: Shell, cluster: Cluster) -> None:
+def test_a_drain_waits_for_the_running_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.start("t1")
     assert shell("node", "drain", "n1", "--no-wait").out == "n1 is draining: 1 task left\n"
     assert shell("node", "drain", "n1", "--deadline", "1ms").out == "n1 is drained\n"
 
 
-def test_a_drain_continues_after_a_timeout(shell: Shell, cluster: Cluster) -> None:
+def test_a_drain_continues_after_a_timeout(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.start("t1")
     ran = shell("node", "drain", "leader", "--timeout", "1s")

@@ -11,13 +11,13 @@ from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel, Occupy
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 FAILED = pb.TASK_STATE_FAILED
 
 
 @pytest.fixture
-def prices(shell: Shell, cluster: Cluster) -> None:
+def prices(shell: Shell, cluster: ThreadedCluster) -> None:
     """Run an array of four tasks; two of them fail for the same reason, and one for another."""
     shell("submit", "noop", "--array", "0-3", "--name", "prices")
     for number, reason in ((1, "ValueError: price -1"), (2, "exit status 3"), (4, "ValueError: price -4")):
@@ -61,7 +61,7 @@ def test_the_output_of_failed_tasks(shell: Shell) -> None:
     assert shell("logs", "j1").out == "one\ntwo\n" * 2 + "fine\n" + "one\ntwo\n"
 
 
-def test_logs_counts_the_tasks_that_it_leaves_out(shell: Shell, cluster: Cluster) -> None:
+def test_logs_counts_the_tasks_that_it_leaves_out(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "0-3")
     cluster.propose(Cancel(2, None), Cancel(3, None))
     assert shell("logs", "j1").err.splitlines() == [
@@ -77,7 +77,7 @@ def test_logs_counts_the_tasks_that_it_leaves_out(shell: Shell, cluster: Cluster
 
 
 def test_a_task_that_was_cancelled_before_it_started_has_no_missing_output(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     shell("submit", "noop", "--array", "0-0")
     cluster.call(lambda: cluster.nodes["n1"].slots.set_added(0, False))  # no attempt can begin in this slot
@@ -88,7 +88,9 @@ def test_a_task_that_was_cancelled_before_it_started_has_no_missing_output(
 
 
 @pytest.mark.usefixtures("prices")
-def test_a_name_means_the_newest_task_or_job_with_it(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
+def test_a_name_means_the_newest_task_or_job_with_it(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
     assert shell("job", "info", "prices", "-q").out == "j1\n"
     shell("submit", "noop", "--name", "exp1")
     shell("submit", "noop", "--name", "exp1")
@@ -105,7 +107,7 @@ def test_a_name_means_the_newest_task_or_job_with_it(shell: Shell, cluster: Clus
     )
 
 
-def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: Cluster) -> None:
+def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     cluster.submit(owner=user_name())  # from another terminal
     assert shell("task", "info", "last", "-q").out == "t1\n"

@@ -19,7 +19,7 @@ from raftctl.discovery.cluster_record import ClusterOptions
 from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Ran
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import eventually
 
 pytestmark = pytest.mark.cluster(3)
@@ -29,7 +29,7 @@ Raftctl = Callable[..., Ran]
 
 @pytest.fixture
 def directory(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[ClusterDirectory]:
     """Return the files of the local cluster `c`, which commands use."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -64,14 +64,14 @@ def test_nodes_are_paused_resumed_and_killed(raftctl: Raftctl) -> None:
     ]
 
 
-def test_kill_leader_does_not_wait_for_an_election(raftctl: Raftctl, cluster: Cluster) -> None:
+def test_kill_leader_does_not_wait_for_an_election(raftctl: Raftctl, cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     assert raftctl("kill", "leader", "n2").code == ExitCode.UNAVAILABLE
     assert raftctl("kill", "n2").out == "killed n2\n"
 
 
 def test_a_leader_that_was_replaced_and_does_not_know_it_is_not_meant(
-    raftctl: Raftctl, cluster: Cluster
+    raftctl: Raftctl, cluster: ThreadedCluster
 ) -> None:
     cluster.lead("n2")
     cluster.nodes["n1"].lie("NodeInfo", role="leader", term=1)
@@ -82,7 +82,7 @@ def test_a_leader_that_was_replaced_and_does_not_know_it_is_not_meant(
     ("do", "undo"), [("node pause", "node resume"), ("kill", "node start"), ("isolate", "heal")]
 )
 def test_undoing_a_fault_of_the_former_leader_needs_its_name(
-    raftctl: Raftctl, cluster: Cluster, do: str, undo: str
+    raftctl: Raftctl, cluster: ThreadedCluster, do: str, undo: str
 ) -> None:
     """After the fault, `leader` means the new leader, and there is nothing to undo for that node."""
     raftctl(*do.split(), "leader")

@@ -17,7 +17,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS
 from raftd.tasks.files import files_below, pack, unpack
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 @pytest.fixture(autouse=True)
@@ -31,20 +31,20 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return directory
 
 
-def sent(cluster: Cluster, task_id: str) -> dict[str, bytes]:
+def sent(cluster: ThreadedCluster, task_id: str) -> dict[str, bytes]:
     """Return the contents of the files that a task reads."""
     files = cluster.tasks[task_id].files
     return {name: cluster.blob_path(digest).read_bytes() for name, digest in files.items()}
 
 
-def payload(cluster: Cluster, task_id: str) -> bytes:
+def payload(cluster: ThreadedCluster, task_id: str) -> bytes:
     """Return the payload of a task, which the leader may have stored as a blob."""
     spec = cluster.spec(task_id)
     return spec.payload if spec.payload_ref is None else cluster.blobs[spec.payload_ref.digest]
 
 
 def test_input_files_are_sent_under_the_names_that_were_typed(
-    shell: Shell, cluster: Cluster, here: Path, tmp_path: Path
+    shell: Shell, cluster: ThreadedCluster, here: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "other").write_text("other")
     wanted = (
@@ -69,7 +69,9 @@ def test_input_files_are_sent_under_the_names_that_were_typed(
     assert list(cluster.tasks["t1"].outputs) == ["*.png"]
 
 
-def test_files_of_earlier_tasks_are_named_by_their_ids(shell: Shell, cluster: Cluster, here: Path) -> None:
+def test_files_of_earlier_tasks_are_named_by_their_ids(
+    shell: Shell, cluster: ThreadedCluster, here: Path
+) -> None:
     (here / "t1:local").write_text("local")
     cluster.submit(outputs=("*",))
     shell("submit", "--array", "1-1", "--out", "*", "noop")
@@ -81,7 +83,7 @@ def test_files_of_earlier_tasks_are_named_by_their_ids(shell: Shell, cluster: Cl
     assert sent(cluster, "t4") == {"t1:local": b"local", "b.csv": b"b.csv"}
 
 
-def test_no_note_names_a_file_that_an_earlier_task_returns(shell: Shell, cluster: Cluster) -> None:
+def test_no_note_names_a_file_that_an_earlier_task_returns(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit(outputs=("*.csv",))
     ran = shell("submit", "--in", "t1:*.csv", "shell", "--", "wc", "b.csv", "train.py")
     assert (
@@ -89,7 +91,7 @@ def test_no_note_names_a_file_that_an_earlier_task_returns(shell: Shell, cluster
     )
 
 
-def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: Cluster, here: Path) -> None:
+def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: ThreadedCluster, here: Path) -> None:
     for index in (4, 8):
         (here / f"part {index}").write_text(f"{index}")
     ran = shell("submit", "--in", "b.csv", "--in", "part {}", "--array", "4,8", "noop")
@@ -116,7 +118,7 @@ def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: Cluster,
     ],
 )
 def test_mistakes_are_explained_before_anything_is_submitted(
-    shell: Shell, cluster: Cluster, tmp_path: Path, words: tuple[str, ...], expected: str
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, words: tuple[str, ...], expected: str
 ) -> None:
     (tmp_path / "x").mkdir()
     (tmp_path / "x" / "train.py").write_text("another")
@@ -126,7 +128,7 @@ def test_mistakes_are_explained_before_anything_is_submitted(
     assert not cluster.tasks
 
 
-def test_what_is_not_a_file_cannot_be_sent(shell: Shell, cluster: Cluster, here: Path) -> None:
+def test_what_is_not_a_file_cannot_be_sent(shell: Shell, cluster: ThreadedCluster, here: Path) -> None:
     """Nobody writes to this pipe, so a program that read it would wait forever."""
     os.mkfifo("data/pipe")
     for words in (("submit", "--in", "data/pipe", "noop"), ("blob", "put", "data/pipe")):
@@ -155,7 +157,7 @@ def test_what_is_not_a_file_cannot_be_sent(shell: Shell, cluster: Cluster, here:
 
 
 def test_a_file_that_an_argument_names_and_that_is_not_sent_gets_a_note(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     ran = shell("submit", "--in", "b.csv", "shell", "--", "python", "train.py", "b.csv", "--epochs", "3")
     assert (
@@ -163,7 +165,7 @@ def test_a_file_that_an_argument_names_and_that_is_not_sent_gets_a_note(
     )
 
 
-def test_without_a_shared_directory_the_files_must_be_sent(shell: Shell, cluster: Cluster) -> None:
+def test_without_a_shared_directory_the_files_must_be_sent(shell: Shell, cluster: ThreadedCluster) -> None:
     ran = shell("submit", "shell", "--", "python", "train.py")
     assert ran.err == (
         "note: the task runs in its own directory, without train.py; to send it: --in train.py\n"
@@ -178,7 +180,7 @@ def test_without_a_shared_directory_the_files_must_be_sent(shell: Shell, cluster
 
 
 def test_standard_input_can_have_any_size(
-    shell: Shell, cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (here / "small").write_bytes(b"s" * INLINE_BYTES)
     (here / "large").write_bytes(b"l" * (INLINE_BYTES + 1))
@@ -193,7 +195,7 @@ def test_standard_input_can_have_any_size(
 
 
 def test_a_small_standard_input_needs_no_disk(
-    shell: Shell, cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In many containers, the directory for temporary files has less space than a large input must leave free."""
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1_000_000))
@@ -205,7 +207,7 @@ def test_a_small_standard_input_needs_no_disk(
 
 
 def test_a_program_gets_variables_and_a_directory_from_another_machine(
-    shell: Shell, cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SECRET", "tiger")
     for words in (("--in", "b.csv"), ("--cwd", ".")):
@@ -231,7 +233,7 @@ def test_a_program_gets_variables_and_a_directory_from_another_machine(
 
 
 def test_output_files_are_written_to_a_directory(
-    shell: Shell, cluster: Cluster, here: Path, tmp_path: Path
+    shell: Shell, cluster: ThreadedCluster, here: Path, tmp_path: Path
 ) -> None:
     shell("submit", "noop", "--array", "3-4")
     assert shell("task", "result", "j1", "--into", "out").code == ExitCode.ERROR
@@ -262,7 +264,7 @@ def test_output_files_are_written_to_a_directory(
 
 
 def test_the_files_of_a_job_are_written_although_one_task_failed(
-    shell: Shell, cluster: Cluster, here: Path
+    shell: Shell, cluster: ThreadedCluster, here: Path
 ) -> None:
     shell("submit", "noop", "--array", "1-3")
     cluster.end("t1", pb.TASK_STATE_FAILED)
@@ -279,7 +281,7 @@ def test_the_files_of_a_job_are_written_although_one_task_failed(
 
 
 def test_a_project_is_sent_without_the_files_that_git_ignores(
-    shell: Shell, cluster: Cluster, here: Path, tmp_path: Path
+    shell: Shell, cluster: ThreadedCluster, here: Path, tmp_path: Path
 ) -> None:
     words = ("submit", "--project", ".", "shell", "--", "python", "train.py")
     assert shell(*words).err.startswith("error: . has neither uv.lock nor requirements.txt")
@@ -305,7 +307,7 @@ def test_a_project_is_sent_without_the_files_that_git_ignores(
 
 @pytest.mark.parametrize("words", [("--in", "."), ("--in", "*.join"), ("--project", ".")])
 def test_join_files_are_not_sent_along(
-    shell: Shell, cluster: Cluster, here: Path, words: tuple[str, str]
+    shell: Shell, cluster: ThreadedCluster, here: Path, words: tuple[str, str]
 ) -> None:
     (here / "requirements.txt").touch()
     assert shell("cluster", "invite", "olga", "--role", "operator").code == 0

@@ -22,7 +22,7 @@ from raftd.services.callers import MemberCallers
 from raftd.services.serving_member import ServingMember
 from raftd.services.tokens import InvitationToken
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.services.hosts import channel_to
 from tests.support import wait_until
 
@@ -32,7 +32,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate, "CHECK_S", 0.02)
 
 
-def become(cluster: Cluster, joined: str, name: str, role: str) -> None:
+def become(cluster: ThreadedCluster, joined: str, name: str, role: str) -> None:
     """Replace the join file of the shell by that of a new invitation."""
     token = cluster.invite(name, role).token
     content = replace(join_file.read(Path(joined)), name=name, role=role, token=token, signing_key="")
@@ -41,7 +41,7 @@ def become(cluster: Cluster, joined: str, name: str, role: str) -> None:
 
 @pytest.mark.parametrize("role", ["viewer", "submitter"])
 def test_the_commands_that_show_the_cluster_work(
-    cluster: Cluster, shell: Shell, joined: str, role: str
+    cluster: ThreadedCluster, shell: Shell, joined: str, role: str
 ) -> None:
     cluster.start_worker("w1")
     become(cluster, joined, "anna", role)
@@ -53,7 +53,7 @@ def test_the_commands_that_show_the_cluster_work(
     assert f"needs the role operator, but the caller has the role {role}" in refused.err
 
 
-def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: Cluster) -> None:
+def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"hello")
     with Client(cluster.invite("anna", "viewer")) as client:
@@ -66,7 +66,7 @@ def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: Clust
     "command", ["status --watch", "events -f", "raft timeline -f", "logs -f t1", "wait t1"]
 )
 def test_a_command_that_follows_ends_with_its_invitation(
-    cluster: Cluster, shell: Shell, joined: str, command: str
+    cluster: ThreadedCluster, shell: Shell, joined: str, command: str
 ) -> None:
     cluster.submit()
     cluster.write("t1", b"hello")
@@ -84,7 +84,9 @@ def test_a_command_that_follows_ends_with_its_invitation(
     assert "the invitation anna has ended or was withdrawn" in ran.err
 
 
-def test_futures_fail_when_the_invitation_expires(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_futures_fail_when_the_invitation_expires(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with Client(cluster.invite("anna", "submitter", duration_ms=3_600_000)) as client:
         future = client.call(abs, -1)
         wait_until(lambda: future.task_id, 20, "the call is accepted")
@@ -95,7 +97,7 @@ def test_futures_fail_when_the_invitation_expires(cluster: Cluster, monkeypatch:
 
 
 @pytest.mark.cluster(2)
-def test_the_events_say_who_has_changed_the_cluster(cluster: Cluster, shell: Shell) -> None:
+def test_the_events_say_who_has_changed_the_cluster(cluster: ThreadedCluster, shell: Shell) -> None:
     endpoints = cluster.invite("anna", "operator")
     with Client(endpoints) as client:
         client.admin.invite("ben", "viewer")
@@ -115,7 +117,9 @@ def test_the_events_say_who_has_changed_the_cluster(cluster: Cluster, shell: She
     ]
 
 
-def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(cluster: Cluster, shell: Shell) -> None:
+def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(
+    cluster: ThreadedCluster, shell: Shell
+) -> None:
     anna = cluster.invite("anna", "submitter")
     cluster.submit(owner="anna")
     token = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
@@ -133,7 +137,7 @@ def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(cluster: Cluste
 
 
 def test_a_withdrawn_token_is_not_valid_again_while_a_member_reads_its_log(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = InvitationToken.read(cluster.invite("anna", "viewer").token.encode())
     cluster.propose(Uninvite("anna"))

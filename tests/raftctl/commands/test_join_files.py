@@ -14,7 +14,7 @@ from raftd.errors import ExitCode
 from raftd.security import join_file
 from tests.backup.test_archive import ABOUT, STATE, WHOLE, content
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
+from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 
 HOSTS = ("m1:7411", "m2:7411")
 
@@ -24,7 +24,7 @@ def _in_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def write_file_of(cluster: Cluster) -> join_file.JoinFile:
+def write_file_of(cluster: ThreadedCluster) -> join_file.JoinFile:
     """Write the join file of the member n1, and return its contents."""
     return join_file.read(Path(cluster.write_join_file(Path("n1.join"))))
 
@@ -85,7 +85,7 @@ def test_prepare_replaces_files_only_with_force(capsys: pytest.CaptureFixture[st
 
 @pytest.mark.parametrize("way", ["--join-file", "RAFTCTL_JOIN_FILE"])
 def test_a_join_file_contains_the_addresses_and_the_token(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], way: str
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], way: str
 ) -> None:
     write_file_of(cluster)
     monkeypatch.setenv("RAFTCTL_TOKEN", "of another cluster")
@@ -106,7 +106,10 @@ def test_a_join_file_contains_the_addresses_and_the_token(
 
 @pytest.mark.cluster(3)
 def test_an_address_needs_the_name_of_its_cluster_or_a_join_file(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+    cluster: ThreadedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
@@ -123,7 +126,9 @@ def test_an_address_needs_the_name_of_its_cluster_or_a_join_file(
     assert [node.calls["List"] for node in cluster.nodes.values()] == [0, 4, 0]
 
 
-def test_in_a_task_the_address_of_its_node_is_used(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_a_task_the_address_of_its_node_is_used(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A task can inherit RAFTCTL_JOIN_FILE from the program that has submitted it."""
     Path("trusted.pem").write_text(CERTIFICATES)
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", "missing.join")
@@ -135,7 +140,9 @@ def test_in_a_task_the_address_of_its_node_is_used(cluster: Cluster, monkeypatch
     assert run(["submit", "noop"]) == ExitCode.USAGE
 
 
-def test_an_invitation_is_written_to_a_file_and_can_be_withdrawn(shell: Shell, cluster: Cluster) -> None:
+def test_an_invitation_is_written_to_a_file_and_can_be_withdrawn(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
     ran = shell("cluster", "invite", "gpu", "--role", "worker", "--expires", "1d", "--allow", "python")
     assert ran.out == "gpu.join  for workers, valid for 1d0h\n"
     assert "raftd run --join-file gpu.join" in ran.err
@@ -156,7 +163,7 @@ def test_an_invitation_is_written_to_a_file_and_can_be_withdrawn(shell: Shell, c
 
 
 def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+    cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     used = write_file_of(cluster)
     add = ["--join-file", "n1.join", "node", "add", "n4", "--at", "n4:7421", "--timeout", "1s"]
@@ -182,7 +189,7 @@ def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
 
 
 def test_an_invitation_contains_the_certificates_and_no_key(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+    cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     used = write_file_of(cluster)
     assert run(["--join-file", "n1.join", "cluster", "invite", "anna", "--role", "viewer"]) == ExitCode.OK
@@ -201,7 +208,7 @@ def test_an_invitation_contains_the_certificates_and_no_key(
     ],
 )
 def test_wrong_invitations_are_not_sent(
-    shell: Shell, cluster: Cluster, words: tuple[str, ...], message: str
+    shell: Shell, cluster: ThreadedCluster, words: tuple[str, ...], message: str
 ) -> None:
     ran = shell("cluster", "invite", "anna", *words)
     assert (ran.code, message in ran.err) == (ExitCode.USAGE, True), ran

@@ -38,7 +38,7 @@ from raftd.transport.raft_sender import RaftSender
 from raftd.transport.stream import Stream
 from tests.certificates import TOKEN, certified, signer_of
 from tests.raftctl.commands.conftest import Ran
-from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, Cluster
+from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
 from tests.support import eventually, wait_until
 
 OLD = signer_of(CLUSTER_ID)
@@ -47,7 +47,9 @@ Raftctl = Callable[..., Ran]
 
 
 @pytest.fixture
-def raftctl(cluster: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Raftctl:
+def raftctl(
+    cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> Raftctl:
     """Runs a command in the directory of the nodes' join files. The first argument is the name of a file."""
     monkeypatch.chdir(cluster.path)
 
@@ -85,13 +87,13 @@ def impostor(owner: Owner) -> Caller:
     return Caller(LocalNode(CLUSTER_ID, owner.store_id, "evil", encryption), FaultTable("evil", None))
 
 
-def remote(cluster: Cluster, name: str = "n1") -> RemoteNode:
+def remote(cluster: ThreadedCluster, name: str = "n1") -> RemoteNode:
     node = cluster.nodes[name]
     return RemoteNode(name, int(node.store_id, 16), node.address)
 
 
 @pytest.mark.cluster(3)
-def test_all_secrets_are_replaced_while_tasks_run(cluster: Cluster, raftctl: Raftctl) -> None:
+def test_all_secrets_are_replaced_while_tasks_run(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
     cluster.submit()
     cluster.start("t1", on="w1")
@@ -115,7 +117,7 @@ def test_all_secrets_are_replaced_while_tasks_run(cluster: Cluster, raftctl: Raf
     cluster.start_node("w1")
 
 
-def test_a_key_that_the_log_does_not_name_is_refused(cluster: Cluster, raftctl: Raftctl) -> None:
+def test_a_key_that_the_log_does_not_name_is_refused(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     planted = create_signer(CLUSTER_ID, OLD.certificate)
     request = admin_pb2.UpdateKeysRequest(keys=planted.key, certificates=planted.certificate)
 
@@ -132,7 +134,7 @@ def test_a_key_that_the_log_does_not_name_is_refused(cluster: Cluster, raftctl: 
 
 
 def test_old_and_new_connections_of_the_old_key_and_the_old_token_are_dead(
-    cluster: Cluster, raftctl: Raftctl
+    cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     begin()
     n1, caller = remote(cluster), impostor(Owner(99, CLUSTER_ID))
@@ -170,7 +172,9 @@ async def _read_all(
         pass
 
 
-def test_connections_to_the_removed_machine_are_not_used_any_more(cluster: Cluster, raftctl: Raftctl) -> None:
+def test_connections_to_the_removed_machine_are_not_used_any_more(
+    cluster: ThreadedCluster, raftctl: Raftctl
+) -> None:
     # The removed machine can answer as any store. This node is not a member, so it keeps the old key.
     n1, evil = cluster.nodes["n1"].serving, cluster.start_node("n2")
 
@@ -195,7 +199,7 @@ def test_connections_to_the_removed_machine_are_not_used_any_more(cluster: Clust
 
 
 def test_the_old_token_is_refused_even_if_it_stays_in_a_members_file(
-    cluster: Cluster, raftctl: Raftctl
+    cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     renew(raftctl)
     cluster.stop("n1")
@@ -207,7 +211,7 @@ def test_the_old_token_is_refused_even_if_it_stays_in_a_members_file(
 
 @pytest.mark.parametrize("passed_on", [None, Role.NEW_WORKER, Role.WORKER])
 def test_the_old_key_gets_no_certificate_of_the_new_one(
-    cluster: Cluster, raftctl: Raftctl, passed_on: Role | None
+    cluster: ThreadedCluster, raftctl: Raftctl, passed_on: Role | None
 ) -> None:
     cluster.start_worker("w1")
     begin()
@@ -232,7 +236,7 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
 
 
 def test_a_node_that_the_old_key_has_registered_cannot_become_a_worker(
-    cluster: Cluster, raftctl: Raftctl
+    cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     # With a member's certificate, a node registers without an invitation. An expired one is in no list.
     public = public_key(create_key())
@@ -246,7 +250,7 @@ def test_a_node_that_the_old_key_has_registered_cannot_become_a_worker(
 
 
 def test_an_invitation_cannot_hide_behind_another_one_with_its_name(
-    cluster: Cluster, raftctl: Raftctl
+    cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     cluster.start_worker("w1")
     state = cluster.nodes["n1"].member.state
@@ -258,7 +262,9 @@ def test_an_invitation_cannot_hide_behind_another_one_with_its_name(
     ]
 
 
-def test_a_worker_whose_invitation_has_ended_gets_the_new_key(cluster: Cluster, raftctl: Raftctl) -> None:
+def test_a_worker_whose_invitation_has_ended_gets_the_new_key(
+    cluster: ThreadedCluster, raftctl: Raftctl
+) -> None:
     cluster.start_worker("w1")
     state = cluster.nodes["n1"].member.state
     state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
@@ -268,7 +274,7 @@ def test_a_worker_whose_invitation_has_ended_gets_the_new_key(cluster: Cluster, 
 
 
 def test_a_renewal_includes_a_worker_that_leaves_but_not_one_that_is_locked_out(
-    cluster: Cluster, raftctl: Raftctl
+    cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     leaving = cluster.start_worker("w1").serving.local
     cluster.start_worker("w2")
@@ -284,7 +290,7 @@ def test_a_renewal_includes_a_worker_that_leaves_but_not_one_that_is_locked_out(
 
 
 def test_a_worker_gets_the_new_key_although_its_file_has_another_invitation_now(
-    cluster: Cluster, raftctl: Raftctl
+    cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     cluster.start_worker("w1")
     later = replace(file_of("w1"), token=cluster.invite("later", "worker").token)
@@ -294,7 +300,7 @@ def test_a_worker_gets_the_new_key_although_its_file_has_another_invitation_now(
 
 
 def test_a_worker_that_has_the_keys_from_its_file_still_gets_a_new_certificate(
-    cluster: Cluster, raftctl: Raftctl
+    cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     worker = cluster.start_worker("w1")
     begin()
@@ -310,7 +316,7 @@ def test_a_worker_that_has_the_keys_from_its_file_still_gets_a_new_certificate(
 @pytest.mark.parametrize("steps", [0, 1, 2])
 @pytest.mark.nightly  # tests/e2e/test_join_files.py also has a member that is down
 def test_a_renewal_waits_for_a_leader_that_has_stopped(
-    cluster: Cluster, raftctl: Raftctl, steps: int
+    cluster: ThreadedCluster, raftctl: Raftctl, steps: int
 ) -> None:
     begin()
     for _ in range(steps):
@@ -330,7 +336,7 @@ def test_a_renewal_waits_for_a_leader_that_has_stopped(
 @pytest.mark.cluster(3)
 @pytest.mark.nightly  # it takes three renewals
 def test_a_new_key_is_replaced_if_the_next_leader_lacks_it_or_a_member_is_removed(
-    cluster: Cluster, raftctl: Raftctl
+    cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     cluster.stop("n2")
     assert begin().missing.keys() == {"n2"}
@@ -346,7 +352,7 @@ def test_a_new_key_is_replaced_if_the_next_leader_lacks_it_or_a_member_is_remove
 
 
 def test_a_copy_of_a_members_file_is_not_cut_off_by_its_own_command(
-    cluster: Cluster, raftctl: Raftctl
+    cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     cluster.write_join_file(Path("copy.join"))
     ran = raftctl("copy", "cluster", "renew-key")
@@ -360,7 +366,7 @@ def test_a_copy_of_a_members_file_is_not_cut_off_by_its_own_command(
 
 
 @pytest.mark.cluster(2)
-def test_a_member_that_cannot_store_the_key_is_named(cluster: Cluster, raftctl: Raftctl) -> None:
+def test_a_member_that_cannot_store_the_key_is_named(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     own = file_of("n2")
     join_file.write(Path("n2.join"), file_of("n1"), replace=True)
     assert "it now belongs to member n1" in begin().missing["n2"]
@@ -370,7 +376,9 @@ def test_a_member_that_cannot_store_the_key_is_named(cluster: Cluster, raftctl: 
     renew(raftctl)
 
 
-def test_running_programs_and_workers_read_their_files_again(cluster: Cluster, raftctl: Raftctl) -> None:
+def test_running_programs_and_workers_read_their_files_again(
+    cluster: ThreadedCluster, raftctl: Raftctl
+) -> None:
     raftctl("n1", "cluster", "invite", "anna", "--role", "viewer")
     worker = cluster.start_worker("w1")
     cluster.lose("w1")
@@ -390,7 +398,7 @@ def test_running_programs_and_workers_read_their_files_again(cluster: Cluster, r
 @pytest.mark.nightly  # tests/security/test_certificates.py has the rule
 @pytest.mark.parametrize("from_snapshot", [False, True])
 def test_a_member_that_is_added_later_keeps_its_key_while_it_applies_old_entries(
-    cluster: Cluster, raftctl: Raftctl, from_snapshot: bool
+    cluster: ThreadedCluster, raftctl: Raftctl, from_snapshot: bool
 ) -> None:
     renew(raftctl)
     if from_snapshot:

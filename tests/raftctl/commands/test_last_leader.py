@@ -8,10 +8,10 @@ import pytest
 
 from raftctl.discovery import last
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
-def asked_by(shell: Shell, cluster: Cluster, *words: str) -> set[str]:
+def asked_by(shell: Shell, cluster: ThreadedCluster, *words: str) -> set[str]:
     """Run a command that must succeed. Return the nodes that it has asked who they are."""
     before = {name: node.calls["NodeInfo"] for name, node in cluster.nodes.items()}
     ran = shell(*words)
@@ -26,7 +26,7 @@ def _no_second_opinion(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.cluster(3)
-def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: Cluster) -> None:
+def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.lead("n3")
     assert asked_by(shell, cluster, "submit", "noop") == {"n1", "n3"}
     assert asked_by(shell, cluster, "status") == {"n1", "n2", "n3"}
@@ -35,7 +35,7 @@ def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: C
 
 
 @pytest.mark.cluster(3)
-def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: Cluster) -> None:
+def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.lead("n3")
     shell("submit", "noop")
     cluster.stop("n3")
@@ -45,7 +45,7 @@ def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: Cluster) -> N
 
 
 @pytest.mark.cluster(3)
-def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: Cluster) -> None:
+def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     """A follower would forward the submission, and the answer does not name the leader."""
     cluster.lead("n2")
     last.note_leader(cluster.nodes["n3"].address)
@@ -54,9 +54,9 @@ def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: Clu
 
 
 @pytest.mark.cluster(2)
-def test_the_leader_of_another_cluster_gets_no_call(shell: Shell, cluster: Cluster) -> None:
+def test_the_leader_of_another_cluster_gets_no_call(shell: Shell, cluster: ThreadedCluster) -> None:
     """It would get the token of this cluster."""
-    with Cluster() as other:
+    with ThreadedCluster() as other:
         last.note_leader(other.nodes["n1"].address)
         assert asked_by(shell, cluster, "submit", "noop") == {"n1"}
         assert not other.nodes["n1"].calls
@@ -64,7 +64,7 @@ def test_the_leader_of_another_cluster_gets_no_call(shell: Shell, cluster: Clust
 
 @pytest.mark.cluster(2)
 def test_commands_work_if_the_leader_cannot_be_noted(
-    shell: Shell, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     (tmp_path / "raftctl" / "_leader").mkdir(parents=True)
@@ -73,7 +73,7 @@ def test_commands_work_if_the_leader_cannot_be_noted(
 
 
 @pytest.mark.cluster(3)
-def test_a_node_that_knows_no_leader_is_not_asked_first_again(shell: Shell, cluster: Cluster) -> None:
+def test_a_node_that_knows_no_leader_is_not_asked_first_again(shell: Shell, cluster: ThreadedCluster) -> None:
     """A leader that was cut off still answers with --stale, and its answers become older and older."""
     cluster.lead("n3")
     shell("submit", "noop")

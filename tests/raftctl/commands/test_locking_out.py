@@ -26,7 +26,7 @@ from raftd.transport.cuts import FaultTable
 from raftd.transport.member_calls import JOIN, NODE_INFO, join_cluster
 from tests.certificates import client_encryption, signer_of
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, Cluster
+from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
 from tests.support import wait_until
 
 TRUSTED = signer_of(CLUSTER_ID).certificate
@@ -37,7 +37,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate, "CHECK_S", 0.02)
 
 
-def answer(cluster: Cluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
+def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
     """Make a call as a worker: ``Join`` if it has a key to renew. Return the error; empty if there is none."""
     caller, node = Caller(worker, FaultTable(worker.name, None)), cluster.nodes[at]
     request = admin_pb2.JoinRequest(public_key=public_key(renewed)).SerializeToString() if renewed else b""
@@ -52,7 +52,7 @@ def answer(cluster: Cluster, worker: LocalNode, renewed: bytes = b"", at: str = 
     return ""
 
 
-def joined_only(cluster: Cluster, token: str, key: bytes) -> LocalNode:
+def joined_only(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
     """Return a worker that gets a certificate, and does not register."""
     got = cluster.run(
         join_cluster(cluster.nodes["n1"].address, client_encryption(CLUSTER_ID), token, public_key(key))
@@ -62,18 +62,20 @@ def joined_only(cluster: Cluster, token: str, key: bytes) -> LocalNode:
     )
 
 
-def expire(cluster: Cluster) -> None:
+def expire(cluster: ThreadedCluster) -> None:
     state = cluster.nodes["n1"].member.state
     state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
 
 
-def test_a_worker_gets_no_certificate_for_another_store(cluster: Cluster) -> None:
+def test_a_worker_gets_no_certificate_for_another_store(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1").serving.local
     assert answer(cluster, worker, worker.encryption.own) == ""
     assert "only the certificate of its own store" in answer(cluster, worker, create_key())
 
 
-def test_an_expired_invitation_keeps_only_its_registered_workers(cluster: Cluster, shell: Shell) -> None:
+def test_an_expired_invitation_keeps_only_its_registered_workers(
+    cluster: ThreadedCluster, shell: Shell
+) -> None:
     token = cluster.invite("farm", "worker").token
     worker, spare = cluster.start_worker("w1", token).serving.local, joined_only(cluster, token, create_key())
     assert answer(cluster, spare) == ""
@@ -88,7 +90,7 @@ def test_an_expired_invitation_keeps_only_its_registered_workers(cluster: Cluste
     assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
 
 
-def test_a_worker_finishes_its_task_after_uninvite(cluster: Cluster, shell: Shell) -> None:
+def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, shell: Shell) -> None:
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
     cluster.start("t1", on="w1")
@@ -110,7 +112,7 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: Cluster, shell: Shel
 @pytest.mark.cluster(3)
 @pytest.mark.parametrize("words", ["cluster uninvite for-w1 --now", "node remove w1 --force"])
 def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
-    cluster: Cluster, shell: Shell, words: str
+    cluster: ThreadedCluster, shell: Shell, words: str
 ) -> None:
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
@@ -137,7 +139,7 @@ def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
 
 
 @pytest.mark.cluster(3)
-def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: Cluster) -> None:
+def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: ThreadedCluster) -> None:
     key = create_key()
     owner = Owner(store_id_of(public_key(key)), None, "a" * 32, cluster.index + 100)
     own = key + issue(signer_of(CLUSTER_ID), public_key(key), owner, datetime.now(UTC))
@@ -146,7 +148,7 @@ def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: Cluster) ->
     )
 
 
-def test_a_certificate_without_an_invitation_is_refused(cluster: Cluster) -> None:
+def test_a_certificate_without_an_invitation_is_refused(cluster: ThreadedCluster) -> None:
     node = cluster.start_worker("w1")
     key, store_id = private_key(read_own(str(node.config.data_dir))), int(node.store_id, 16)
     own = key + issue(signer_of(CLUSTER_ID), public_key(key), Owner(store_id), datetime.now(UTC))
@@ -154,7 +156,7 @@ def test_a_certificate_without_an_invitation_is_refused(cluster: Cluster) -> Non
     assert "names no invitation" in answer(cluster, worker, key)
 
 
-def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster: Cluster) -> None:
+def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster: ThreadedCluster) -> None:
     # Otherwise ``node remove leader --force`` would remove a member instead of this worker.
     worker = replace(cluster.start_worker("w1").serving.local, name="leader")
     cluster.lose("w1")
@@ -174,7 +176,7 @@ def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster:
         cluster.run(attach())
 
 
-def test_a_worker_cannot_be_added_as_a_member(cluster: Cluster) -> None:
+def test_a_worker_cannot_be_added_as_a_member(cluster: ThreadedCluster) -> None:
     # It would get the log, and the next signing key.
     worker = cluster.start_worker("w1")
     with Client(cluster.endpoints) as client:
@@ -185,7 +187,7 @@ def test_a_worker_cannot_be_added_as_a_member(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("words", ["node remove w1 --force", "cluster uninvite for-w1 --now"])
 def test_the_schedules_from_a_locked_out_worker_are_listed(
-    shell: Shell, cluster: Cluster, words: str
+    shell: Shell, cluster: ThreadedCluster, words: str
 ) -> None:
     cluster.start_worker("w1")
     cluster.submit(2)

@@ -17,7 +17,7 @@ from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_work import Later
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import wait_until
 
@@ -28,14 +28,14 @@ def _programs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def started(shell: Shell, cluster: Cluster, *words: str) -> Later:
+def started(shell: Shell, cluster: ThreadedCluster, *words: str) -> Later:
     running = Later(shell, *words)
     wait_until(cluster.all_watched, 30, "the watch is open")
     return running
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: Cluster) -> None:
+def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: ThreadedCluster) -> None:
     running = started(shell, cluster, "run", "-q", "--array", "1-2", "cat", "{}")
     cluster.write("t1", b"one\n", b"x" * 5_000)
     cluster.write("t2", b"begin\n" + b"x" * 5_000 + b"end\n")
@@ -48,7 +48,7 @@ def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: Cluster
 
 @pytest.mark.parametrize("size", [0, STDOUT_RESULT_BYTES - 1, STDOUT_RESULT_BYTES])
 def test_a_short_stdout_survives_the_loss_of_its_node(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, size: int
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     """The result of a program is the end of its stdout. If it has the full size, there may have been more."""
     monkeypatch.setattr(task_output, "PAUSES_S", (0.0, 0.0))
@@ -59,7 +59,7 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
     assert (ran.code, ran.out) == ((0, "x" * size) if size < STDOUT_RESULT_BYTES else (ExitCode.NOT_RUN, ""))
 
 
-def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: Cluster) -> None:
+def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: ThreadedCluster) -> None:
     running = started(shell, cluster, "run", "--array", "1-50", "false", "{}")
     cluster.propose(Cancel(None, 1))
     lines = running.result().err.splitlines()
@@ -67,7 +67,7 @@ def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: Cluster) -> 
 
 
 def test_a_terminal_shows_no_headings_if_the_output_goes_to_a_file(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TERM", "dumb")  # no line of progress
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
@@ -79,7 +79,7 @@ def test_a_terminal_shows_no_headings_if_the_output_goes_to_a_file(
     assert [line.split()[1] for line in running.result().err.splitlines() if "==>" in line] == ["t2"]
 
 
-def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: Cluster) -> None:
+def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
     waiting = started(shell, cluster, "submit", "--file", "tasks.json", "--wait")
     cluster.end("t1")
@@ -95,7 +95,7 @@ def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: Cluster) ->
     assert [task["state"] for task in waiting.result().value] == ["succeeded", "failed"]
 
 
-def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluster: Cluster) -> None:
+def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     shell("submit", "noop")
     cluster.write("t2", b"one\ntwo\n")
@@ -105,7 +105,7 @@ def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluste
     assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_CANCELLED}
 
 
-def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: Cluster) -> None:
+def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: ThreadedCluster) -> None:
     """Otherwise, the user would not know their ids, and might submit them again."""
     Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
     cluster.refuse("Watch", Failure("refused"))
@@ -116,7 +116,7 @@ def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: 
 
 @pytest.mark.parametrize("words", ["run cat", "run --each-line - cat {}", "submit --file -"])
 def test_the_timeout_ends_the_wait_for_stdin(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, words: str
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, words: str
 ) -> None:
     source, target = os.pipe()
     with open(source) as stdin, open(target, "wb"):
@@ -131,7 +131,7 @@ def test_a_note_says_that_the_braces_of_find_become_the_index(shell: Shell) -> N
     assert "index" not in shell("submit", "--each", "dir=a,b", "--each", "text={}", *find, "{text}", "+").err
 
 
-def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster: Cluster) -> None:
+def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
     def ids(*words: str) -> list[str]:
         return shell(*words, "-o", "name").out.split()
 
@@ -147,7 +147,7 @@ def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster
 
 
 def test_cancel_all_cancels_what_runs_last(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Among the others, the newest is first: it may wait for the end of an older one."""
     monkeypatch.setattr(affected, "_TOGETHER", 1)

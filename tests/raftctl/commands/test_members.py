@@ -6,7 +6,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support import free_port
 
@@ -20,7 +20,7 @@ def _in_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_command_says_how_to_start_the_node_and_changes_nothing_before(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     at = f"127.0.0.1:{free_port()}"
     ran = shell("node", "add", "n4", "--at", at, "--timeout", "1s")
@@ -33,7 +33,7 @@ def test_the_command_says_how_to_start_the_node_and_changes_nothing_before(
     assert "\n  raftd run --join-file workers.join --name w1\n" in ran.err
 
 
-def test_a_node_is_added_once_although_the_answer_is_lost(shell: Shell, cluster: Cluster) -> None:
+def test_a_node_is_added_once_although_the_answer_is_lost(shell: Shell, cluster: ThreadedCluster) -> None:
     node = cluster.start_node("n2")
     cluster.nodes["n1"].failures["AddMember"] = [LOST_ANSWER]
     ran = shell("node", "add", "n2", "--at", node.address)
@@ -44,7 +44,7 @@ def test_a_node_is_added_once_although_the_answer_is_lost(shell: Shell, cluster:
     assert cluster.asked("AddMember") == 1
 
 
-def test_a_learner_stays_one_until_it_is_promoted(shell: Shell, cluster: Cluster) -> None:
+def test_a_learner_stays_one_until_it_is_promoted(shell: Shell, cluster: ThreadedCluster) -> None:
     added = shell("node", "add", "n2", "--learner", "--at", cluster.start_node("n2").address).out
     assert added.startswith("added n2 as a learner in ")
     assert added.endswith("; voter: n1\n")
@@ -55,7 +55,7 @@ def test_a_learner_stays_one_until_it_is_promoted(shell: Shell, cluster: Cluster
     assert shell("node", "promote", "n2", "-o", "json").value["promoted"] == []
 
 
-def test_the_only_member_is_replaced_and_this_can_be_repeated(shell: Shell, cluster: Cluster) -> None:
+def test_the_only_member_is_replaced_and_this_can_be_repeated(shell: Shell, cluster: ThreadedCluster) -> None:
     words = ("node", "replace", "leader", "n2", "--at", cluster.start_node("n2").address, "-o", "json")
     value = shell(*words).value
     assert (value["replaced"], value["voters"]) == ("n1", ["n2"])
@@ -70,7 +70,9 @@ def test_a_member_is_not_replaced_by_another_one(shell: Shell) -> None:
 
 
 @pytest.mark.cluster(3)
-def test_a_removal_that_may_have_happened_is_continued_by_name(shell: Shell, cluster: Cluster) -> None:
+def test_a_removal_that_may_have_happened_is_continued_by_name(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
     """Repeating ``node remove leader`` could remove a second node."""
     cluster.nodes["n1"].failures["RemoveMember"] = [Failure("outcome_unknown")]
     ran = shell("node", "remove", "leader")
@@ -83,7 +85,7 @@ def test_a_removal_that_may_have_happened_is_continued_by_name(shell: Shell, clu
 
 
 @pytest.mark.cluster(3)
-def test_a_removal_waits_until_a_majority_has_applied_it(shell: Shell, cluster: Cluster) -> None:
+def test_a_removal_waits_until_a_majority_has_applied_it(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].lie("NodeInfo", last_applied=1)
     ran = shell("node", "remove", "n3", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
@@ -91,7 +93,7 @@ def test_a_removal_waits_until_a_majority_has_applied_it(shell: Shell, cluster: 
 
 
 @pytest.mark.cluster(3)
-def test_a_removal_that_would_lose_the_quorum_needs_force(shell: Shell, cluster: Cluster) -> None:
+def test_a_removal_that_would_lose_the_quorum_needs_force(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n3")
     ran = shell("node", "remove", "n2")
     assert ran.code == ExitCode.REJECTED
@@ -102,7 +104,7 @@ def test_a_removal_that_would_lose_the_quorum_needs_force(shell: Shell, cluster:
     assert shell("node", "remove", "n2", "--force", "-q").out == "n2\n"
 
 
-def test_a_worker_is_removed_only_when_it_does_not_run(shell: Shell, cluster: Cluster) -> None:
+def test_a_worker_is_removed_only_when_it_does_not_run(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.start_worker("w1")
     assert shell("node", "add", "w1", "--worker").out.startswith("added w1 as a worker in ")
     assert "the worker w1 is running at " in shell("node", "remove", "w1").err
@@ -111,7 +113,7 @@ def test_a_worker_is_removed_only_when_it_does_not_run(shell: Shell, cluster: Cl
     assert shell("node", "remove", "w1").code == ExitCode.NOT_FOUND
 
 
-def test_a_wrong_name_or_address_is_an_error(shell: Shell, cluster: Cluster) -> None:
+def test_a_wrong_name_or_address_is_an_error(shell: Shell, cluster: ThreadedCluster) -> None:
     n1 = cluster.nodes["n1"].address
     for words, code, said in (
         ("add", ExitCode.USAGE, "try: raftctl node add NAME\n"),

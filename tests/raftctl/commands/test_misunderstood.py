@@ -14,10 +14,10 @@ from raftctl.discovery.choice import check_cluster_name
 from raftctl.errors import UsageError
 from raftd.tasks.builtin import KINDS
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
-def test_an_option_after_the_program_belongs_to_the_program(shell: Shell, cluster: Cluster) -> None:
+def test_an_option_after_the_program_belongs_to_the_program(shell: Shell, cluster: ThreadedCluster) -> None:
     assert shell("submit", "shell", "--", "ls", "--wait").err.startswith(
         "note: --wait is an argument of the program"
     )
@@ -34,7 +34,7 @@ def test_an_option_after_the_program_belongs_to_the_program(shell: Shell, cluste
     ],
 )
 def test_a_place_for_values_without_values_is_explained(
-    program: str, instead: str, shell: Shell, cluster: Cluster
+    program: str, instead: str, shell: Shell, cluster: ThreadedCluster
 ) -> None:
     said = shell("submit", "shell", "--", *program.split()).err
     assert said.endswith(f"to run it for each value: raftctl {instead}\n") if instead else said == ""
@@ -54,7 +54,9 @@ def test_a_program_that_needs_a_terminal_is_explained(capsys: pytest.CaptureFixt
     assert capsys.readouterr().err == "note: bash gets no input, because tasks have no terminal\n"
 
 
-def test_a_file_that_gets_only_the_id_is_explained(cluster: Cluster, joined: str, tmp_path: Path) -> None:
+def test_a_file_that_gets_only_the_id_is_explained(
+    cluster: ThreadedCluster, joined: str, tmp_path: Path
+) -> None:
     command = (
         sys.executable,
         "-m",

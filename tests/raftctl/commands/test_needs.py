@@ -12,7 +12,7 @@ from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Graph, GraphTask, Needs
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 OPTIONS = ("--cpus", "2", "--mem", "8.1G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
 KEYS = {"kind": "noop", "cpus": 2, "mem": "8.1G", "gpus": 0.5, "limits": {"db": 2}, "grace": "2m"}
@@ -43,7 +43,7 @@ def test_a_wrong_value_is_refused_with_an_example(shell: Shell, typed: str) -> N
     assert shell("task", "list", "-o", "json").value == []
 
 
-def test_info_shows_what_tasks_have_used(shell: Shell, cluster: Cluster) -> None:
+def test_info_shows_what_tasks_have_used(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "1-4")
     cluster.end("t1", pb.TASK_STATE_FAILED, usage=(3 << 30, 1_500))
     cluster.end("t2", usage=(500 << 20, 2_000))
@@ -65,7 +65,7 @@ def test_info_shows_what_tasks_have_used(shell: Shell, cluster: Cluster) -> None
 
 
 @pytest.fixture
-def client(cluster: Cluster) -> Iterator[Client]:
+def client(cluster: ThreadedCluster) -> Iterator[Client]:
     with Client(cluster.endpoints) as made:
         yield made
 
@@ -86,7 +86,7 @@ def test_the_sdk_refuses_wrong_values(client: Client, wrong: dict[str, Any]) -> 
 
 
 def test_a_second_cancel_during_the_grace_says_the_same(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.raftctl.harness.slots.PlayedSlots.stop", lambda *_: None)
     shell("submit", "noop", "--grace", "2m")

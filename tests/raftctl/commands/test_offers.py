@@ -5,13 +5,13 @@ import pytest
 from raftctl import Client
 from raftctl.dashboard.state import cluster_state
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 OFFERS = {"mem": "8G", "gpus": "2,3"}
 
 
 @pytest.mark.cluster(labels=OFFERS)
-def test_memory_and_gpus_are_shown_only_if_tasks_ask_for_them(shell: Shell, cluster: Cluster) -> None:
+def test_memory_and_gpus_are_shown_only_if_tasks_ask_for_them(shell: Shell, cluster: ThreadedCluster) -> None:
     def free() -> list[str]:
         return next(line for line in reversed(shell("status").out.splitlines()) if "n1" in line).split()
 

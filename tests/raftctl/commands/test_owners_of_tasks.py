@@ -12,10 +12,12 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import ArraySpec
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_invited import become
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
-def test_lists_show_owners_and_words_mean_ones_own(shell: Shell, cluster: Cluster, joined: str) -> None:
+def test_lists_show_owners_and_words_mean_ones_own(
+    shell: Shell, cluster: ThreadedCluster, joined: str
+) -> None:
     become(cluster, joined, "bob", "submitter")
     cluster.submit(array=ArraySpec(0, 1), owner="bob", name="map")
     lists = (("task", "list"), ("job", "list"), ("status",))
@@ -39,7 +41,7 @@ def test_lists_show_owners_and_words_mean_ones_own(shell: Shell, cluster: Cluste
 
 
 def test_what_others_produce_is_refused_and_never_empty(
-    shell: Shell, cluster: Cluster, joined: str, tmp_path: Path
+    shell: Shell, cluster: ThreadedCluster, joined: str, tmp_path: Path
 ) -> None:
     become(cluster, joined, "bob", "submitter")
     cluster.submit(array=ArraySpec(0, 2), owner="anna")
@@ -55,7 +57,7 @@ def test_what_others_produce_is_refused_and_never_empty(
     assert [shell("wait", name).code for name in ("t1", "t2")] == [0, 5]
 
 
-def test_the_sdk_refuses_results_and_files_of_others(cluster: Cluster, tmp_path: Path) -> None:
+def test_the_sdk_refuses_results_and_files_of_others(cluster: ThreadedCluster, tmp_path: Path) -> None:
     cluster.submit(owner="anna")
     cluster.end("t1", inline=b"secret", files={"file": b"secret"})
     with Client(cluster.invite("bob", "submitter")) as client:
@@ -66,7 +68,7 @@ def test_the_sdk_refuses_results_and_files_of_others(cluster: Cluster, tmp_path:
 
 
 @pytest.mark.cluster(3)
-def test_names_are_found_without_a_leader(shell: Shell, cluster: Cluster) -> None:
+def test_names_are_found_without_a_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit(name="map")
     cluster.no_leader()
     assert shell("task", "info", "map", "--stale", "-q").out == "t1\n"

@@ -21,7 +21,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import is_output, pack
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_work import Later
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import wait_until
 
 
@@ -32,11 +32,11 @@ def _programs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def commands(cluster: Cluster) -> list[str]:
+def commands(cluster: ThreadedCluster) -> list[str]:
     return [" ".join(task.args) for task in cluster.tasks.values()]
 
 
-def test_the_files_of_each_task_arrive_when_it_has_succeeded(shell: Shell, cluster: Cluster) -> None:
+def test_the_files_of_each_task_arrive_when_it_has_succeeded(shell: Shell, cluster: ThreadedCluster) -> None:
     running = Later(shell, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
     cluster.end("t1", files={"a.o": b"first"})
     wait_until(Path("built/a.o").exists, 30, "the file has arrived while other tasks run")
@@ -74,7 +74,7 @@ def test_only_names_that_a_pattern_covers_are_output_files() -> None:
         assert [name for name in (*covered, *others) if is_output(name, [pattern])] == list(covered)
 
 
-def test_each_row_is_a_task_and_its_cells_are_not_code(shell: Shell, cluster: Cluster) -> None:
+def test_each_row_is_a_task_and_its_cells_are_not_code(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("s.csv").write_text('\ufeffsample,r1,state\r\na,a.fq,\r\n\r\n"b, $(id)",b.fq,old\r\n')
     words = ("--each-row", "s.csv", "--each", "k=1,2", "bwa -k {k} {r1} > {sample}.sam")
     assert shell("run", "--dry-run", *words).out.splitlines() == [
@@ -105,7 +105,7 @@ def test_each_row_is_a_task_and_its_cells_are_not_code(shell: Shell, cluster: Cl
     assert shell("run", "--dry-run", "--each", "f=*rf", "rm", "{f}").out == "rm ./-rf\n"
 
 
-def test_a_table_of_a_spreadsheet_comes_back_as_csv(shell: Shell, cluster: Cluster) -> None:
+def test_a_table_of_a_spreadsheet_comes_back_as_csv(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("s.csv").write_bytes(b'x;gr\xf6\xdfe;%s\n"1\n\t2\x1b";3;4\n\xe9;5;6\n' % (b"long" * 20))
     assert shell("run", "-d", "--each-row", "s.csv", "--stdout", "~/{}.log", "echo", "{x}").code == 0
     assert cluster.start("t1").stdout == str(Path.home() / "0.log")
@@ -114,7 +114,7 @@ def test_a_table_of_a_spreadsheet_comes_back_as_csv(shell: Shell, cluster: Clust
 
 
 def test_a_file_that_cannot_be_written_is_named_with_the_way_to_get_it(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     Path("taken").mkdir()
     Path("inner").touch()
@@ -128,7 +128,7 @@ def test_a_file_that_cannot_be_written_is_named_with_the_way_to_get_it(
 
 
 def test_an_interrupted_download_says_how_to_get_the_files(
-    shell: Shell, cluster: Cluster, capsys: pytest.CaptureFixture[str]
+    shell: Shell, cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def interrupt() -> None:
         async with AsyncClient(cluster.endpoints) as client:
@@ -147,7 +147,7 @@ def test_an_interrupted_download_says_how_to_get_the_files(
 
 
 def test_bad_input_is_refused_with_its_line_or_name(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert shell("run", "--dry-run", "--stdout", "/proc/x/log", "true").code == 0, (
         "other machines have other disks"
@@ -190,7 +190,7 @@ def test_bad_input_is_refused_with_its_line_or_name(
     assert not cluster.tasks
 
 
-def test_run_does_not_print_what_goes_to_a_file(shell: Shell, cluster: Cluster) -> None:
+def test_run_does_not_print_what_goes_to_a_file(shell: Shell, cluster: ThreadedCluster) -> None:
     def play(task_id: str) -> str:
         file = cluster.start(task_id).stdout
         cluster.write(task_id, b"out\n", b"err\n")
@@ -206,7 +206,9 @@ def test_run_does_not_print_what_goes_to_a_file(shell: Shell, cluster: Cluster) 
         assert shell("logs", task_id).out == "out\n"
 
 
-def test_resume_submits_only_what_is_missing_and_fetches_all_files(shell: Shell, cluster: Cluster) -> None:
+def test_resume_submits_only_what_is_missing_and_fetches_all_files(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
     Path("data").write_text("old")
     options = ("--name", "sweep", "--in", "data", "--out", "{x}.txt")
     shell("run", "-d", *options, "--each", "x=a,b,c", "work >{x}.txt")
@@ -231,7 +233,7 @@ def test_resume_submits_only_what_is_missing_and_fetches_all_files(shell: Shell,
     assert "data differs" in shell("run", "--dry-run", *words).err
 
 
-def test_resume_runs_again_what_was_purged(shell: Shell, cluster: Cluster) -> None:
+def test_resume_runs_again_what_was_purged(shell: Shell, cluster: ThreadedCluster) -> None:
     for task_id in ("t1", "t2"):
         assert shell("run", "-d", "-q", "--resume", "--name", "one", "true").out == f"{task_id}\n"
         cluster.end(task_id)
@@ -239,7 +241,7 @@ def test_resume_runs_again_what_was_purged(shell: Shell, cluster: Cluster) -> No
 
 
 @pytest.mark.parametrize("other", ["ab", "bc"])
-async def test_two_resumes_at_once_submit_each_value_once(cluster: Cluster, other: str) -> None:
+async def test_two_resumes_at_once_submit_each_value_once(cluster: ThreadedCluster, other: str) -> None:
     async def one(values: str) -> None:
         submission = Submission("shell", ("{}",), name="sweep", array=ArrayRange.each(values))
         async with AsyncClient(cluster.endpoints) as client:

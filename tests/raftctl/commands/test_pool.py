@@ -15,7 +15,7 @@ from raftctl.client.models import NodeRow
 from raftctl.commands.pool import engines
 from raftctl.commands.pool.core import Plan, Pool
 from tests.raftctl.commands.conftest import Ran, Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
 WAITS, RUNS = True, False
@@ -118,7 +118,7 @@ class Engine:
         'n=$(($(ls | grep -c script-) + 1)); cat >script-$n; env >env; echo "$n PENDING" >>queue; echo $n'
     )
 
-    def __init__(self, shell: Shell, cluster: Cluster) -> None:
+    def __init__(self, shell: Shell, cluster: ThreadedCluster) -> None:
         self._shell, self._cluster = shell, cluster
         Path("queue").touch()
 
@@ -142,14 +142,14 @@ class Engine:
 
 
 @pytest.fixture
-def engine(shell: Shell, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Engine:
+def engine(shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Engine:
     (tmp_path / "a b").mkdir()
     monkeypatch.chdir(tmp_path / "a b")
     return Engine(shell, cluster)
 
 
 def test_a_restart_asks_for_nothing_twice_and_cancels_what_is_not_needed(
-    engine: Engine, cluster: Cluster, shell: Shell
+    engine: Engine, cluster: ThreadedCluster, shell: Shell
 ) -> None:
     cluster.submit(5)
     for _ in range(2):
@@ -160,7 +160,7 @@ def test_a_restart_asks_for_nothing_twice_and_cancels_what_is_not_needed(
     assert Path("cancelled").read_text().split() == ["1", "2"]
 
 
-def test_tasks_that_no_worker_could_run_ask_for_nothing(engine: Engine, cluster: Cluster) -> None:
+def test_tasks_that_no_worker_could_run_ask_for_nothing(engine: Engine, cluster: ThreadedCluster) -> None:
     cluster.submit(require=(("zone", "b"),))
     cluster.submit(slots=2)
     cluster.submit(run_timeout_ms=3_600_000)
@@ -169,7 +169,7 @@ def test_tasks_that_no_worker_could_run_ask_for_nothing(engine: Engine, cluster:
 
 
 def test_workers_get_the_options_but_nothing_of_the_pools_own(
-    engine: Engine, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    engine: Engine, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.submit()
     assert engine.run("--worker-file", cluster.write_join_file(Path("n1.join"))).code == 2
@@ -203,7 +203,7 @@ def test_workers_get_the_options_but_nothing_of_the_pools_own(
 
 @pytest.mark.parametrize("reader", [[], ["sh"]], ids=["its first line", "sh"])
 def test_a_worker_gets_only_usual_and_named_variables_and_those_of_its_job(
-    engine: Engine, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, reader: list[str]
+    engine: Engine, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, reader: list[str]
 ) -> None:
     secrets = ["AWS_SECRET_ACCESS_KEY", "DATABASE_URL", "SLURM_JWT", "LC_TOKEN", "a.b", "-i", "it's $(odd)"]
     kept = {"SLURM_CONF": "/etc/s", "MODULEPATH": "/m", "LC_TIME": "C", "HF_HOME": "/h", "HF_TOKEN": "named"}
@@ -247,7 +247,7 @@ def test_other_jobs_with_the_name_of_the_pool_are_not_cancelled(engine: Engine) 
 
 
 def test_after_a_failure_the_pool_waits_twice_as_long_and_a_failed_list_is_not_empty(
-    engine: Engine, cluster: Cluster
+    engine: Engine, cluster: ThreadedCluster
 ) -> None:
     cluster.submit()
     Path("queue").write_text("7 PENDING\n")
@@ -266,7 +266,9 @@ def test_a_command_that_hangs_is_ended(engine: Engine, monkeypatch: pytest.Monke
     assert "has not ended" in engine.run("--dry-run", list_="sleep 1000 | cat").err
 
 
-def test_the_pool_ends_with_the_error_of_workers_that_never_join(engine: Engine, cluster: Cluster) -> None:
+def test_the_pool_ends_with_the_error_of_workers_that_never_join(
+    engine: Engine, cluster: ThreadedCluster
+) -> None:
     cluster.submit()
     Path("raft-cpu-3.out").write_text("error: the invitation has expired\n")
     ran = engine.run(list_="true", rounds=9)
@@ -277,7 +279,7 @@ def test_the_pool_ends_with_the_error_of_workers_that_never_join(engine: Engine,
 
 @pytest.mark.usefixtures("engine")
 def test_the_engine_checks_the_options_before_anything_is_submitted(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.submit(2)
     Path("kubectl").write_text(

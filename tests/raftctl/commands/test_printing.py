@@ -17,7 +17,7 @@ from raftctl.client.errors import TaskNotFound, Unauthenticated
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.commands.conftest import Ran, Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.terminal import on_terminal
 from tests.raftctl.test_printable import is_control
 from tests.support import wait_until
@@ -25,7 +25,7 @@ from tests.support import wait_until
 HOSTILE = "\x1b[2J\x9b31m\r\n\t\u202e[red]"
 
 
-def test_the_name_of_a_task_cannot_control_the_terminal(shell: Shell, cluster: Cluster) -> None:
+def test_the_name_of_a_task_cannot_control_the_terminal(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "shell", "echo", HOSTILE)
     shell("submit", "noop", "--name", HOSTILE)
     shell("submit", "shell", "echo", HOSTILE, "--array", "0-1", "--name", HOSTILE)

@@ -10,13 +10,13 @@ from raftctl.cli.dispatch import run
 from raftctl.client.routing import limits
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
 pytestmark = pytest.mark.cluster(3)
 
 
-def test_members_in_json(shell: Shell, cluster: Cluster) -> None:
+def test_members_in_json(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("node", "remove", "n3")
     value = shell("raft", "members", "-o", "json").value
     assert (value["leader"], value["stale"], value["joint"]) == ("n1", False, False)
@@ -40,7 +40,7 @@ def test_quiet_prints_only_names(shell: Shell) -> None:
         assert (ran.out, ran.err) == (said, "")
 
 
-def test_a_snapshot_is_taken(shell: Shell, cluster: Cluster) -> None:
+def test_a_snapshot_is_taken(shell: Shell, cluster: ThreadedCluster) -> None:
     assert shell("raft", "snapshot").out.startswith("n1: snapshot of the entries up to ")
     value = shell("raft", "snapshot", "n3", "-o", "json").value
     assert value.keys() == {"cluster", "node", "index", "term", "size_bytes", "first_index"}
@@ -49,18 +49,18 @@ def test_a_snapshot_is_taken(shell: Shell, cluster: Cluster) -> None:
     assert cluster.nodes["n3"].calls["TakeSnapshot"] == 1
 
 
-def test_one_address_is_enough_to_name_the_leader(cluster: Cluster, shell: Shell) -> None:
+def test_one_address_is_enough_to_name_the_leader(cluster: ThreadedCluster, shell: Shell) -> None:
     assert shell("--address", cluster.nodes["n3"].address, "raft", "log", "leader", "-q").out == "n1\n"
 
 
 @pytest.mark.cluster(1)
-def test_members_without_a_leader_are_labelled(shell: Shell, cluster: Cluster) -> None:
+def test_members_without_a_leader_are_labelled(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     assert shell("raft", "members", "-o", "json").value["stale"]
     assert "STALE" in shell("raft", "members").out
 
 
-def test_the_leadership_is_transferred(shell: Shell, cluster: Cluster) -> None:
+def test_the_leadership_is_transferred(shell: Shell, cluster: ThreadedCluster) -> None:
     assert shell("raft", "transfer-leader", "n2").out.startswith("n2 is the leader in term ")
     cluster.stop("n3")
     value = shell("raft", "transfer-leader", "n1", "-o", "json").value
@@ -73,7 +73,7 @@ def test_the_leadership_is_transferred(shell: Shell, cluster: Cluster) -> None:
 
 
 def test_commands_that_need_the_leader_say_why_there_is_none(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If all nodes are cut off from each other, `heal` is suggested."""
     # Wait longer than usual for answers: on a busy machine, an answer can take more than a second.
@@ -89,7 +89,7 @@ def test_commands_that_need_the_leader_say_why_there_is_none(
         )
 
 
-def test_a_node_that_cannot_lead_is_refused_with_the_reason(shell: Shell, cluster: Cluster) -> None:
+def test_a_node_that_cannot_lead_is_refused_with_the_reason(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.start_worker("w1")
     for words in (("raft", "transfer-leader", "w1"), ("raft", "snapshot", "w1"), ("node", "promote", "w1")):
         ran = shell(*words)
@@ -105,7 +105,10 @@ def test_a_node_that_cannot_lead_is_refused_with_the_reason(shell: Shell, cluste
 
 
 def test_an_error_from_one_node_says_that_only_it_was_asked(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cluster: ThreadedCluster,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
 ) -> None:
     # Wait longer than usual for answers: on a busy machine, an answer can take more than a second.
     monkeypatch.setattr(limits, "NODE_ANSWERS_S", 20.0)

@@ -11,7 +11,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.render.bundle import MAX_UNPACKED_BYTES
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_work import Later
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import wait_until
 
 SCENE = """<scene version="3.0.0"><default name="material" value="diffuse"/>
@@ -67,7 +67,7 @@ def test_an_included_file_names_files_relative_to_the_scene_as_in_mitsuba(tmp_pa
 
 
 def test_the_command_prints_the_changes_and_the_other_way(
-    shell: Shell, cluster: Cluster, tmp_path: Path
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     scene = written(tmp_path, '<integer name="height" value="8"/>', "")
     words = (
@@ -102,7 +102,7 @@ def test_the_command_prints_the_changes_and_the_other_way(
     ],
 )
 def test_a_refused_scene_is_not_submitted_and_the_other_way_is_named(
-    shell: Shell, cluster: Cluster, tmp_path: Path, old: str, new: str, named: str
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, old: str, new: str, named: str
 ) -> None:
     with (tmp_path / "big.ply").open("wb") as sparse:
         sparse.truncate(MAX_UNPACKED_BYTES + 1)

@@ -10,21 +10,21 @@ from raftctl import Client, Submission
 from raftd.errors import InvalidRequest, Refused
 from raftd.scheduler.state.commands import Fire
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import wait_until
 
 RARE = "0 0 */28 2 1#5"
 """A 29 February that is a Monday. The next one is in 2044, so only the test fires this schedule."""
 
 
-def fire(cluster: Cluster, number: int = 1) -> None:
+def fire(cluster: ThreadedCluster, number: int = 1) -> None:
     schedule = cluster.nodes["n1"].member.state.tasks[number].schedule
     assert schedule is not None
     cluster.propose(Fire(number, schedule.last_date_ms, schedule.last_date_ms + 1, schedule.next_date_ms))
 
 
 def test_a_schedule_is_shown_with_its_dates_and_is_not_pending(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.base.cron.local_zone", lambda: "Asia/Tokyo")
     said = shell("run", "-d", "--cron", RARE, "--stdin", "/dev/null", "true").err
@@ -44,7 +44,9 @@ def test_a_schedule_is_shown_with_its_dates_and_is_not_pending(
     assert "RAFTD_SCHEDULED_AT" in cluster.start("t2").environment({})
 
 
-def test_its_name_means_the_schedule_but_for_logs_its_last_run(shell: Shell, cluster: Cluster) -> None:
+def test_its_name_means_the_schedule_but_for_logs_its_last_run(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
     shell("submit", "noop", "--name", "backup", "--cron", RARE)
     assert shell("logs", "backup").code == 3
     for run in ("t2", "t3"):
@@ -63,12 +65,14 @@ def test_its_name_means_the_schedule_but_for_logs_its_last_run(shell: Shell, clu
     assert (ran.out, "raftctl cancel t5" in ran.err) == ("t1 cancelled\n", True)
 
 
-def test_a_call_cannot_be_a_schedule_because_its_future_would_never_end(cluster: Cluster) -> None:
+def test_a_call_cannot_be_a_schedule_because_its_future_would_never_end(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client, pytest.raises(TypeError, match="cron"):
         client.with_options(cron=RARE)
 
 
-def test_bad_input_is_refused_with_what_to_type(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
+def test_bad_input_is_refused_with_what_to_type(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
     file = tmp_path / "schedules.json"
     file.write_text(json.dumps([{"kind": "noop", "cron": RARE, "zone": "Europe/Berlin"}, {"kind": "noop"}]))
     assert "Europe/Berlin" in shell("submit", "--file", str(file)).err
@@ -88,7 +92,9 @@ def test_bad_input_is_refused_with_what_to_type(shell: Shell, cluster: Cluster, 
     assert list(cluster.tasks) == ["t1", "t2"]
 
 
-def test_the_leader_checks_the_expression_too(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_leader_checks_the_expression_too(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(
         "raftd.base.cron.dates_after", lambda *_: iter([0])
     )  # the leader has imported it by name
@@ -97,7 +103,7 @@ def test_the_leader_checks_the_expression_too(cluster: Cluster, monkeypatch: pyt
     assert cluster.asked("Submit") + cluster.asked("Run")
 
 
-def test_the_leader_fires_a_schedule_by_itself(cluster: Cluster) -> None:
+def test_the_leader_fires_a_schedule_by_itself(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         client.submit(Submission("noop", cron="* * * * * *"))
         wait_until(lambda: "t2" in cluster.tasks, 60, "the first run")
@@ -105,7 +111,7 @@ def test_the_leader_fires_a_schedule_by_itself(cluster: Cluster) -> None:
 
 
 def test_the_schedules_of_a_person_and_of_her_tasks_end_with_her_invitation(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     with Client(cluster.invite("anna", "submitter")) as anna:
         anna.submit_many([Submission("noop", cron=RARE), Submission("noop")])
@@ -117,7 +123,7 @@ def test_the_schedules_of_a_person_and_of_her_tasks_end_with_her_invitation(
     assert shell("task", "list", "--state", "cancelled", "-q").out == "t1\nt3\n"
 
 
-def test_a_task_cannot_submit_a_schedule_after_the_invitation_has_expired(cluster: Cluster) -> None:
+def test_a_task_cannot_submit_a_schedule_after_the_invitation_has_expired(cluster: ThreadedCluster) -> None:
     with Client(cluster.invite("anna", "submitter")) as anna:
         anna.submit(Submission("noop"))
     token = cluster.start("t1").credentials["RAFTCTL_TOKEN"]

@@ -14,7 +14,7 @@ from raftd.scheduler.state.commands import Cancel
 from tests.e2e.test_documents import Command, File, recipe
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_work import Later
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.slots import PlayedSlots
 from tests.support import wait_until
 
@@ -31,7 +31,7 @@ def stage(shell: Shell, name: str, *options: str) -> None:
 
 
 def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     sheet, *commands = recipe("A sample sheet")
     assert isinstance(sheet, File)
@@ -60,7 +60,7 @@ def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
 
 
 def test_a_file_has_the_same_dependencies_and_retry_names_what_comes_back(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     stage(shell, "map")
     Path("next.json").write_text(
@@ -76,7 +76,7 @@ def test_a_file_has_the_same_dependencies_and_retry_names_what_comes_back(
     assert "t9-t10" in shell("retry", "map", "--failed").out
 
 
-def test_last_includes_what_a_retry_has_brought_back(shell: Shell, cluster: Cluster) -> None:
+def test_last_includes_what_a_retry_has_brought_back(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("run", "-d", "first")
     shell("run", "-d", "--after", "last", "second")
     cluster.end("t1", pb.TASK_STATE_FAILED)
@@ -86,7 +86,7 @@ def test_last_includes_what_a_retry_has_brought_back(shell: Shell, cluster: Clus
     assert shell("wait", "last").code == ExitCode.TASK_FAILED
 
 
-def test_a_pipeline_with_resume_can_be_typed_again(shell: Shell, cluster: Cluster) -> None:
+def test_a_pipeline_with_resume_can_be_typed_again(shell: Shell, cluster: ThreadedCluster) -> None:
     def pipeline(samples: str) -> list[str]:
         known, options = len(cluster.tasks), ("--each", f"s={samples}", "--out", "*")
         for words in (
@@ -118,7 +118,7 @@ def test_a_pipeline_with_resume_can_be_typed_again(shell: Shell, cluster: Cluste
 
 
 def test_the_name_of_a_resumed_job_includes_the_tasks_that_were_on_their_way(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     for array in ("1-2", "1-3"):
         shell("run", "-d", "--resume", "--name", "sweep", "--array", array, "tool", "{}")
@@ -128,7 +128,7 @@ def test_the_name_of_a_resumed_job_includes_the_tasks_that_were_on_their_way(
     assert shell("wait", "sweep").code == ExitCode.TASK_FAILED
 
 
-def test_if_all_is_done_resume_sets_last_and_checks_the_name(shell: Shell, cluster: Cluster) -> None:
+def test_if_all_is_done_resume_sets_last_and_checks_the_name(shell: Shell, cluster: ThreadedCluster) -> None:
     def resume(values: str) -> str:
         return shell("run", "-d", "--resume", "--name", "map", "--each", f"s={values}", "tool", "{s}").err
 
@@ -145,7 +145,7 @@ def test_if_all_is_done_resume_sets_last_and_checks_the_name(shell: Shell, clust
 
 
 def test_resume_does_not_count_on_a_task_that_is_being_cancelled(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(PlayedSlots, "stop", lambda *_: None)  # the program ignores SIGTERM
     words = ("run", "-d", "--resume", "--name", "one", "tool")

@@ -17,7 +17,7 @@ from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import Cut, PeerProgress
 from raftd.pb.scheduler_pb2 import ReadInfo
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 KEYS = {
     *("cluster", "leader", "term", "commit_index", "quorum", "stale", "executing", "free_nodes", "nodes"),
@@ -26,7 +26,7 @@ KEYS = {
 
 
 @pytest.mark.cluster(3)
-def test_status_has_the_documented_keys(shell: Shell, cluster: Cluster) -> None:
+def test_status_has_the_documented_keys(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "0-2")
     cluster.end("t1")
     value = shell("status", "-o", "json").value
@@ -43,7 +43,7 @@ def test_status_has_the_documented_keys(shell: Shell, cluster: Cluster) -> None:
 
 @pytest.mark.cluster(3)
 def test_a_removed_node_does_not_degrade_the_cluster(
-    shell: Shell, cluster: Cluster, capsys: pytest.CaptureFixture[str]
+    shell: Shell, cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The replicated state contains a removed node until its lease has expired. The join file still names it, too."""
     cluster.stop("n3")
@@ -54,7 +54,9 @@ def test_a_removed_node_does_not_degrade_the_cluster(
 
 
 @pytest.mark.cluster(3)
-def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(shell: Shell, cluster: Cluster) -> None:
+def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
     cluster.nodes["n1"].lie("NodeInfo", peers=[PeerProgress(name="n3", progress="lost")])
     advice = "n3 has lost log entries that it had acknowledged; try: raftctl node replace n3"
     ran = shell("status", "--check")
@@ -63,7 +65,9 @@ def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(shell: Shell, cl
 
 
 @pytest.mark.cluster(3)
-def test_nodes_with_different_states_are_named_with_what_to_do(shell: Shell, cluster: Cluster) -> None:
+def test_nodes_with_different_states_are_named_with_what_to_do(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
     cluster.nodes["n1"].lie("NodeInfo", other_states=["n3"])
     advice = "the states of n3 and the leader differ, and no majority agrees; try: compare what they show"
     ran = shell("status", "--check")
@@ -79,7 +83,9 @@ def test_the_first_line_of_status_is_a_summary(shell: Shell) -> None:
         assert part in first
 
 
-def test_output_to_a_pipe_is_not_cut(shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_to_a_pipe_is_not_cut(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     wide = shell("node", "list", "-o", "wide").out
     for node in cluster.nodes.values():
         assert f"{node.address} {os.getpid()} " in " ".join(wide.split())
@@ -94,7 +100,7 @@ def test_output_to_a_pipe_is_not_cut(shell: Shell, cluster: Cluster, monkeypatch
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-def test_without_a_quorum_status_is_stale_and_says_so(shell: Shell, cluster: Cluster) -> None:
+def test_without_a_quorum_status_is_stale_and_says_so(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
     ran = shell("status", "-o", "json", "--timeout", "500ms")
@@ -109,7 +115,7 @@ def test_without_a_quorum_status_is_stale_and_says_so(shell: Shell, cluster: Clu
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: Cluster) -> None:
+def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: ThreadedCluster) -> None:
     """n3 is isolated: it has the highest term and the longest log, but the answer of the others counts."""
     cluster.no_leader()
     for name, applied_index in (("n1", 600), ("n2", 700)):
@@ -124,13 +130,13 @@ def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: Cluster)
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(2)
-def test_a_stopped_leader_is_not_shown(shell: Shell, cluster: Cluster) -> None:
+def test_a_stopped_leader_is_not_shown(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n1")
     value = shell("status", "--stale", "-o", "json").value
     assert (value["leader"], value["stale"]) == (None, True)
 
 
-def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: Cluster) -> None:
+def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
     ran = shell("status", "--timeout", "300ms")
     assert (ran.code, ran.out) == (ExitCode.UNAVAILABLE, "")
@@ -145,7 +151,7 @@ def endless(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("endless")
-def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: Cluster) -> None:
+def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     ran = shell("status")
     assert (ran.code, ran.out.splitlines()[1]) == (
@@ -158,7 +164,7 @@ def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: Cluster) -> No
 
 @pytest.mark.usefixtures("endless")
 @pytest.mark.cluster(3)
-async def test_status_asks_no_node_whose_process_is_paused(cluster: Cluster) -> None:
+async def test_status_asks_no_node_whose_process_is_paused(cluster: ThreadedCluster) -> None:
     """The kernel accepts connections for a paused process, but the process never answers."""
     cluster.pause("n3")
     cluster.nodes["n2"].hangs.add("Status")  # the client must ask the leader, n1
@@ -171,7 +177,7 @@ async def test_status_asks_no_node_whose_process_is_paused(cluster: Cluster) -> 
 
 
 @pytest.mark.cluster(2)
-async def test_a_leader_that_resumes_is_asked(cluster: Cluster) -> None:
+async def test_a_leader_that_resumes_is_asked(cluster: ThreadedCluster) -> None:
     states = iter([{"n1": "paused"}])
     local = replace(cluster.endpoints, absent=lambda: next(states, {}))
     async with AsyncClient(local) as client:
@@ -179,7 +185,7 @@ async def test_a_leader_that_resumes_is_asked(cluster: Cluster) -> None:
 
 
 @pytest.mark.cluster(3)
-def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: Cluster) -> None:
+def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: ThreadedCluster) -> None:
     cuts = [Cut(from_node=a, to_node=b) for a, b in permutations(cluster.nodes, 2) if "n2" in (a, b)]
     cluster.nodes["n1"].lie("NodeInfo", cuts=cuts[:1])
     cluster.nodes["n2"].lie("NodeInfo", cuts=cuts)
@@ -192,7 +198,7 @@ def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: 
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-def test_raft_status_asks_each_node(shell: Shell, cluster: Cluster) -> None:
+def test_raft_status_asks_each_node(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n3")
     value = shell("raft", "status", "-o", "json").value
     assert (value["leader"], value["term"]) == ("n1", 2)
@@ -206,7 +212,7 @@ def test_raft_status_asks_each_node(shell: Shell, cluster: Cluster) -> None:
 
 @pytest.mark.cluster(3)
 def test_one_address_is_enough_to_learn_the_others(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str], joined: str
+    cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], joined: str
 ) -> None:
     assert run(["status", "-o", "json", "--address", cluster.nodes["n2"].address]) == 0
     value = json.loads(capsys.readouterr().out)
@@ -231,7 +237,7 @@ def test_a_stale_answer_without_tasks_says_so(shell: Shell) -> None:
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: Cluster) -> None:
+def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     cluster.no_leader()
     value = shell("status", "--stale", "-o", "json").value
@@ -241,7 +247,7 @@ def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: Cluster) -> No
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
 def test_the_nodes_without_a_leader_are_labelled_stale_and_the_silent_ones_are_not_up(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     assert "STALE" not in shell("node", "list").out
     assert [row["stale"] for row in shell("node", "list", "-o", "json").value] == [False] * 3

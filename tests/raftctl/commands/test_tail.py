@@ -7,7 +7,7 @@ import pytest
 from raftctl.client.models import LogChunk, OutputStream
 from raftctl.commands.waiting.printing import last_lines
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,9 @@ def test_the_last_lines_of_an_output(pieces: list[bytes], count: int | None, lef
 
 
 @pytest.mark.parametrize("words", [(), ("-f",)])
-def test_logs_and_events_begin_near_the_end(words: tuple[str, ...], shell: Shell, cluster: Cluster) -> None:
+def test_logs_and_events_begin_near_the_end(
+    words: tuple[str, ...], shell: Shell, cluster: ThreadedCluster
+) -> None:
     cluster.submit()
     cluster.write("t1", b"one\ntwo\n", b"three\n")
     cluster.end("t1")
@@ -36,7 +38,7 @@ def test_logs_and_events_begin_near_the_end(words: tuple[str, ...], shell: Shell
     assert (ran.code, ran.out, ran.err) == (0, "two\n", "three\n")
 
 
-def test_the_last_changes(shell: Shell, cluster: Cluster) -> None:
+def test_the_last_changes(shell: Shell, cluster: ThreadedCluster) -> None:
     for _ in range(3):
         shell("submit", "noop")
     everything = shell("events").out.splitlines()

@@ -4,10 +4,10 @@ from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import ArraySpec
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
-def test_tasks_are_found_by_name_text_and_age(cluster: Cluster, shell: Shell) -> None:
+def test_tasks_are_found_by_name_text_and_age(cluster: ThreadedCluster, shell: Shell) -> None:
     for name in ("exp1", "exp[2]", "my-exp"):
         cluster.submit(name=name)
     cluster.submit(array=ArraySpec.each({"lr": [0.1, 0.5]}), args=("--rate", "{lr}"))

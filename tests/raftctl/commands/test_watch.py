@@ -21,7 +21,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import wait_until
 
 CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -35,7 +35,7 @@ class Typed:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: ThreadedCluster,
         *words: str,
         terminal: tuple[int, int] | None = None,
         reads: int | None = None,
@@ -96,7 +96,7 @@ class Typed:
 
 @contextmanager
 def typed(
-    cluster: Cluster, *words: str, terminal: tuple[int, int] | None = None, reads: int | None = None
+    cluster: ThreadedCluster, *words: str, terminal: tuple[int, int] | None = None, reads: int | None = None
 ) -> Iterator[Typed]:
     running = Typed(cluster, *words, terminal=terminal, reads=reads)
     try:
@@ -108,7 +108,7 @@ def typed(
 
 
 @pytest.mark.cluster(3)
-def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: Cluster) -> None:
+def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: ThreadedCluster) -> None:
     with typed(cluster, "status", "--watch") as watching:
         watching.line("leader n1")
         wait_until(cluster.all_watched, 60, "the watch is open")
@@ -125,7 +125,7 @@ def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: 
 
 
 @pytest.mark.cluster(3)
-def test_a_small_terminal_shows_the_leader_above_a_long_queue(cluster: Cluster) -> None:
+def test_a_small_terminal_shows_the_leader_above_a_long_queue(cluster: ThreadedCluster) -> None:
     cluster.submit(count=40)
     with typed(cluster, "status", "--watch", terminal=(24, 80)) as watching:
         watching.line("leader n1")
@@ -137,7 +137,7 @@ def test_a_small_terminal_shows_the_leader_above_a_long_queue(cluster: Cluster) 
 
 
 @pytest.mark.cluster(2)
-def test_a_new_leader_is_shown_with_the_previous_one(cluster: Cluster) -> None:
+def test_a_new_leader_is_shown_with_the_previous_one(cluster: ThreadedCluster) -> None:
     with typed(cluster, "status", "--watch") as watching:
         watching.line("leader n1")
         cluster.no_leader()
@@ -148,7 +148,7 @@ def test_a_new_leader_is_shown_with_the_previous_one(cluster: Cluster) -> None:
         assert not any(" voters " in line for line in watching.out)  # shown only if their number changes
 
 
-def test_as_json_every_line_is_a_status_with_its_changes(cluster: Cluster) -> None:
+def test_as_json_every_line_is_a_status_with_its_changes(cluster: ThreadedCluster) -> None:
     with typed(cluster, "status", "--watch", "-o", "json") as watching:
         first: dict[str, Any] = json.loads(watching.line("{"))
         assert first["leader"] == "n1"
@@ -164,7 +164,7 @@ def test_as_json_every_line_is_a_status_with_its_changes(cluster: Cluster) -> No
 
 @pytest.mark.parametrize("words", [("submit", "noop", "--wait"), ("task", "wait", "t1")])
 def test_after_ctrl_c_the_task_continues_and_can_be_cancelled(
-    cluster: Cluster, words: tuple[str, ...]
+    cluster: ThreadedCluster, words: tuple[str, ...]
 ) -> None:
     if words[0] == "task":
         cluster.submit()
@@ -176,7 +176,7 @@ def test_after_ctrl_c_the_task_continues_and_can_be_cancelled(
     assert cluster.nodes["n1"].calls["Cancel"] == 0
 
 
-def test_ctrl_c_cancels_the_tasks_of_run(cluster: Cluster) -> None:
+def test_ctrl_c_cancels_the_tasks_of_run(cluster: ThreadedCluster) -> None:
     with typed(cluster, "run", "--array", "1-2", "ls") as running:
         wait_until(cluster.all_watched, 60, "it waits")
         assert running.interrupt() == ExitCode.INTERRUPTED
@@ -193,7 +193,7 @@ def test_ctrl_c_cancels_the_tasks_of_run(cluster: Cluster) -> None:
         ("events", "--follow"),
     ],
 )
-def test_a_command_ends_when_its_reader_does(cluster: Cluster, words: tuple[str, ...]) -> None:
+def test_a_command_ends_when_its_reader_does(cluster: ThreadedCluster, words: tuple[str, ...]) -> None:
     """As in ``raftctl status --watch | head -1``. Nothing changes, so the command prints no second line."""
     cluster.submit()
     cluster.write("t1", b"first line\n")

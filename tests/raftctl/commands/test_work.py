@@ -28,7 +28,7 @@ from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import ArraySpec
 from raftd.tasks.render.frame import FrameSpec
 from tests.raftctl.commands.conftest import Ran, Shell
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.terminal import on_terminal
 from tests.support import wait_until
@@ -37,7 +37,7 @@ from tests.tasks.test_render_picture import tile_bytes
 TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z")
 
 
-def test_submit_prints_the_id(shell: Shell, cluster: Cluster) -> None:
+def test_submit_prints_the_id(shell: Shell, cluster: ThreadedCluster) -> None:
     assert shell("submit", "noop").out == "submitted t1\n"
     assert shell("-q", "submit", "noop").out == "t2\n"
     assert shell("submit", "noop", "-o", "name").out == "t3\n"
@@ -47,7 +47,9 @@ def test_submit_prints_the_id(shell: Shell, cluster: Cluster) -> None:
     assert [list(cluster.tasks[f"t{n}"].args) for n in (5, 6, 7)] == [["2"], ["3"], ["4"]]
 
 
-def test_every_option_of_submit_reaches_the_cluster(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
+def test_every_option_of_submit_reaches_the_cluster(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
     (tmp_path / "input").write_bytes(b"bytes")
     ran = shell(
         *("submit", "--priority", "7", "shell", "--retries", "3", "1", "--name", "nap", "--env", "A=1=2"),
@@ -70,14 +72,16 @@ def test_every_option_of_submit_reaches_the_cluster(shell: Shell, cluster: Clust
     assert (task.name, task.priority, task.retries, task.run_timeout_ms) == ("nap", 7, 3, 300_000)
 
 
-def test_one_request_id_is_one_task(shell: Shell, cluster: Cluster) -> None:
+def test_one_request_id_is_one_task(shell: Shell, cluster: ThreadedCluster) -> None:
     ids = {shell("-q", "submit", "noop", "--request-id", "once").out for _ in range(3)}
     assert ids == {"t1\n"}
     assert len(cluster.tasks) == 1
     assert "already known" in shell("submit", "noop", "--request-id", "once").out
 
 
-def test_a_request_that_raftctl_repeats_itself_is_new_for_its_user(shell: Shell, cluster: Cluster) -> None:
+def test_a_request_that_raftctl_repeats_itself_is_new_for_its_user(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
     assert shell("submit", "noop").out == "submitted t1\n"
@@ -113,7 +117,7 @@ def test_the_suggestion_for_a_program_keeps_the_options_of_submit(
     assert shell("submit", *typed.split()).err.endswith(f" {instead}\n")
 
 
-def test_a_full_queue_is_a_rejection(shell: Shell, cluster: Cluster) -> None:
+def test_a_full_queue_is_a_rejection(shell: Shell, cluster: ThreadedCluster) -> None:
     full = Failure("queue_full", "the queue holds 100000 tasks", grpc.StatusCode.RESOURCE_EXHAUSTED)
     cluster.nodes["n1"].failures["Submit"] = [full]
     assert shell("submit", "noop").code == ExitCode.REJECTED
@@ -121,7 +125,7 @@ def test_a_full_queue_is_a_rejection(shell: Shell, cluster: Cluster) -> None:
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
-def test_without_a_quorum_submit_says_how_to_retry(shell: Shell, cluster: Cluster) -> None:
+def test_without_a_quorum_submit_says_how_to_retry(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
     ran = shell("submit", "noop", "--timeout", "500ms", "--request-id", "mine")
@@ -145,7 +149,7 @@ class Later:
         return self._ran[0]
 
 
-def test_submit_waits_and_prints_the_outcome(shell: Shell, cluster: Cluster) -> None:
+def test_submit_waits_and_prints_the_outcome(shell: Shell, cluster: ThreadedCluster) -> None:
     waiting = Later(shell, "submit", "noop", "--wait")
     cluster.end("t1")
     ran = waiting.result()
@@ -158,7 +162,7 @@ def test_submit_waits_and_prints_the_outcome(shell: Shell, cluster: Cluster) -> 
     assert (ran.value["task_id"], ran.value["state"], ran.value["reason"]) == ("t2", "failed", "boom")
 
 
-def test_a_wait_that_times_out_still_prints_the_id(shell: Shell, cluster: Cluster) -> None:
+def test_a_wait_that_times_out_still_prints_the_id(shell: Shell, cluster: ThreadedCluster) -> None:
     ran = shell("submit", "noop", "--wait", "--timeout", "2s")
     assert (ran.code, ran.out) == (ExitCode.WAIT_TIMED_OUT, "submitted t1\n")
     assert ran.err == "error: timed out after 2 s; t1 is still in the cluster\ntry: raftctl wait t1\n"
@@ -168,7 +172,7 @@ def test_a_wait_that_times_out_still_prints_the_id(shell: Shell, cluster: Cluste
     assert (ran.code, ran.out) == (ExitCode.WAIT_TIMED_OUT, "j1\n")
 
 
-def test_task_info_has_the_documented_keys(shell: Shell, cluster: Cluster) -> None:
+def test_task_info_has_the_documented_keys(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "sleep", "1")
     cluster.end("t1", inline=b"slept")
     value = shell("task", "info", "t1", "-o", "json").value
@@ -191,7 +195,7 @@ def test_task_info_has_the_documented_keys(shell: Shell, cluster: Cluster) -> No
 
 
 def test_how_long_ago_something_was_does_not_depend_on_the_clock_of_this_machine(
-    shell: Shell, cluster: Cluster
+    shell: Shell, cluster: ThreadedCluster
 ) -> None:
     shell("submit", "noop", "--array", "0-1")
     later_ms = cluster.tasks["t1"].submitted_at_ms + 120_000
@@ -201,7 +205,7 @@ def test_how_long_ago_something_was_does_not_depend_on_the_clock_of_this_machine
         assert "2m00s ago" in shell(*words).out
 
 
-def test_task_list_streams(shell: Shell, cluster: Cluster) -> None:
+def test_task_list_streams(shell: Shell, cluster: ThreadedCluster) -> None:
     assert shell("task", "list", "-o", "json").value == []
     assert shell("task", "list").out == ""
     shell("submit", "noop", "--array", "0-4")
@@ -221,7 +225,7 @@ def test_task_list_streams(shell: Shell, cluster: Cluster) -> None:
     assert shell("task", "list", "--state", "asleep").code == ExitCode.USAGE
 
 
-def test_task_result_is_bytes(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
+def test_task_result_is_bytes(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     shell("submit", "noop", "--array", "0-2")
     cluster.end("t1", blob=b"\x00\xff" * 3000)
     file = tmp_path / "result.bin"
@@ -234,7 +238,7 @@ def test_task_result_is_bytes(shell: Shell, cluster: Cluster, tmp_path: Path) ->
     )
 
 
-def test_a_tile_can_be_written_as_a_picture(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
+def test_a_tile_can_be_written_as_a_picture(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     shell("submit", "noop", "--array", "0-1")
     cluster.end("t1", blob=tile_bytes(FrameSpec(8, 6, 2, 2), 3))
     cluster.end("t2", blob=b"no tile")
@@ -245,7 +249,7 @@ def test_a_tile_can_be_written_as_a_picture(shell: Shell, cluster: Cluster, tmp_
     assert file.read_bytes() == b"no tile"
 
 
-def test_cancel_continues_after_an_unknown_id(shell: Shell, cluster: Cluster) -> None:
+def test_cancel_continues_after_an_unknown_id(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "0-2")
     ran = shell("task", "cancel", "t1", "t77")
     assert ran.code == ExitCode.NOT_FOUND
@@ -258,7 +262,7 @@ def test_cancel_continues_after_an_unknown_id(shell: Shell, cluster: Cluster) ->
     assert shell("task", "wait", "t1", "t2").code == ExitCode.TASK_FAILED
 
 
-def test_the_priority_of_tasks_and_jobs_can_be_changed(shell: Shell, cluster: Cluster) -> None:
+def test_the_priority_of_tasks_and_jobs_can_be_changed(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     shell("submit", "noop", "--array", "0-2")
     assert (
@@ -281,7 +285,9 @@ def test_the_priority_of_tasks_and_jobs_can_be_changed(shell: Shell, cluster: Cl
 @pytest.mark.parametrize(
     "words", [["t1"], ["5"], ["t1", "high"], ["t1", "--hihg", "5"], ["t1", "3000000000"]]
 )
-def test_a_wrong_priority_command_changes_nothing(shell: Shell, cluster: Cluster, words: list[str]) -> None:
+def test_a_wrong_priority_command_changes_nothing(
+    shell: Shell, cluster: ThreadedCluster, words: list[str]
+) -> None:
     shell("submit", "noop")
     ran = shell("task", "priority", *words)
     assert ran.code == ExitCode.USAGE, ran.err
@@ -293,7 +299,7 @@ def test_a_wrong_priority_command_changes_nothing(shell: Shell, cluster: Cluster
     [(["noop"], "KIND"), (["--in", "x"], "--in has"), (["--follow"], "--follow")],
 )
 def test_options_without_effect_are_refused_with_a_file(
-    shell: Shell, cluster: Cluster, tmp_path: Path, words: list[str], named: str
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, words: list[str], named: str
 ) -> None:
     file = tmp_path / "work.json"
     file.write_text('{"kind": "noop"}', encoding="utf-8")
@@ -304,7 +310,7 @@ def test_options_without_effect_are_refused_with_a_file(
     assert shell("submit", "-q", "--file", str(file)).out.strip() == "t1"
 
 
-def test_logs_go_to_their_streams(shell: Shell, cluster: Cluster) -> None:
+def test_logs_go_to_their_streams(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"out\n", b"err\n")
     cluster.end("t1")
@@ -314,7 +320,7 @@ def test_logs_go_to_their_streams(shell: Shell, cluster: Cluster) -> None:
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-def test_missing_output_is_reported_on_stderr(shell: Shell, cluster: Cluster) -> None:
+def test_missing_output_is_reported_on_stderr(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"first\n" + b"x" * 1_258_291 + b"last\n", b"FATAL\n")
     cluster.end("t1")
@@ -334,7 +340,7 @@ def _tile(number: int) -> bytes:
 
 @pytest.mark.cluster(3)
 def test_render_collects_its_tiles_through_a_change_of_leader(
-    shell: Shell, cluster: Cluster, tmp_path: Path
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "picture.exr"
     words = ("render", "--tiles", "2x1", "-o", str(file), "-o", "json", "--request-id", "frame")
@@ -373,7 +379,7 @@ def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
     assert ending(summary) == line
 
 
-def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
+def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     file = tmp_path / "picture.png"
     rendering = Later(shell, "render", "--tiles", "2x1", "-o", str(file))
     wait_until(cluster.all_watched, 10, "the watch is open")
@@ -386,7 +392,7 @@ def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: Cluster, tm
 
 
 def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
-    shell: Shell, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the printed request id the command can be repeated without submitting a task twice."""
     monkeypatch.setattr(requests, "BATCH_COUNT", 2)
@@ -432,20 +438,20 @@ def test_a_failed_retry_prints_what_was_submitted(shell: Shell, monkeypatch: pyt
         ("status", "-w", "-o", "name"),
     ],
 )
-def test_invalid_values_are_refused(shell: Shell, cluster: Cluster, words: tuple[str, ...]) -> None:
+def test_invalid_values_are_refused(shell: Shell, cluster: ThreadedCluster, words: tuple[str, ...]) -> None:
     ran = shell(*words)
     assert (ran.code, ran.out, len(cluster.tasks)) == (ExitCode.USAGE, "", 0)
     assert "bug" not in ran.err
 
 
-def test_a_refused_watch_prints_the_reason(shell: Shell, cluster: Cluster) -> None:
+def test_a_refused_watch_prints_the_reason(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.refuse(EVERYTHING, Failure("unauthenticated", "a wrong token", grpc.StatusCode.UNAUTHENTICATED))
     ran = shell("status", "-w", "-o", "json")
     assert "bug" not in ran.err
     assert "token" in ran.err
 
 
-def test_a_task_that_is_cancelled_at_once_gets_a_note(shell: Shell, cluster: Cluster) -> None:
+def test_a_task_that_is_cancelled_at_once_gets_a_note(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.end("t1", pb.TASK_STATE_FAILED)
     ran = shell("submit", "noop", "--after", "t1")
@@ -458,7 +464,7 @@ def test_a_task_that_is_cancelled_at_once_gets_a_note(shell: Shell, cluster: Clu
 
 
 def test_a_task_that_no_node_can_run_is_accepted_with_a_note(
-    shell: Shell, cluster: Cluster, tmp_path: Path
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     gpu = ("submit", "noop", "--require", "gpu=yes")
     ran = shell(*gpu)
@@ -478,13 +484,13 @@ def test_a_task_that_no_node_can_run_is_accepted_with_a_note(
     assert shell(*gpu).err == ""
 
 
-def test_a_missing_explanation_is_not_an_error(shell: Shell, cluster: Cluster) -> None:
+def test_a_missing_explanation_is_not_an_error(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].always["Explain"] = Failure("internal", "oops", grpc.StatusCode.INTERNAL)
     assert shell("submit", "noop", "--slots", "2") == Ran(0, "submitted t1\n", "")
 
 
 def test_waiting_shows_one_live_line_on_a_terminal(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def screen_of(*words: str, expected: str, task_ids: Sequence[str]) -> list[str]:
         with on_terminal(monkeypatch) as terminal:
@@ -511,7 +517,7 @@ def test_waiting_shows_one_live_line_on_a_terminal(
     )
 
 
-def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster: Cluster) -> None:
+def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster: ThreadedCluster) -> None:
     following = Later(shell, "submit", "noop", "--array", "7-9", "--follow")
     wait_until(cluster.all_watched, 10, "the watch is open")
     cluster.write("t1", b"one\n")
@@ -530,7 +536,7 @@ def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster
     )
 
 
-def test_following_a_task_says_only_once_why_it_waits(shell: Shell, cluster: Cluster) -> None:
+def test_following_a_task_says_only_once_why_it_waits(shell: Shell, cluster: ThreadedCluster) -> None:
     following = Later(shell, "submit", "noop", "--require", "gpu=yes", "--follow")
     wait_until(cluster.all_watched, 10, "the watch is open")
     cluster.propose(SetLabels("n1", (("gpu", "yes"),)))
@@ -538,7 +544,7 @@ def test_following_a_task_says_only_once_why_it_waits(shell: Shell, cluster: Clu
     assert "note:" not in following.result().err, "the message comes later, and has no title"
 
 
-def test_last_and_ranges_name_tasks_in_every_command(shell: Shell, cluster: Cluster) -> None:
+def test_last_and_ranges_name_tasks_in_every_command(shell: Shell, cluster: ThreadedCluster) -> None:
     def ids(*words: str) -> list[str]:
         return shell(*words, "-o", "name").out.split()
 
@@ -565,7 +571,7 @@ def test_last_and_ranges_name_tasks_in_every_command(shell: Shell, cluster: Clus
 
 
 def test_last_is_never_a_task_of_another_user(
-    shell: Shell, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     missing = shell("task", "cancel", "last")
     assert (missing.code, missing.err.splitlines()[0]) == (3, "error: you have no task in this cluster")
@@ -582,7 +588,7 @@ def test_last_is_never_a_task_of_another_user(
     ("words", "left"), [(["--all-owners"], set()), (["all"], {"t4", "t5", "t6"})], ids=["all-owners", "all"]
 )
 def test_everything_can_be_cancelled_at_once(
-    shell: Shell, cluster: Cluster, words: list[str], left: set[str]
+    shell: Shell, cluster: ThreadedCluster, words: list[str], left: set[str]
 ) -> None:
     shell("submit", "noop")
     shell("submit", "noop", "--array", "0-1")
@@ -601,7 +607,7 @@ def test_cancel_needs_ids_or_mine(shell: Shell, words: list[str]) -> None:
     assert shell("task", "cancel", *words).code == ExitCode.USAGE
 
 
-def test_words_with_one_meaning_need_no_other_word(shell: Shell, cluster: Cluster) -> None:
+def test_words_with_one_meaning_need_no_other_word(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     cluster.end("t1", inline=b"one")
     assert shell("result", "last").out == "one"
@@ -610,7 +616,7 @@ def test_words_with_one_meaning_need_no_other_word(shell: Shell, cluster: Cluste
         assert shell(word, "--help").out == shell(*whole, "--help").out
 
 
-def test_submit_can_wait_for_the_last_task(shell: Shell, cluster: Cluster) -> None:
+def test_submit_can_wait_for_the_last_task(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     shell("submit", "noop")
     assert shell("submit", "noop", "--after", "last", "--after", "t1-t2:any").code == 0
@@ -622,7 +628,7 @@ def test_submit_can_wait_for_the_last_task(shell: Shell, cluster: Cluster) -> No
     ]
 
 
-def test_after_an_array_last_means_all_of_its_tasks(shell: Shell, cluster: Cluster) -> None:
+def test_after_an_array_last_means_all_of_its_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "0-1")
     shell("submit", "noop", "--after", "last")
     assert [one.id for one in cluster.requests("Submit")[-1].submissions[0].after] == ["j1"]
@@ -630,7 +636,7 @@ def test_after_an_array_last_means_all_of_its_tasks(shell: Shell, cluster: Clust
     assert shell("task", "cancel", "last").out == "j2: 2 tasks cancelled\n"
 
 
-def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Cluster) -> None:
+def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: ThreadedCluster) -> None:
     waiting = Later(shell, "submit", "noop", "--array", "7-9", "--wait")
     wait_until(cluster.all_watched, 20, "the watch is open")
     cluster.end("t1")
@@ -646,7 +652,7 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Clus
 
 
 def test_a_terminal_shows_the_value_that_a_function_returned(
-    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shell("submit", "noop")
     shell("submit", "noop")
@@ -660,7 +666,7 @@ def test_a_terminal_shows_the_value_that_a_function_returned(
     assert "pickle.loads(raftctl.Client().result('t2'))" in " ".join(terminal.screen())
 
 
-def test_lists_show_the_newest_and_end_with_the_latest(shell: Shell, cluster: Cluster) -> None:
+def test_lists_show_the_newest_and_end_with_the_latest(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "1-3")
     shell("submit", "noop", "--array", "1-3")
     cluster.end("t6")

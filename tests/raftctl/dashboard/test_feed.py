@@ -16,7 +16,7 @@ from raftctl.dashboard.feed import Feed
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import eventually
 
 TIMEOUT_S = 30.0
@@ -97,7 +97,7 @@ class Page:
                 self.ended[task] = self.ended.get(task, 0) + 1
 
 
-def submit(cluster: Cluster, count: int) -> list[str]:
+def submit(cluster: ThreadedCluster, count: int) -> list[str]:
     """Submit tasks, and return their ids."""
     first = len(cluster.tasks) + 1
     cluster.submit(count=count)
@@ -105,7 +105,7 @@ def submit(cluster: Cluster, count: int) -> list[str]:
 
 
 @asynccontextmanager
-async def feed_of(cluster: Cluster) -> AsyncIterator[tuple[Feed, Callable[[], Page]]]:
+async def feed_of(cluster: ThreadedCluster) -> AsyncIterator[tuple[Feed, Callable[[], Page]]]:
     """Yield a feed of the cluster, and a function that opens a page."""
     async with client_of(cluster) as client, AsyncExitStack() as stack:
         feed = Feed(client, "farm")
@@ -119,7 +119,7 @@ async def feed_of(cluster: Cluster) -> AsyncIterator[tuple[Feed, Callable[[], Pa
 
 
 async def test_the_connection_of_an_idle_page_is_not_silent(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "ALIVE_S", 0.01)
     async with (
@@ -131,7 +131,9 @@ async def test_the_connection_of_an_idle_page_is_not_silent(
             continue
 
 
-async def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice(cluster: Cluster) -> None:
+async def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice(
+    cluster: ThreadedCluster,
+) -> None:
     async with feed_of(cluster) as (_, open_page):
         ids = submit(cluster, 40)
         first = open_page()
@@ -152,7 +154,7 @@ async def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice
 
 
 @pytest.mark.cluster(2)
-async def test_all_pages_share_one_watch_of_a_follower(cluster: Cluster) -> None:
+async def test_all_pages_share_one_watch_of_a_follower(cluster: ThreadedCluster) -> None:
     async with feed_of(cluster) as (_, open_page):
         pages = [open_page() for _ in range(3)]
         [task_id] = submit(cluster, 1)
@@ -172,7 +174,7 @@ async def test_all_pages_share_one_watch_of_a_follower(cluster: Cluster) -> None
 
 
 @pytest.mark.cluster(3)
-async def test_pages_continue_when_the_follower_is_lost(cluster: Cluster) -> None:
+async def test_pages_continue_when_the_follower_is_lost(cluster: ThreadedCluster) -> None:
     async with feed_of(cluster) as (_, open_page):
         ids = submit(cluster, 2)
         page = open_page()
@@ -188,7 +190,7 @@ async def test_pages_continue_when_the_follower_is_lost(cluster: Cluster) -> Non
 
 @pytest.mark.cluster(2)
 async def test_pages_continue_when_the_follower_seems_cut_off(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a node answers, but gets no changes from the leader."""
     monkeypatch.setattr(limits, "SILENCE_S", 0.3)
@@ -201,7 +203,7 @@ async def test_pages_continue_when_the_follower_seems_cut_off(
         await page.read_ends(1)
 
 
-async def test_pages_get_everything_again_if_changes_are_missing(cluster: Cluster) -> None:
+async def test_pages_get_everything_again_if_changes_are_missing(cluster: ThreadedCluster) -> None:
     async with feed_of(cluster) as (_, open_page):
         submit(cluster, 3)
         cluster.nodes["n1"].lie("ListAttempts", next_index=2)
@@ -211,7 +213,7 @@ async def test_pages_get_everything_again_if_changes_are_missing(cluster: Cluste
 
 
 async def test_attempts_of_deleted_tasks_are_forgotten(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "ATTEMPTS_KEPT", 3)
     async with feed_of(cluster) as (_, open_page):
@@ -227,7 +229,7 @@ async def test_attempts_of_deleted_tasks_are_forgotten(
 
 
 async def test_a_page_that_does_not_read_gets_everything_later(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "MESSAGES_WAITING", 2)
     monkeypatch.setattr(feeds, "COLLECT_S", 0.0)
@@ -244,7 +246,7 @@ async def test_a_page_that_does_not_read_gets_everything_later(
 
 
 async def test_a_page_that_does_not_read_takes_no_names_from_the_others(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "MESSAGES_WAITING", 2)
     monkeypatch.setattr(feeds, "COLLECT_S", 2 * TIMEOUT_S)  # only the other page's new start sends the row
@@ -267,7 +269,7 @@ async def test_a_page_that_does_not_read_takes_no_names_from_the_others(
 
 
 @pytest.mark.cluster(2)
-async def test_elections_are_sent_once(cluster: Cluster) -> None:
+async def test_elections_are_sent_once(cluster: ThreadedCluster) -> None:
     async with feed_of(cluster) as (_, open_page):
         early = open_page()
         await early.read_until(lambda: early.leaders == ["n1"], "the first election")
@@ -281,7 +283,7 @@ async def test_elections_are_sent_once(cluster: Cluster) -> None:
 
 
 @pytest.mark.cluster(3)
-async def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: Cluster) -> None:
+async def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: ThreadedCluster) -> None:
     async with feed_of(cluster) as (_, open_page):
         page = open_page()
         await page.read_until(lambda: len(page.logs) == 3, "the logs")
@@ -303,7 +305,7 @@ async def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: Cluster)
         assert late.logs == page.logs
 
 
-async def test_pages_say_that_no_node_answers(cluster: Cluster) -> None:
+async def test_pages_say_that_no_node_answers(cluster: ThreadedCluster) -> None:
     async with feed_of(cluster) as (_, open_page):
         cluster.stop("n1")
         page = open_page()

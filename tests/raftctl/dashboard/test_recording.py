@@ -18,7 +18,7 @@ from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.server import recording_app
 from tests.raftctl.dashboard.test_feed import Page, feed_of, submit
 from tests.raftctl.dashboard.test_server import HOST, PORT, TOKEN, Browser
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import eventually
 
 TIMEOUT_S = 30.0
@@ -44,7 +44,9 @@ def known(page: Page) -> dict[str, Any]:
 
 
 @pytest.mark.cluster(2)
-async def test_a_recording_has_the_same_tasks_elections_and_state(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_recording_has_the_same_tasks_elections_and_state(
+    cluster: ThreadedCluster, tmp_path: Path
+) -> None:
     path = tmp_path / "run.gz"
     async with feed_of(cluster) as (feed, open_page):
         live = open_page()

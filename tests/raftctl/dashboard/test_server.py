@@ -22,7 +22,7 @@ from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import ArraySpec, TaskSpec
 from raftd.tasks.builtin import PYTHON_VERSION
 from tests.raftctl.conftest import client_of
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
 PORT = 8420
@@ -85,7 +85,7 @@ class Browser:
 
 
 @asynccontextmanager
-async def browser_of(cluster: Cluster, url: str = "") -> AsyncIterator[tuple[Browser, list[str]]]:
+async def browser_of(cluster: ThreadedCluster, url: str = "") -> AsyncIterator[tuple[Browser, list[str]]]:
     """Yield a browser, and the list of the nodes that it has killed."""
     killed: list[str] = []
 
@@ -110,7 +110,7 @@ async def browser_of(cluster: Cluster, url: str = "") -> AsyncIterator[tuple[Bro
     ],
     ids=str,
 )
-async def test_requests_of_others_get_403(cluster: Cluster, headers: dict[str, str]) -> None:
+async def test_requests_of_others_get_403(cluster: ThreadedCluster, headers: dict[str, str]) -> None:
     async with browser_of(cluster) as (browser, killed):
         for answer in (
             await browser.get("/messages", OWN | headers),
@@ -124,7 +124,7 @@ async def test_requests_of_others_get_403(cluster: Cluster, headers: dict[str, s
         assert killed == ["n1"]
 
 
-async def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: Cluster) -> None:
+async def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: ThreadedCluster) -> None:
     async with browser_of(cluster) as (browser, _):
         for path in ("/", *(f"/page/{file.name}" for file in PAGE.iterdir())):
             answer = await browser.get(path, {"host": HOST})
@@ -134,7 +134,7 @@ async def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: C
             assert (await browser.get(path, {"host": "evil.example"})).status == 403
 
 
-async def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Cluster) -> None:
+async def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: ThreadedCluster) -> None:
     hub = {"host": "hub.example", "origin": "https://hub.example"}
     forwarded = {"x-forwarded-host": "hub.example", "forwarded": "host=hub.example;proto=https"}
     async with browser_of(cluster, "https://hub.example/user/anna") as (browser, _):
@@ -156,7 +156,7 @@ async def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Clu
             assert b'<base href="/user/anna/">' in (await browser.get(path, hub)).body
 
 
-async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Cluster) -> None:
+async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: ThreadedCluster) -> None:
     cluster.submit(array=ArraySpec.each({"lr": [1, 2, 3, 4]}), owner="anna")
     cluster.submit(name="merge", owner="bob")
     for task_id in ("t2", "t3"):
@@ -177,7 +177,9 @@ async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Cluster
         assert (await browser.get("/failures")).value["groups"] == [{"reason": "cannot read …", "count": 2}]
 
 
-async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(cluster: Cluster) -> None:
+async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(
+    cluster: ThreadedCluster,
+) -> None:
     cluster.submit(array=ArraySpec(1, 2))
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
@@ -189,7 +191,7 @@ async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(
         assert (await browser.get("/jobs/j1")).value["retried"] == ["t1"]
 
 
-async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: Cluster) -> None:
+async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         for after in ((), (), ("t1",), ("t1", "t2")):
             await client.submit(Submission("noop", after=tuple(map(Dependency, after))))
@@ -200,7 +202,7 @@ async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: Cluster
         assert (new["id"], new["revived"], "t4" in new["note"]) == ("t5", 1, True)
 
 
-async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster: Cluster) -> None:
+async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         await client.admin.set_settings({"max_array": 3})
     cluster.submit(array=ArraySpec(1, 10))
@@ -211,14 +213,14 @@ async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster:
         assert (await browser.post("/cancel", found["jobs"] + found["ids"])).value == {"count": 11}
 
 
-async def test_the_result_of_a_function_is_described(cluster: Cluster) -> None:
+async def test_the_result_of_a_function_is_described(cluster: ThreadedCluster) -> None:
     cluster.propose(Submit("call", bytes(16), 0, TaskSpec("python", (PYTHON_VERSION,)), None))
     cluster.end("t1", inline=pickle.dumps({"acc": 0.93}))
     async with browser_of(cluster) as (browser, _):
         assert (await browser.get("/tasks/t1/result")).body == b"{'acc': 0.93}"
 
 
-async def test_pages_cancel_and_retry_work(cluster: Cluster) -> None:
+async def test_pages_cancel_and_retry_work(cluster: ThreadedCluster) -> None:
     cluster.submit(count=3)
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit code 3")
     async with browser_of(cluster) as (browser, _):
@@ -231,7 +233,7 @@ async def test_pages_cancel_and_retry_work(cluster: Cluster) -> None:
         assert (shown["state"], shown["reason"]) == ("failed", "exit code 3")
 
 
-async def test_a_refused_retry_does_not_stop_the_others(cluster: Cluster) -> None:
+async def test_a_refused_retry_does_not_stop_the_others(cluster: ThreadedCluster) -> None:
     cluster.submit(count=3)
     for task_id in ("t1", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
@@ -241,7 +243,7 @@ async def test_a_refused_retry_does_not_stop_the_others(cluster: Cluster) -> Non
         assert list(cluster.tasks) == ["t1", "t2", "t3", "t4", "t5"]
 
 
-async def test_output_that_cannot_be_read_ends_with_the_reason(cluster: Cluster) -> None:
+async def test_output_that_cannot_be_read_ends_with_the_reason(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"epoch 1")
     cluster.refuse(
@@ -253,7 +255,7 @@ async def test_output_that_cannot_be_read_ends_with_the_reason(cluster: Cluster)
         assert answer.body == b"epoch 1\n[the rest cannot be read: n2 has lost it]\n"
 
 
-async def test_pages_show_why_a_request_has_failed(cluster: Cluster) -> None:
+async def test_pages_show_why_a_request_has_failed(cluster: ThreadedCluster) -> None:
     async with browser_of(cluster) as (browser, _):
         for answer, words in (
             (await browser.get("/tasks/t99"), "t99"),

@@ -50,7 +50,7 @@ SEGMENT_BYTES = 64 * 1024
 TIMEOUT_S = 60.0
 
 
-class Cluster:
+class ThreadedCluster:
     """The members n1, n2, ... with the leader n1. Use it as a context manager.
 
     Tasks stay pending until the test calls `start` or `end`, or lets the leader place them with `hold`.

@@ -1,4 +1,4 @@
-"""Runs the tasks of a `Cluster` in threads of the test's process.
+"""Runs the tasks of a `ThreadedCluster` in threads of the test's process.
 
 As in a real slot, the payload of a task of the kind ``python`` is the pickled call, which can read blobs. The result is
 the pickled value, or ``(exception, traceback)`` if the task failed. Tasks of other kinds succeed at once.
@@ -18,7 +18,7 @@ import cloudpickle
 from raftd.scheduler.state.file_names import STDIN
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
 from raftd.tasks.context import TaskContext, set_current_context
-from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.node import Node
 from tests.tasks.no_link import NoLink
 
@@ -26,7 +26,7 @@ from tests.tasks.no_link import NoLink
 class _Link(NoLink):
     """Also has the blobs of a cluster."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ThreadedCluster) -> None:
         super().__init__(cluster.path)
         self._cluster = cluster
 
@@ -37,11 +37,11 @@ class _Link(NoLink):
 class Functions:
     """Runs each task that the leader places. Use it as a context manager.
 
-    While the cluster holds its tasks (`Cluster.hold`), none is run: a task that the test starts is left
+    While the cluster holds its tasks (`ThreadedCluster.hold`), none is run: a task that the test starts is left
     to the test.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ThreadedCluster) -> None:
         self._cluster = cluster
         self._threads = ThreadPoolExecutor(16, "slot")
         self._runs: list[Future[None]] = []
