@@ -23,12 +23,6 @@ from tests.scheduler.world import submission
 from tests.support import eventually
 
 
-def set_lease(cluster: MemberCluster, lease_ms: int) -> None:
-    """Set the lease in every node's replicated settings, as a SetSettings command would do."""
-    for member in cluster.members:
-        member.state.settings = replace(member.state.settings, lease_ms=lease_ms)
-
-
 async def submitted(member: Member, request_id: str) -> int:
     reply = await submit(member, request_id)
     assert isinstance(reply, Accepted)
@@ -102,6 +96,8 @@ async def test_heartbeats_are_renewed_only_while_a_quorum_follows() -> None:
         await eventually(lambda: 1 in executor.renewals, 10, "a renewal")
         cluster.wire.isolate(leader.store_id)
         executor.beat(2)
+        await eventually(lambda: leader.node.status().pending_reads, 10, "the leader asks for a quorum")
+        leader.time_out()
         await eventually(lambda: executor.error, 20, "the stream ends with leadership")
         assert 2 not in executor.renewals
         assert isinstance(executor.error, NoLeader)
@@ -110,8 +106,6 @@ async def test_heartbeats_are_renewed_only_while_a_quorum_follows() -> None:
 async def test_the_task_of_a_silent_node_runs_elsewhere_after_its_lease() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        set_lease(cluster, 2_000)
-        leader.leadership.begin(leader.node.status().term)
         first = FakeExecutor("w1", 101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
         task_id = await submitted(leader, "a")
@@ -120,6 +114,7 @@ async def test_the_task_of_a_silent_node_runs_elsewhere_after_its_lease() -> Non
         second = FakeExecutor("w2", 102)
         second.keeps_beating = True
         second.attach(leader)
+        leader.end_lease("w1")
         await eventually(lambda: leader.state.nodes["w1"].health is Health.LOST, 20, "the loss")
         await eventually(lambda: second.started, 10, "the task elsewhere")
         task = leader.state.tasks[task_id]
@@ -159,8 +154,6 @@ def a_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
 async def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        set_lease(cluster, 60_000)  # longer than this test waits
-        leader.leadership.begin(leader.node.status().term)
         old = a_worker(101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
         task_id = await submitted(leader, "a")
@@ -236,8 +229,6 @@ async def test_a_worker_that_leaves_while_it_has_a_task_keeps_its_lease() -> Non
 async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        set_lease(cluster, 2_000)
-        leader.leadership.begin(leader.node.status().term)
         old = a_worker(101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
         task_id = await submitted(leader, "a")
@@ -249,6 +240,8 @@ async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once(
         early = a_worker(102).attach(leader)
         await eventually(lambda: early.error, 10, "the refusal")
         assert type(early.error) is Unavailable, "the new worker tries again until the lease has ended"
+        leader.clock.shift_ms += 2_000
+        leader.end_lease("w1")
         await eventually(lambda: leader.state.nodes["w1"].health is Health.LOST, 20, "the loss")
         new = a_worker(102).attach(leader)
         await eventually(lambda: new.started, 10, "the task on the new worker")
@@ -288,8 +281,7 @@ async def test_of_two_workers_that_register_with_one_name_only_one_gets_tasks() 
 async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        set_lease(cluster, 2_000)
-        leader.leadership.begin(leader.node.status().term)
+        leader.set_lease(50_000)  # less than the lease of the long attempt
         executor = FakeExecutor("w1", 101, slots=2).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
         long_id = await submitted(leader, "long")
@@ -305,6 +297,7 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
         def is_unreachable() -> bool:
             return leader.state.nodes["w1"].health is Health.UNREACHABLE
 
+        leader.end_lease("w1")
         await eventually(is_unreachable, 20, "the end of the node's lease")
         assert leader.state.tasks[long_id].state is TaskState.RUNNING
         assert leader.state.tasks[short_id].state is TaskState.PENDING
@@ -322,7 +315,7 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
         leader.leadership.begin(leader.node.status().term)
         left_ms = leader.leadership.leases.attempt_left_ms(leader.state.tasks[long_id].attempts[-1])
         assert left_ms is not None
-        assert left_ms > 59_000
+        assert left_ms > 55_000
 
         executor.attach(leader)
         await eventually(lambda: executor.welcomed, 10, "the welcome")

@@ -217,6 +217,7 @@ async def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended()
         assert silence_ms is not None
         assert silence_ms >= 3_000
         cluster.wire.isolate(leader.store_id)
+        leader.time_out()
         await eventually(lambda: not leader.node.leads, 20, "leadership is lost")
         assert leader.sessions.silence_ms("n1") is None, "other leaders may have received messages since then"
 
@@ -313,11 +314,12 @@ async def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> 
         cluster.wire.isolate(leader.store_id)
         for sequence in range(1000):
             executor.beat(sequence + 2)
-        most = 0
-        while executor.error is None:
-            most = max(most, len(session.work))
+        await eventually(lambda: len(session.work) >= MAX_WORK, 10, "the leader reads no further messages")
+        for _ in range(1000):
             await asyncio.sleep(0)
-        assert MAX_WORK <= most <= MAX_WORK + 1
+        assert len(session.work) <= MAX_WORK + 1
+        leader.time_out()
+        await eventually(lambda: executor.error, 10, "the end of the stream")
         assert isinstance(executor.error, NoLeader)
 
 

@@ -2,17 +2,20 @@
 
 Only the network, the disk and the executors are fakes.
 
-The clock is real, with short ticks. Tests wait for conditions, never for a fixed time.
+The clock is real, with short ticks, so heartbeats are frequent. But no election timeout and no lease ends by itself,
+however busy the machine is. ``MemberCluster.leader`` holds an election if one is needed. For the rest, a test calls
+``Member.time_out``, ``Member.give_up_transfer`` or ``Member.end_lease``.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self, cast
+
+from msgspec.structs import replace
 
 from raftd.base.config import Config as Settings
 from raftd.codec.digest import StateDigest
@@ -30,11 +33,13 @@ from raftd.node.member import Member as RealMember
 from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.node.protocols import MemberCalls
+from raftd.node.role import DiskFailover
 from raftd.node.snapshotting import IncomingSnapshot, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
-from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState
+from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState, Role
 from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.settings import LIMITS
 from raftd.scheduler.state.members import Genesis
 from raftd.scheduler.state.members import Member as GenesisMember
 from raftd.scheduler.state.replicated import State
@@ -50,6 +55,8 @@ from tests.support import eventually
 
 CLUSTER_ID = 0xC1
 TICK_MS = 10
+ELECTION_TICKS = 1_000_000
+LEASE_MS = LIMITS["lease_ms"].most
 
 
 class ShiftedClock(SystemClock):
@@ -103,6 +110,10 @@ class Wire:
         """Cut one member off from all others in both directions."""
         for other in range(1, 10):
             self.cut |= {(store_id, other), (other, store_id)}
+
+    def is_isolated(self, store_id: int) -> bool:
+        """Return whether ``isolate`` has cut this member off."""
+        return (store_id, store_id) in self.cut
 
     def heal(self) -> None:
         """Remove every cut."""
@@ -158,13 +169,24 @@ class NothingToCopy:
             raise InvalidChange(f"only {name} has a blob")
 
 
+class PatientFailover(DiskFailover):
+    """Ignores how long a write takes, unless ``notices_stalls`` is set.
+
+    Otherwise a leader would transfer its leadership if the process stalls or the test shifts the clock during a write.
+    """
+
+    notices_stalls = False
+
+    def check(self, *, disk_full: bool, stalled_ms: int) -> None:
+        super().check(disk_full=disk_full, stalled_ms=stalled_ms if self.notices_stalls else 0)
+
+
 def _core_config(store_id: int) -> Config:
     return Config(
         id=store_id,
-        jitter=random.randrange,
-        election_ticks=8,
+        jitter=lambda ticks: ticks - 1,
+        election_ticks=ELECTION_TICKS,
         heartbeat_ticks=2,
-        disk_stall_ticks=0,  # off: with ticks this short, a normal write could count as a stall
     )
 
 
@@ -191,6 +213,7 @@ class Member:
         if newest is not None:
             state, applied = decode_snapshot([files.published[newest]]), (newest.index, newest.term)
             configuration = newest.configuration
+        state.change_settings(replace(state.settings, lease_ms=LEASE_MS))
         self.machine = StateMachine(state)
         self.applier = Applier(self.machine, cluster_clock, applied)
         view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
@@ -218,6 +241,7 @@ class Member:
             on_fatal=self.fatal.append,
             leader_reads=WireCalls(wire, self.store_id),
         )
+        self.disk_failover = self.node._disk_failover = PatientFailover(self.raw)
         self.parts = RealMember(
             config=Settings(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer counts as silent
             local=simulated_node(CLUSTER_ID, self.store_id, self.name),
@@ -262,6 +286,33 @@ class Member:
         self.node.start(self.leadership, self.snapshots)
         self._promoting = asyncio.create_task(self.membership.run())
         self.wire.members[self.store_id] = self
+        if self.node.configuration.voters == (self.store_id,):
+            self.time_out()  # the only voter needs no other member to become the leader
+
+    def time_out(self) -> None:
+        """Let an election timeout pass in which no message arrives. A leader steps down, and a follower campaigns."""
+        state = self.raw.state
+        if state.role is Role.LEADER:
+            state.tracker.quorum_is_active()  # this forgets the answers so far
+            self.raw.send_heartbeats_soon()  # a leader checks its quorum only together with heartbeats
+        state.election_elapsed = 2 * ELECTION_TICKS
+        self.raw.tick()
+        self.node.wake()
+
+    def give_up_transfer(self) -> None:
+        """Let the time pass for which this leader waits for the target of a transfer."""
+        self.raw.state.transfer_elapsed = ELECTION_TICKS
+
+    def set_lease(self, lease_ms: int) -> None:
+        """Let this leader grant leases of another length."""
+        self.state.change_settings(replace(self.state.settings, lease_ms=lease_ms))
+        self.leadership.begin(self.node.status().term)
+
+    def end_lease(self, name: str) -> None:
+        """Let the lease that this leader has granted to a node run out. Longer leases of its attempts go on."""
+        book = self.leadership.leases._book
+        assert book is not None, f"{self.name} does not lead"
+        book._deadlines[name, self.state.nodes[name].incarnation] = book._soonest_ms = -LEASE_MS
 
     async def stop(self) -> None:
         """Stop. Durable data stays for the next run."""
@@ -330,15 +381,37 @@ class MemberCluster:
         return tuple(self.wire.members.values())
 
     async def leader(self, *, but: int = 0) -> Member:
-        """Wait for a leader that is ready to serve, and return it. Ignore the member with the store id ``but``."""
+        """Return a leader that is ready to serve. Elect one if needed. Ignore the member with the store id ``but``."""
 
         def leading() -> Member | None:
+            self._elect(but)
             found = [member for member in self.members if member.node.leads and member.store_id != but]
             return max(found, key=lambda member: member.node.status().term, default=None)
 
-        found = await eventually(leading, 20, "a leader")
+        found = await eventually(leading, 20, "a leader", poll_s=0.001)
         assert found is not None
         return found
+
+    def _elect(self, but: int) -> None:
+        """Let the voter with the best log campaign, unless a member leads or asks for votes.
+
+        A leader that is cut off steps down first. A repeated call only asks for pre-votes again.
+        """
+        for member in self.members:
+            if member.raw.state.role is Role.LEADER and self.wire.is_isolated(member.store_id):
+                member.time_out()
+        connected = [member for member in self.members if not self.wire.is_isolated(member.store_id)]
+        if any(member.raw.state.role in (Role.LEADER, Role.CANDIDATE) for member in connected):
+            return
+        for member in connected:
+            # Otherwise it would not vote, because it has heard from the last leader recently.
+            member.raw.state.election_elapsed = ELECTION_TICKS
+        voters = [one for one in connected if one.node.configuration.is_voter(one.store_id)]
+        candidates = [one for one in voters if one.store_id != but]
+        if candidates:
+            max(
+                candidates, key=lambda one: (one.raw.state.log.last_term, one.raw.state.log.last_index)
+            ).time_out()
 
     async def agree(self) -> None:
         """Wait until every running member has applied the whole log."""

@@ -420,8 +420,8 @@ async def test_the_leader_watch_reports_the_next_leader() -> None:
         assert await leaders.changed(None) == expected
         waiting = asyncio.create_task(leaders.changed(expected))
         cluster.wire.isolate(leader.store_id)
-        assert await asyncio.wait_for(waiting, 20) != expected
         new = await cluster.leader(but=leader.store_id)
+        assert await asyncio.wait_for(waiting, 20) != expected
         await eventually(lambda: leaders.leader() not in (None, expected), 10, "the new leader is known")
         found = leaders.leader()
         assert found is not None

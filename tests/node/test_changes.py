@@ -358,8 +358,11 @@ async def test_a_transfer_to_an_isolated_node_fails_and_the_leader_continues() -
         leader = await cluster.leader()
         target = next(member for member in cluster.members if member is not leader)
         cluster.wire.isolate(target.store_id)
+        transfer = asyncio.create_task(leader.membership.transfer(target.name, timeout=10))
+        await eventually(lambda: leader.node.status().transfer_target, 10, "the transfer begins")
+        leader.give_up_transfer()
         with pytest.raises(TransferFailed):
-            await leader.membership.transfer(target.name, timeout=10)
+            await transfer
         cluster.wire.heal()
         await submit_many(cluster, "r", 2)
         with pytest.raises(NodeNotFound):
@@ -402,11 +405,11 @@ async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_su
             Retry(1, "again", retry_digest(1), 0),
         ):
             with pytest.raises(DiskFull):
-                await full.node.propose([work], timeout=5)
+                await full.node.propose([work], timeout=10)
         assert full.node.leads, "transfers between leaders with full disks would not help"
         full.node.storage_full(False)
         await eventually(lambda: not full.node.disk_full, 10, "there is room")
-        await full.node.propose([a_submit("x")], timeout=5)
+        await full.node.propose([a_submit("x")], timeout=10)
 
 
 async def test_a_leader_with_a_stalled_disk_loses_only_the_leadership() -> None:
@@ -437,6 +440,7 @@ async def test_proposals_are_refused_without_effect_during_a_transfer() -> None:
         leader.node.transfer_leadership(target.store_id)
         with pytest.raises(Unavailable):
             await leader.node.propose([a_submit("a")], timeout=10)
+        leader.give_up_transfer()
         cluster.wire.heal()
         reply = await propose_somewhere(cluster, "a")
         assert isinstance(reply, Accepted)

@@ -66,7 +66,7 @@ async def propose(cluster: MemberCluster, command: Command) -> None:
     while True:
         leader = await cluster.leader()
         try:
-            await leader.node.propose([command], timeout=2)
+            await leader.node.propose([command], timeout=10)
         except Unavailable:
             continue
         return

@@ -44,12 +44,12 @@ async def test_a_read_in_the_turn_in_which_the_leadership_is_lost_is_refused() -
         async def ask() -> int:
             # There is no await between the message and the read, so the main loop handles both in one iteration.
             leader.node.deliver([later_term(leader)])
-            return await leader.node.read_barrier(timeout=5)
+            return await leader.node.read_barrier(timeout=10)
 
         with pytest.raises(Unavailable):
             await ask()
         assert not leader.fatal
-        await (await cluster.leader()).node.read_barrier(timeout=5)
+        await (await cluster.leader()).node.read_barrier(timeout=10)
 
 
 async def test_a_proposal_in_the_turn_in_which_the_leadership_is_lost_is_not_appended() -> None:
@@ -59,7 +59,7 @@ async def test_a_proposal_in_the_turn_in_which_the_leadership_is_lost_is_not_app
 
         async def ask() -> object:
             leader.node.deliver([later_term(leader)])
-            return await leader.node.propose([a_submit("a")], timeout=5)
+            return await leader.node.propose([a_submit("a")], timeout=10)
 
         with pytest.raises(Unavailable) as caught:
             await ask()
@@ -71,6 +71,7 @@ async def test_a_stall_within_a_turn_does_not_expire_leases() -> None:
     """The process may be paused between reading the clock and checking the leases."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
+        leader.set_lease(30_000)
         executor = FakeExecutor("n1", 1)
         executor.keeps_beating = True
         executor.attach(leader)
@@ -90,6 +91,7 @@ async def test_a_stall_within_a_turn_does_not_expire_leases() -> None:
 async def test_a_leader_that_was_paused_for_longer_than_a_lease_follows_the_new_leader() -> None:
     async with MemberCluster(3) as cluster:
         old = await cluster.leader()
+        old.set_lease(30_000)
         executor = FakeExecutor("w1", 101)
         executor.keeps_beating = True
         executor.attach(old)
@@ -109,7 +111,7 @@ async def test_a_leader_that_was_paused_for_longer_than_a_lease_follows_the_new_
 
 
 async def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
-    async with MemberCluster(3, tick_ms=200) as cluster:
+    async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
         waiting = [
@@ -146,7 +148,7 @@ async def test_a_proposal_that_was_not_appended_has_a_known_outcome() -> None:
         leader = await cluster.leader()
         with pytest.raises(DeadlinePassed):
             await leader.node.propose([a_submit("late")], timeout=0)
-        await leader.node.read_barrier(timeout=5)
+        await leader.node.read_barrier(timeout=10)
         assert leader.state.requests.get("late") is None
 
 
@@ -166,6 +168,8 @@ async def test_reads_of_an_earlier_term_of_leadership_fail() -> None:
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
         reading = asyncio.create_task(leader.node.read_barrier(timeout=30))
+        await eventually(lambda: leader.node.status().pending_reads, 10, "the read waits")
+        leader.time_out()
         await eventually(lambda: not leader.node.leads, 20, "leadership is lost")
         (answer,) = await asyncio.gather(reading, return_exceptions=True)
         assert isinstance(answer, RaftdError)
@@ -256,6 +260,7 @@ async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.Monk
     """The disk has finished the write, but the event loop was busy and has not processed the notification yet."""
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
+        leader.disk_failover.notices_stalls = True
         note_durable, submit_write = leader.node.durable, leader.storage.submit
         written = threading.Event()
 
@@ -339,15 +344,7 @@ async def test_time_that_passed_before_a_message_arrived_does_not_count_after_it
     """
     tick_ms = 1_000_000  # no tick passes unless the test moves the clock
     async with MemberCluster(3, tick_ms=tick_ms) as cluster:
-
-        def leading_after_a_tick() -> Member | None:
-            for member in cluster.members:
-                member.clock.shift_ms += tick_ms
-                member.node.wake()
-            return next((member for member in cluster.members if member.node.leads), None)
-
-        leader = await eventually(leading_after_a_tick, 20, "a leader")
-        assert leader is not None
+        leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
 
         async def hear(request_id: str) -> None:

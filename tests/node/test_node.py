@@ -35,7 +35,7 @@ async def propose_somewhere(cluster: MemberCluster, request_id: str) -> Reply:
     while True:
         leader = await cluster.leader()
         try:
-            (_, reply) = await leader.node.propose([register(), a_submit(request_id)], timeout=2)
+            (_, reply) = await leader.node.propose([register(), a_submit(request_id)], timeout=10)
         except Unavailable:
             continue
         return reply
@@ -129,6 +129,7 @@ async def test_an_isolated_leader_steps_down_and_confirms_nothing() -> None:
         old = await cluster.leader()
         cluster.wire.isolate(old.store_id)
         lost = asyncio.gather(submit(old, "lost"), old.node.read_barrier(timeout=10), return_exceptions=True)
+        await eventually(lambda: old.node.status().pending_reads, 10, "both calls are waiting")
         new = await cluster.leader(but=old.store_id)
         await new.node.propose([a_submit("kept")], timeout=10)
         write, read = await lost

@@ -90,6 +90,7 @@ async def test_the_leader_and_the_members_are_reported_after_every_change(tmp_pa
         await next_with(lambda told: len(told.members.members) == 4)
 
         served.cluster.wire.isolate(follower.member.store_id)
+        follower.member.time_out()
         none = await next_with(lambda told: not told.leader)
         assert none.term == 0, "a term without a leader does not change the last known leader"
 

@@ -443,10 +443,11 @@ async def test_a_dead_voter_is_shown_before_its_lease_ends(tmp_path: Path) -> No
             return all_up()
 
         await eventually(heard, 10, "all members answer")
-        for _ in range(300):
-            # The leader clears its list of active peers once per election timeout. The status must also be correct
-            # just after that. So ask for it so often that some requests arrive at such a moment.
-            assert await all_up()
+        # The leader clears its list of active peers once per election timeout. The status must not depend on it.
+        served.cluster.wire.isolate(leader.member.store_id)
+        leader.member.raw.state.tracker.quorum_is_active()
+        assert await all_up()
+        served.cluster.wire.heal()
         await dead.stop()
         leader.member.clock.shift_ms += 60_000 + 1_000
 

@@ -74,7 +74,7 @@ class ThreadedCluster:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self.path = Path(stack.enter_context(TemporaryDirectory(prefix="nodes-")))
-            stack.enter_context(ignoring_load())
+            stack.enter_context(ignoring_load(self.nodes))
             closing = asyncio.Event()
             thread = threading.Thread(target=self._serve, args=(closing,), name="cluster")
             thread.start()

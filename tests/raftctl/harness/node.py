@@ -7,13 +7,14 @@ and no node notices that another one has ended.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache, partial
 
 import pytest
 from msgspec.structs import replace
 
+from raftctl.client.routing.connections import Connections, Pick, Req, Res
 from raftd.app.member_server import MemberServer
 from raftd.app.parts import Fatal
 from raftd.app.worker_server import WorkerServer
@@ -31,15 +32,38 @@ from tests.raftctl.harness.slots import NoSupervisor, PlayedExecutor, PlayedSlot
 
 ELECTION_TICKS = 10_000
 LONG_MS = LIMITS["lease_ms"].most
+ANSWER_S = 20.0
+"""A client waits at least this long for the answer of a node that runs and does not hang, whatever its timeout is."""
 
 _registry = cache(registry.load)
 
 
 @contextmanager
-def ignoring_load() -> Iterator[None]:
-    """Let the nodes of this process behave in the same way on a busy machine, until the block ends."""
+def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
+    """Let these nodes and their clients behave in the same way on a busy machine, until the block ends."""
+    ask = Connections.ask
+
+    async def ask_patiently(
+        self: Connections,
+        address: str,
+        pick: Pick[Req, Res],
+        request: Req,
+        timeout_s: float,
+        worker: str = "",
+    ) -> Res:
+        if any(
+            node.address == address and node.is_running and not node.hangs for node in list(nodes.values())
+        ):
+            timeout_s = max(timeout_s, ANSWER_S)
+        return await ask(self, address, pick, request, timeout_s, worker)
+
     with pytest.MonkeyPatch.context() as patch:
-        # A leader with a slow disk would step down.
+        # A test that gives up after a short timeout would sometimes not get the answer of a node that works.
+        patch.setattr(Connections, "ask", ask_patiently)
+        # A leader would step down if a write takes long, or if the process stalls during a write.
+        patch.setattr("raftd.node.role.STALL_MS", LONG_MS)
+        patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)
+        # Tests do not wait for the disk.
         patch.setattr("os.fsync", lambda _: None)
         patch.setattr("os.fdatasync", lambda _: None, raising=False)
         # A node without a leader would answer just before the deadline of a call; on a busy machine, just after it.
