@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.steady_loop import SteadyLoop
 from tests.support import EFFORT
 
 # No deadlines, because a slow machine is not a failing test. In CI the examples are the same in every run;
@@ -86,7 +87,9 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
         async with asyncio.timeout(0.95 * timeout_s):
             await pyfuncitem.obj(**arguments)
 
-    asyncio.run(bounded())
+    is_steady = pyfuncitem.get_closest_marker("steady_time") is not None
+    with asyncio.Runner(loop_factory=SteadyLoop if is_steady else None) as runner:
+        runner.run(bounded())
     return True
 
 

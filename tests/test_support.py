@@ -1,6 +1,8 @@
 """The wait functions of all tests: they return the value, or an error that says what did not happen."""
 
+import asyncio
 import socket
+import threading
 
 import pytest
 
@@ -39,3 +41,15 @@ def test_free_ports_are_distinct_and_can_be_bound() -> None:
     for port in ports:
         with socket.socket() as one:
             one.bind(("127.0.0.1", port))
+
+
+@pytest.mark.steady_time
+async def test_steady_time_passes_only_while_nothing_runs() -> None:
+    def block() -> None:
+        threading.Event().wait(0.05)
+
+    async with asyncio.timeout(0.02):
+        block()
+        await asyncio.to_thread(block)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(asyncio.Event().wait(), 0.02)

@@ -89,6 +89,7 @@ async def test_after_a_failure_the_next_holder_is_tried(tmp_path: Path) -> None:
     assert network.pulls == ["n2", "n3"]
 
 
+@pytest.mark.steady_time
 async def test_a_holder_that_stops_sending_is_replaced_by_the_next(tmp_path: Path) -> None:
     network, _, blobs, ref = await held_by_others(tmp_path, stall_s=0.5)
     network.paused = {"n2"}
@@ -107,6 +108,7 @@ async def test_with_a_full_disk_no_other_holder_is_tried(tmp_path: Path) -> None
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
 
 
+@pytest.mark.steady_time
 async def test_the_first_frame_of_a_large_blob_may_take_longer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -134,6 +134,7 @@ async def test_a_large_group_is_split(tmp_path: Path) -> None:
 
 
 @any_size
+@pytest.mark.steady_time
 async def test_a_node_that_does_not_answer_is_replaced_and_avoided(tmp_path: Path, data: bytes) -> None:
     scene = Scene(tmp_path, hedge_s=0.2)
     scene.network.paused = {"n2", "n3"}

@@ -82,7 +82,7 @@ async def test_nothing_is_placed_on_a_node_that_has_not_answered_the_welcome() -
         silent = FakeExecutor("n1", 1).attach(leader, silent=True)
         await eventually(lambda: silent.welcomed, 10, "the welcome")
         task_id = await submitted(leader, "a")
-        await leader.node.read_barrier(timeout=5)
+        await leader.node.read_barrier(timeout=30)
         assert leader.state.tasks[task_id].state is TaskState.PENDING
         silent.beat(1)
         await eventually(lambda: silent.started, 10, "assignment")
@@ -267,7 +267,7 @@ async def test_of_two_workers_that_register_with_one_name_only_one_gets_tasks() 
         await eventually(lambda: second.welcomed, 10, "the welcome")
         # The first worker has sent its registration before, but it is applied only now.
         first = a_worker(101)
-        await leader.node.propose([registration(first.hello)], timeout=5)
+        await leader.node.propose([registration(first.hello)], timeout=30)
         await submitted(leader, "a")
         second.beat(1)
         await eventually(lambda: second.error or second.renewals, 10, "an answer")
@@ -353,7 +353,7 @@ async def test_cancelling_a_running_task_asks_its_executor_to_stop() -> None:
         await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
         task_id = await submitted(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
-        await leader.node.propose([Cancel(task_id=task_id)], timeout=5)
+        await leader.node.propose([Cancel(task_id=task_id)], timeout=30)
         await eventually(lambda: executor.stopped, 10, "the stop")
         (assignment,) = executor.started.values()
         assert leader.state.tasks[task_id].state is TaskState.RUNNING

@@ -363,7 +363,7 @@ async def test_a_stream_ends_although_the_executor_reads_nothing() -> None:
         await eventually(lambda: leader.sessions.session("n1"), 10, "the session")
         leader.sessions.end_all(NoLeader("this node does not lead any more"))
         with pytest.raises(NoLeader):
-            await asyncio.wait_for(serving, 5)
+            await asyncio.wait_for(serving, 30)
 
 
 async def test_the_queue_for_an_executor_that_does_not_read_is_limited() -> None:

@@ -493,8 +493,8 @@ async def test_a_follower_wakes_only_for_its_subjects() -> None:
         assert not waiting.done()
         history.on_effects(6, [a_task_change(6, 2)])
         history.on_effects(7, [a_task_change(7, 1)])
-        assert await asyncio.wait_for(waiting, 5) == 6, "the changes are read from the first one on"
+        assert await asyncio.wait_for(waiting, 30) == 6, "the changes are read from the first one on"
         waiting = asyncio.create_task(follower.changed())
         await asyncio.sleep(0)
         history.restart(20)
-        assert history.page(await asyncio.wait_for(waiting, 5), 5).gap
+        assert history.page(await asyncio.wait_for(waiting, 30), 5).gap

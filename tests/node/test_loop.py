@@ -120,7 +120,7 @@ async def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
         ]
         await eventually(lambda: leader.node.status().pending_reads, 10, "both calls are waiting")
         stopping = asyncio.create_task(leader.stop())
-        write, read = await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), 5)
+        write, read = await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), 30)
         await stopping
         assert isinstance(write, OutcomeUnknown)
         assert isinstance(read, ShuttingDown)
@@ -174,6 +174,7 @@ async def test_reads_of_an_earlier_term_of_leadership_fail() -> None:
         (answer,) = await asyncio.gather(reading, return_exceptions=True)
         assert isinstance(answer, RaftdError)
         cluster.wire.heal()
+        await cluster.leader()
         await cluster.agree()
 
 

@@ -62,7 +62,9 @@ async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
-async def test_a_follower_without_a_leader_answers_only_stale_reads(tmp_path: Path, both_ways: bool) -> None:
+async def test_a_follower_without_a_leader_answers_only_stale_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, both_ways: bool
+) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
@@ -72,12 +74,14 @@ async def test_a_follower_without_a_leader_answers_only_stale_reads(tmp_path: Pa
         await follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30)
         me, other = follower.member.name, leader.member.name
         cuts = [(me, other), (other, me)] if both_ways else [(other, me)]
+        monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)
         follower.faults.change(cuts, [], heal=False)
-        code, trailing = await failure_of(follower.stub.Get(pb.GetRequest(task_id=asked), timeout=4))
+        code, trailing = await failure_of(follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "peer_unreachable")
         stale = await follower.stub.Get(pb.GetRequest(task_id=asked, options=STALE), timeout=30)
         assert stale.read.stale
         follower.faults.change([], [], heal=True)
+        monkeypatch.undo()
         await follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30)
 
 

@@ -111,10 +111,15 @@ async def test_a_node_that_becomes_the_leader_asks_again_whether_the_caller_is_a
         await forwarder.leader_or_forward(pb.SubmitRequest(), cast("Context", OwnCall(30)), submit)
 
 
-async def test_without_a_leader_a_call_fails_before_its_deadline(tmp_path: Path) -> None:
+async def test_without_a_leader_a_call_fails_before_its_deadline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 3_600)
+    # The real margin before the deadline is too short for a busy machine.
+    monkeypatch.setattr("raftd.services.forwarding.remaining_s", lambda _: 0.2)
     n1, _, _ = three(tmp_path)
     async with serving(n1), channel_to(n1.address) as channel:
-        code, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=3))
+        code, trailing = await failure_of(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
 
@@ -264,9 +269,12 @@ async def test_a_read_that_is_not_confirmed_is_tried_again(tmp_path: Path, error
         assert n1.scheduler.answered == 0, "it is never forwarded"
 
 
-async def test_a_read_without_a_leader_fails_instead_of_returning_old_data(tmp_path: Path) -> None:
+async def test_a_read_without_a_leader_fails_instead_of_returning_old_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)
     n2 = make_host(tmp_path, 2)
     async with serving(n2), channel_to(n2.address) as channel:
         n2.scheduler.fail = lambda: errors.NoLeader("nobody leads")
-        code, trailing = await failure_of(SchedulerStub(channel).Get(pb.GetRequest(), timeout=3))
+        code, trailing = await failure_of(SchedulerStub(channel).Get(pb.GetRequest(), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")

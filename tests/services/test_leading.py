@@ -104,7 +104,7 @@ async def test_an_isolated_leader_gives_no_wrong_answers_and_later_forwards_call
         write = asyncio.ensure_future(
             failure_of(old.stub.Submit(pb.SubmitRequest(submissions=[a_task("lost")]), timeout=20))
         )
-        read = asyncio.ensure_future(failure_of(old.stub.Status(pb.StatusRequest(), timeout=3)))
+        read = asyncio.ensure_future(failure_of(old.stub.Status(pb.StatusRequest(), timeout=1)))
         await eventually(lambda: old.member.node.status().last_index > last_index, 10, "the entry")
         new = served.served[(await served.cluster.leader(but=old.member.store_id)).store_id]
         (reply,) = await submit(new, a_task("after"))

@@ -259,6 +259,7 @@ async def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -
         await eventually(lambda: net.nodes["n3"].has_copy(task_id), 20, "n3 has a copy")
 
 
+@pytest.mark.steady_time
 async def test_a_node_that_does_not_answer_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -159,6 +159,7 @@ async def test_few_checks_without_a_token_can_wait(tmp_path: Path, monkeypatch: 
             call.cancel()
 
 
+@pytest.mark.steady_time
 async def test_a_request_without_a_token_must_be_small_and_arrive_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -145,6 +145,7 @@ async def test_a_member_reports_a_new_leader_without_a_new_request() -> None:
         assert len(world.sources.listened_to) == 1
 
 
+@pytest.mark.steady_time
 async def test_a_leader_of_an_older_term_is_ignored(hasty: None) -> None:
     async with searching(DiscoveryWorld(FakeSources(A, B, C), known=(A, B, C))) as world:
         first = await world.listening(A, B, C)
@@ -160,6 +161,7 @@ async def test_a_leader_of_an_older_term_is_ignored(hasty: None) -> None:
         await world.leads(C)
 
 
+@pytest.mark.steady_time
 async def test_another_member_is_asked_if_the_reported_leader_does_not_work(hasty: None) -> None:
     async with searching(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
         first = await world.listening(A, B)
@@ -177,6 +179,7 @@ async def test_another_member_is_asked_if_the_reported_leader_does_not_work(hast
         assert world.found.leader_known
 
 
+@pytest.mark.steady_time
 async def test_another_member_is_asked_if_the_current_one_knows_no_leader(hasty: None) -> None:
     async with searching(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
         first = await world.listening(A, B)

@@ -215,6 +215,7 @@ def streams() -> list[asyncio.Task[Any]]:
     return [task for task in asyncio.all_tasks() if task.get_name().startswith("peer ")]
 
 
+@pytest.mark.steady_time
 async def test_a_removed_peer_gets_the_queued_messages_and_no_more(tmp_path: Path) -> None:
     """A removed node learns of its removal from the messages that were queued for it (thesis, section 4.2.2)."""
     sender, receiver = Sender(tmp_path, linger_s=0.5), Receiver(tmp_path)
@@ -230,6 +231,7 @@ async def test_a_removed_peer_gets_the_queued_messages_and_no_more(tmp_path: Pat
 
 
 @pytest.mark.parametrize("again", ["member", "learned"])
+@pytest.mark.steady_time
 async def test_a_peer_that_was_added_again_is_contacted_at_its_new_address(
     tmp_path: Path, again: str
 ) -> None:

@@ -185,6 +185,7 @@ async def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
 
 
 @pytest.mark.parametrize("at", [0, len(PIECES) - 1])
+@pytest.mark.steady_time
 async def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp_path: Path, at: int) -> None:
     async with between(tmp_path, stall_s=1.0, finish_s=2.0) as ends:
         detour = Detour()
@@ -202,6 +203,7 @@ async def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp
             await detour.stop()
 
 
+@pytest.mark.steady_time
 async def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -> None:
     async with between(tmp_path, stall_s=1.0, finish_s=2.0) as ends:
 
@@ -214,6 +216,7 @@ async def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -
         await eventually(lambda: ends.receiver.intakes[0].aborted, 10, "the transfer is cancelled")
 
 
+@pytest.mark.steady_time
 async def test_a_sender_that_stops_sending_ends_the_transfer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -294,6 +297,7 @@ async def test_a_cut_ends_a_transfer(tmp_path: Path, cut: tuple[str, str]) -> No
         await eventually(lambda: ends.receiver.intakes[0].aborted, 10, "the transfer is cancelled")
 
 
+@pytest.mark.steady_time
 async def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay_raft(
     tmp_path: Path,
 ) -> None:

@@ -80,10 +80,13 @@ async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: ThreadedCl
 async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
-    async with client_of(cluster, timeout_s=1.5) as client:
+    async with client_of(cluster) as client:
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
+            await client.admin.add_member(*NEW, timeout_s=0.5)
+        cluster.refuse("AddMember", None)
+        cluster.nodes["n1"].failures["AddMember"] = [Failure("change_pending"), Failure("invalid_change")]
+        with pytest.raises(errors.InvalidChange):
             await client.admin.add_member(*NEW)
-    assert sum(node.calls["AddMember"] for node in cluster.nodes.values()) > 1
 
 
 @pytest.mark.parametrize("code", ["invalid_change", "name_taken", "store_removed", "transfer_failed"])

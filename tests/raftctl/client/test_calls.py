@@ -732,11 +732,12 @@ def test_few_blobs_are_sent_at_a_time(cluster: ThreadedCluster, slots: Functions
 def test_calls_that_failed_are_not_sent_later(
     cluster: ThreadedCluster, slots: Functions, method: str
 ) -> None:
-    with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=1.5) as client:
+    with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=0.5) as client:
         cluster.refuse(method, Failure("no_leader"))
         with pytest.raises(errors.ClusterLost):
             client.gather(client.map(add, range(3), range(3)), timeout_s=DEADLINE_S)
         cluster.refuse(method, None)
+        client.calls._sender.timeout_s = client.calls._unreachable_timeout_s = DEADLINE_S
         assert client.call(add, 1, 2).result(DEADLINE_S) == 3
         wait_until(lambda: not client.calls.under_way, DEADLINE_S, "no transfers are in progress")
         assert len(cluster.tasks) == 1

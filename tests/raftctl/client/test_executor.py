@@ -19,6 +19,7 @@ import raftctl
 from raftctl.client import errors
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
+from tests.raftctl.client.test_calls import shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
@@ -196,8 +197,9 @@ def test_calls_end_after_their_executor_is_collected(cluster: ThreadedCluster, s
 
 @pytest.mark.usefixtures("_impatient")
 def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: ThreadedCluster, slots: Functions) -> None:
-    with RaftExecutor(cluster=cluster.endpoints, unreachable_timeout_s=0.5) as executor:
+    with RaftExecutor(cluster=cluster.endpoints) as executor:
         executor.submit(square, 2).result(DEADLINE_S)
+        shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.5)
         cluster.stop(*cluster.nodes)
         with pytest.raises(concurrent.futures.BrokenExecutor):
             executor.submit(square, 2).result(60)

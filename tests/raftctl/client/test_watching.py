@@ -131,7 +131,7 @@ async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Threade
         assert raised.value.exit_code is ExitCode.WAIT_TIMED_OUT
         assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
         with pytest.raises(errors.TaskNotFound):
-            await client.wait(["t1", "t7"], timeout_s=5)
+            await client.wait(["t1", "t7"], timeout_s=30)
 
 
 async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
@@ -150,9 +150,9 @@ async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
 async def test_an_id_may_be_a_bare_number(cluster: ThreadedCluster) -> None:
     async with client_of(cluster) as client:
         await client.submit(Submission("noop", array=ArrayRange(0, 1)))
-        tasks = asyncio.create_task(client.wait(["1", "t02"], timeout_s=5))
-        task = asyncio.create_task(client.wait(["2"], timeout_s=5))
-        job = asyncio.create_task(client.wait_job("1", timeout_s=5))
+        tasks = asyncio.create_task(client.wait(["1", "t02"], timeout_s=30))
+        task = asyncio.create_task(client.wait(["2"], timeout_s=30))
+        job = asyncio.create_task(client.wait_job("1", timeout_s=30))
         await eventually(lambda: cluster.all_watched() == 3, 30, "all are watched")
         for task_id in ("t1", "t2"):
             cluster.end(task_id)

@@ -70,6 +70,7 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)
         # Commands would warn that the nodes are slow.
         patch.setattr("raftd.node.clock.LoopLag.largest_ms", 0.0)
+        patch.setattr("raftctl.commands.doctor.SLOW_FSYNC_MS", LONG_MS)
         yield
 
 
