@@ -5,12 +5,15 @@ import gc
 import inspect
 import os
 import signal
+import subprocess
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.browser import find_chromium
 from tests.steady_loop import SteadyLoop
 from tests.support import EFFORT
 
@@ -59,13 +62,38 @@ They start first, because a long file that starts last would delay the end of th
 """
 
 
+@cache
+def impossible_marks() -> dict[str, str]:
+    """Return the marks whose tests cannot run on this machine, each with a description for the user."""
+    impossible = {}
+    probe = "unshare --net --uts --mount --pid --fork --mount-proc ip link set lo up"
+    if subprocess.run(["sh", "-c", probe], capture_output=True, check=False).returncode != 0:
+        impossible["hosts"] = (
+            "tests with several hosts, which need root and the program ip (package iproute2)"
+        )
+    if find_chromium() is None:
+        impossible["browser"] = "tests of the web page, which need the browser Chromium (package chromium)"
+    return impossible
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Say which tests cannot run on this machine."""
+    for description in impossible_marks().values():
+        terminalreporter.write_line(f"left out: {description}")
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark all tests below tests/e2e, so that scripts/test can run them separately and no test can forget the mark."""
+    """Leave out the tests that cannot run here, add the marks `e2e` and `ci`, and put the long files first."""
+    items[:] = [item for item in items if not any(map(item.get_closest_marker, impossible_marks()))]
     for item in items:
         if E2E in item.path.parents:
             item.add_marker(pytest.mark.e2e)
             if item.get_closest_marker("timeout") is None:
                 item.add_marker(pytest.mark.timeout(E2E_TIMEOUT_S))
+        marks = {mark.name for mark in item.iter_markers()}
+        # Real clusters cost the most time, so scripts/test runs only the chosen ones.
+        if "e2e" in marks and not marks & {"main_path", "nightly"}:
+            item.add_marker(pytest.mark.ci)
     order = {name: place for place, name in enumerate(LONG_FILES)}
     items.sort(key=lambda item: order.get(item.path.stem, len(order)))
 

@@ -8,7 +8,7 @@ shared. Example:
         hosts["m2"].run("curl http://m1:8000")
         hosts["m1"].unplug()
 
-This needs root and the program `ip`. Mark the tests with `hosts`: `scripts/test` leaves them out on other machines.
+This needs root and the program `ip`. Mark the tests with `hosts`: they are left out on other machines.
 """
 
 import os

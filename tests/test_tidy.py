@@ -532,7 +532,20 @@ def test_readme_begins_with_the_commands_for_a_fresh_clone() -> None:
     assert "scripts/demo" in beginning
     assert "scripts/test" in beginning
     lines = (ROOT / ".ci" / "run").read_text().splitlines()
-    assert "exec scripts/test" in lines, "continuous integration must run the command that the README names"
+    assert "count scripts/test" in lines, "continuous integration must run the command that the README names"
+
+
+def test_every_file_with_tests_is_run() -> None:
+    """pytest finds only files whose names begin with ``test_``. ``scripts/nightly`` must name the others."""
+    nightly = (ROOT / "scripts" / "nightly").read_text()
+    forgotten = [
+        name_of(path)
+        for path in (ROOT / "tests").rglob("*.py")
+        if not path.name.startswith("test_")
+        and re.search(r"^(async )?def test_", path.read_text(encoding="utf-8"), re.MULTILINE)
+        and name_of(path) not in nightly
+    ]
+    assert_none(forgotten, "no script runs the tests of this file")
 
 
 def test_the_check_of_the_rules_wants_a_reason_for_each_id(tmp_path: Path) -> None:

@@ -328,6 +328,7 @@ async def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) 
             assert founder.member.node.configuration.learners == (2,)
 
 
+@pytest.mark.ci
 async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path: Path) -> None:
     """The node was started once after the copy was made. A start from the copy would use the same incarnation again."""
     first, second = founded(tmp_path, 1), joined(tmp_path, 2)

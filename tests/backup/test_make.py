@@ -124,6 +124,7 @@ async def test_without_results_it_still_has_what_other_tasks_and_names_need(tmp_
     assert blobs_in(path).keys() == {left_out, named, used, of_job}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("form", ["blob", "record"])
 async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
     tmp_path: Path, form: str

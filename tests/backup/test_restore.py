@@ -120,5 +120,6 @@ def restore_with_crashes(backup: Path) -> None:
     kill_before_each_change(restore, is_complete)
 
 
+@pytest.mark.ci
 def test_a_killed_member_never_starts_without_the_backup_and_can_try_again(backup: Path) -> None:
     in_new_process(restore_with_crashes, backup)

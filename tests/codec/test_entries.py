@@ -291,6 +291,7 @@ CHANGES = st.builds(
 )
 
 
+@pytest.mark.ci
 @given(st.lists(CHANGES, min_size=1, max_size=4, unique_by=lambda change: change.store_id).map(tuple))
 def test_membership_changes_are_decoded_unchanged(changes: tuple[MembershipChange, ...]) -> None:
     data = encode_conf_change(changes)

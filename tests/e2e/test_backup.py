@@ -2,10 +2,13 @@
 
 import os
 
+import pytest
+
 from tests.e2e.conftest import ClusterFactory, ProcessCluster, shell
 from tests.support import wait_until
 
 
+@pytest.mark.main_path
 def test_a_new_cluster_finishes_the_work_of_a_deleted_one(cluster: ClusterFactory) -> None:
     old = cluster(3)
     (old.home / "large").write_bytes(os.urandom(1_000_000))

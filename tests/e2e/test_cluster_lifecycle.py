@@ -93,6 +93,7 @@ def test_the_files_of_a_cluster_are_private(three: ProcessCluster) -> None:
     assert stat.S_IMODE(three.directory.stat().st_mode) == 0o700
 
 
+@pytest.mark.main_path
 def test_stop_and_start_keep_tasks_and_results(three: ProcessCluster) -> None:
     task = three.json("submit", "noop", "--wait")
     stopped = three.run("cluster", "stop")
@@ -124,6 +125,7 @@ def check_events_of_election(
     assert times[-1] <= datetime.now(UTC)
 
 
+@pytest.mark.main_path
 def test_a_killed_node_stays_down_until_it_is_started(three: ProcessCluster) -> None:
     pids = {name: three.pid(name) for name in three.nodes()}
     before = datetime.now(UTC)
@@ -139,7 +141,6 @@ def test_a_killed_node_stays_down_until_it_is_started(three: ProcessCluster) -> 
     assert "already running" in three.run("node", "start", victim).stdout
 
 
-@pytest.mark.nightly  # the elections take seconds
 def test_slow_elections_can_be_watched_and_interrupt_no_task(cluster: ClusterFactory) -> None:
     made = cluster(3, "--slow")
     task_id = made.submit("sleep", "30")
@@ -183,7 +184,6 @@ def test_the_error_for_an_unknown_name_lists_the_known_names(three: ProcessClust
     assert "there is no local cluster 'other'" in three.run("node", "list", "-c", "other", code=3).stderr
 
 
-@pytest.mark.nightly  # tests/raftctl/cluster/test_launcher.py has a faster test of this
 def test_the_other_nodes_start_despite_used_ports_and_a_damaged_store(cluster: ClusterFactory) -> None:
     """After a reboot, other programs may use the ports of nodes, and files may be damaged."""
     made = cluster(3)
@@ -249,7 +249,6 @@ def test_an_emptied_directory_and_that_of_another_node_are_refused(three: Proces
         assert three.nodes()["n1"]["process"] == "down"
 
 
-@pytest.mark.nightly  # tests/app/test_cli.py has a faster test of this, without a cluster
 def test_the_directory_of_another_cluster_is_refused(cluster: ClusterFactory) -> None:
     made, other = cluster(1), cluster(1, name="other")
     made.run("cluster", "stop")
@@ -265,7 +264,6 @@ def test_the_directory_of_another_cluster_is_refused(cluster: ClusterFactory) ->
     assert other.leader() == "n1", "the other program was not signalled"
 
 
-@pytest.mark.nightly  # tests/raftctl/cluster/test_stopped_clusters.py has a faster test of this, without raftd
 def test_a_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
     made = cluster(1)
     made.run("node", "stop", "n1")
@@ -282,7 +280,6 @@ def test_a_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
         bystander.kill()
 
 
-@pytest.mark.nightly  # test_quorum.py isolates a leader, too
 def test_a_partition_is_created_shown_and_healed(three: ProcessCluster) -> None:
     leader = three.leader()
     others = sorted({"n1", "n2", "n3"} - {leader})
@@ -303,7 +300,6 @@ def test_a_cut_has_one_direction_and_survives_a_restart(three: ProcessCluster) -
     assert three.json("status")["cuts"] == [{"from": "n2", "to": "n3"}]
 
 
-@pytest.mark.nightly  # tests/raftctl/commands/test_faults.py has a faster test of this
 def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: ProcessCluster) -> None:
     three.run("partition", "n3", "n1,n2")
     three.run("kill", "n3")
@@ -321,7 +317,6 @@ def test_a_failed_up_prints_the_reason_and_leaves_no_files(cluster: ClusterFacto
     assert not made.directory.exists()
 
 
-@pytest.mark.nightly  # tests/raftctl/commands/test_choice.py has a faster test of this, without raftd
 def test_two_clusters_can_run_and_use_selects_the_default_one(cluster: ClusterFactory) -> None:
     one, other = cluster(1, name="one"), cluster(1, name="other")
     assert [row["name"] for row in one.json("cluster", "list")] == ["one", "other"]
@@ -360,7 +355,6 @@ def test_a_node_runs_in_its_own_session(three: ProcessCluster) -> None:
     assert os.getsid(three.pid("n1")) == three.pid("n1")
 
 
-@pytest.mark.nightly  # tests/raftctl/commands/test_bench.py has faster tests of this, without raftd
 def test_a_benchmark_kills_the_leader_and_starts_it_again(three: ProcessCluster) -> None:
     before = three.tasks()
     found = three.json("bench", "commit", "array", "--kill-leader", "--duration", "1s", "--timeout", "60s")

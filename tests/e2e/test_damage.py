@@ -6,8 +6,6 @@ changed, it ends when the nodes compare their states.
 
 from pathlib import Path
 
-import pytest
-
 from raftd.base.filesystem import RealFileSystem
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.storage.snapshot_files import open_snapshots
@@ -28,7 +26,6 @@ def used_bytes(segment: Path) -> int:
     return len(segment.read_bytes().rstrip(b"\0"))
 
 
-@pytest.mark.nightly  # tests/storage flips bits without processes
 def test_a_flipped_bit_stops_only_its_node_and_the_error_has_advice(cluster: ClusterFactory) -> None:
     made = cluster(3)
     made.run("submit", "noop", "--array", "0-49", "--wait")
@@ -50,8 +47,6 @@ def test_a_flipped_bit_stops_only_its_node_and_the_error_has_advice(cluster: Clu
     assert segment.name in again.stderr, "the damaged log is not changed"
 
 
-# Only nightly, because tests/storage/test_wal_damage.py tests torn records in every run, on a simulated disk.
-@pytest.mark.nightly
 def test_a_torn_last_record_is_removed_and_the_node_starts(
     cluster: ClusterFactory, patient: tuple[str, str]
 ) -> None:
@@ -84,7 +79,6 @@ def test_a_torn_last_record_is_removed_and_the_node_starts(
     assert not written.after_isolation & known
 
 
-@pytest.mark.nightly  # tests/raft/test_lost_entries.py has faster tests of this, without processes
 def test_a_node_that_lost_acknowledged_entries_is_refused_and_replaced(
     cluster: ClusterFactory,
 ) -> None:
@@ -128,7 +122,6 @@ def change_state(cluster: ProcessCluster, node: str) -> None:
     files.publish(changed)
 
 
-@pytest.mark.nightly  # tests/node/test_comparison.py has faster tests of this, without processes
 def test_a_node_with_a_changed_state_ends_and_is_replaced(cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
     settings.write_text(f"{PATIENT}comparison_s = 1\n")

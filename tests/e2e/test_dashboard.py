@@ -149,7 +149,6 @@ ENTRIES = """Object.fromEntries([...document.querySelectorAll('#logs tr')].map(r
 """What the page says about the entries of each log, for example ``Entry 12, term 3, not committed``."""
 
 
-@pytest.mark.nightly  # the elections take seconds
 def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
@@ -201,7 +200,6 @@ def recorded(path: Path) -> tuple[list[int], set[int]]:
     return counts, {row[0] for message in messages for row in message.get("rows", ()) if row[5]}
 
 
-@pytest.mark.nightly  # it starts a second browser; tests/raftctl/dashboard has faster tests of recordings
 def test_a_recording_shows_the_same_without_a_server(three: ProcessCluster, page: Page) -> None:
     path = three.home / "run.gz"
     with three.start("record", str(path)) as recorder, killed_at_the_end(recorder):
@@ -249,7 +247,6 @@ def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: ProcessCluster
     fill_in(page, "#state", "")
 
 
-@pytest.mark.nightly  # tests/raftctl/dashboard shows the same without a browser
 def test_a_retry_says_how_many_tasks_have_come_back(three: ProcessCluster, page: Page) -> None:
     failing = three.submit("shell", "--", "false")
     dependent = three.submit("--after", failing, "noop")
@@ -274,7 +271,6 @@ def test_streams_are_requested_so_that_the_proxy_of_jupyter_passes_them_on(page:
     assert accepted == ["text/event-stream"] * 2
 
 
-@pytest.mark.nightly  # 20,000 tasks take seconds
 def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Path) -> None:
     repaired = tmp_path / "repaired"
     with new_home() as home:
@@ -313,7 +309,6 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
             assert page.run("location.hash") == "#t20001"
 
 
-@pytest.mark.nightly  # it starts another browser and server
 @pytest.mark.parametrize(("role", "expected"), [("submitter", ["Cancel own"]), ("viewer", [])])
 def test_buttons_that_would_be_refused_are_not_shown(
     three: ProcessCluster, role: str, expected: list[str]

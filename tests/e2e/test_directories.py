@@ -21,9 +21,6 @@ def files(cluster: ProcessCluster, node: str) -> Path:
     return cluster.directory / node / "data"
 
 
-# Only nightly, because tests/app/test_member_server.py has a faster test of this, and test_membership.py refuses a
-# replaced store.
-@pytest.mark.nightly
 def test_the_directory_of_a_removed_node_is_refused(
     cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
 ) -> None:
@@ -40,7 +37,6 @@ def test_the_directory_of_a_removed_node_is_refused(
     assert made.json("node", "add")["node"] == "n3", "the name of a removed node is not used again"
 
 
-@pytest.mark.nightly  # tests/app/test_moving.py has faster tests of this, without processes
 def test_a_cluster_that_was_moved_to_another_disk_starts_with_moved(cluster: ClusterFactory) -> None:
     made = cluster(1)
     made.run("submit", "noop", "--wait")
@@ -74,7 +70,6 @@ def put_copy_back(made: ProcessCluster, node: str) -> None:
     data.with_name("copy").rename(data)
 
 
-@pytest.mark.nightly  # it starts ten nodes; tests/app/test_moving.py has faster tests of this, without processes
 def test_a_backup_that_lacks_a_later_start_is_refused_and_a_moved_cluster_starts(
     cluster: ClusterFactory,
 ) -> None:
@@ -103,7 +98,6 @@ def test_a_backup_that_lacks_a_later_start_is_refused_and_a_moved_cluster_starts
     assert [task["state"] for task in made.tasks()] == ["succeeded"]
 
 
-@pytest.mark.nightly  # tests/app/test_member_server.py has a faster version of this test, with all nodes in one process
 def test_an_old_copy_of_a_data_directory_is_refused(cluster: ClusterFactory) -> None:
     made = cluster(3)
     victim = next(name for name in ("n1", "n2", "n3") if name != made.leader())
@@ -130,7 +124,6 @@ def test_an_old_copy_of_a_data_directory_is_refused(cluster: ClusterFactory) -> 
     made.run("cluster", "wait", "--for", "healthy", "--timeout", "60s")
 
 
-@pytest.mark.nightly  # it starts nodes ten times
 def test_an_old_copy_is_refused_by_a_node_that_was_restarted(
     cluster: ClusterFactory, patient: tuple[str, str]
 ) -> None:
@@ -159,7 +152,6 @@ def test_an_old_copy_is_refused_by_a_node_that_was_restarted(
     assert made.task(kept)["state"] == "succeeded"
 
 
-@pytest.mark.nightly  # tests/transport/test_raft_sender.py has faster tests of this, without processes
 def test_a_node_is_found_after_its_address_has_changed(
     cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
 ) -> None:
@@ -180,7 +172,6 @@ def test_a_node_is_found_after_its_address_has_changed(
     made.run("submit", "noop", "--wait")
 
 
-@pytest.mark.nightly
 def test_tasks_run_after_the_address_of_the_leader_has_changed(
     cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
 ) -> None:
@@ -195,7 +186,6 @@ def test_tasks_run_after_the_address_of_the_leader_has_changed(
         wait_until(lambda: client.status().succeeded == 1, 30, "the task is done")
 
 
-@pytest.mark.nightly  # tests/app/test_member_server.py has a faster test of this, without processes
 def test_a_node_of_another_cluster_is_refused(cluster: ClusterFactory) -> None:
     made, (stranger,) = cluster(1), cluster(1, name="other").nodes().values()
     with Client(made.endpoints()) as client, pytest.raises(Unavailable, match="belongs to another cluster"):

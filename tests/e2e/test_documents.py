@@ -106,7 +106,6 @@ def follow(done: Iterable[File | Command], home: Path, directory: Path) -> None:
         )
 
 
-@pytest.mark.nightly  # slow, because it installs the project
 @pytest.mark.timeout(900)
 def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path, tmp_path: Path) -> None:
     clone = tmp_path / "clone"
@@ -145,13 +144,11 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
     assert (clone / "spheres.png").exists()
 
 
-@pytest.mark.nightly  # slow; tests/raftctl/commands/test_help.py always checks the commands, without running them
 @pytest.mark.timeout(600)  # the test runs about thirty commands, one after the other
 def test_the_first_hour_is_as_documented(home: Path, tmp_path: Path) -> None:
     follow(steps(ROOT / "docs" / "first-hour.md"), home, tmp_path)
 
 
-@pytest.mark.nightly  # slow, because its elections take seconds; test_help.py always checks the commands
 @pytest.mark.timeout(600)
 def test_the_exercises_show_what_is_documented(home: Path, tmp_path: Path) -> None:
     follow(steps(ROOT / "docs" / "learn-raft.md"), home, tmp_path)

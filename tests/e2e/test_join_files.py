@@ -131,7 +131,6 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(
     assert int(added["store_id"], 16) != old_id
 
 
-@pytest.mark.nightly  # test_encryption.py invites both, and tests/app/test_worker_server.py has the refusals
 def test_workers_and_persons_join_by_invitation(farm: ProcessCluster, start: Start) -> None:
     prepare(farm, 1)
     start("n1")

@@ -6,15 +6,11 @@ import shutil
 import signal
 import sys
 
-import pytest
-
 from raftctl import Client
 from raftd.errors import ExitCode
 from raftd.security.join_file import read
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, ClusterFactory
 from tests.support import wait_until
-
-pytestmark = pytest.mark.nightly  # tests/raftctl/commands/test_keys.py has each step, without processes
 
 ASKS_THE_CLUSTER = """
 import os, raftctl

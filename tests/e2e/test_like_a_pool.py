@@ -25,7 +25,7 @@ POOL = "\ndef Pool(*args, **options): return Executor(1, *args, **options)"
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
 # The real pool shows only that the tests expect the right results.
-BOTH = pytest.mark.parametrize("kind", ["cluster", pytest.param("pool", marks=pytest.mark.nightly)])
+BOTH = pytest.mark.parametrize("kind", ["cluster", "pool"])
 
 
 @pytest.fixture(scope="module")
@@ -186,7 +186,6 @@ def test_with_spawn_each_interpreter_imports_the_main_file(run: Run, kind: str, 
     assert (tmp_path / "log.txt").read_text() == "call 1\ncall 2\n"
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("words", [(), ("-m", "work.program")])
 def test_spawn_and_initializers_work_on_other_machines(run: Run, words: tuple[str, ...]) -> None:
     further = """
@@ -235,7 +234,6 @@ def test_errors_say_what_to_change(run: Run) -> None:
         assert words in rest
 
 
-@pytest.mark.nightly
 def test_spawn_without_a_main_file_says_so_and_sends_the_functions(run: Run) -> None:
     program = """
 import multiprocessing, pools

@@ -64,7 +64,6 @@ def test_three_empty_machines_run_a_task_and_a_fourth_joins(tmp_path: Path) -> N
         assert "voters: m1, m2, m3, m4" in join(hosts, f"{settings}; {add}", "m4")
 
 
-@pytest.mark.nightly
 @pytest.mark.hosts
 def test_a_cluster_moves_to_other_machines_while_it_works(tmp_path: Path) -> None:
     with network(*FOUNDERS, "m4", "m5", "m6", directory=tmp_path) as hosts:
@@ -78,7 +77,6 @@ def test_a_cluster_moves_to_other_machines_while_it_works(tmp_path: Path) -> Non
 
 
 @pytest.mark.hosts
-@pytest.mark.nightly  # test_backup.py restores a local cluster, whose members start in the same way
 def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
     async def make_backup(path: Path) -> int:
         source = Source(tmp_path)

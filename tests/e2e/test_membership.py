@@ -43,7 +43,7 @@ def events(cluster: ProcessCluster, node: str, in_term: int) -> list[str]:
     return [line["event"] for line in map(json.loads, lines) if line["term"] == in_term]
 
 
-@pytest.mark.parametrize("size", [3, pytest.param(5, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("size", [3, 5])
 def test_a_cluster_grows_and_shrinks_to_one_while_a_client_writes(
     cluster: ClusterFactory, settings: str, size: int
 ) -> None:
@@ -74,7 +74,6 @@ def test_a_cluster_grows_and_shrinks_to_one_while_a_client_writes(
     wait_until(lambda: list(made.nodes()) == [leader], 30, "removed nodes disappear when their leases expire")
 
 
-@pytest.mark.nightly  # tests/leader/test_blob_upkeep.py has faster tests of this, without processes
 def test_blobs_of_removed_nodes_are_copied_to_the_remaining_ones(
     cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,6 +128,7 @@ def test_a_killed_node_is_replaced_and_its_store_is_refused(
     writer.check_kept()
 
 
+@pytest.mark.main_path
 def test_files_survive_if_the_only_member_is_replaced(cluster: ClusterFactory, tmp_path: Path) -> None:
     made = cluster(1)
     made.run("run", "-d", "--name", "early", "--out", "f", "head -c 300000 /dev/zero > f")
@@ -138,7 +138,6 @@ def test_files_survive_if_the_only_member_is_replaced(cluster: ClusterFactory, t
     assert (tmp_path / "f").read_bytes() == bytes(300_000)
 
 
-@pytest.mark.nightly  # the tests of the commands and of the launcher show both, faster
 def test_the_leadership_is_transferred_on_request_and_when_the_leader_stops(
     cluster: ClusterFactory, settings: str
 ) -> None:

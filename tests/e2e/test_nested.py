@@ -64,6 +64,7 @@ with RaftExecutor(require=node) as executor:
 """
 
 
+@pytest.mark.main_path
 def test_functions_that_call_functions_end_on_a_worker_with_one_slot(pair: ProcessCluster) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", RECURSION, "w1"],

@@ -1,12 +1,8 @@
 """Rows of the table in ``docs/operations.md`` whose commands no other test types."""
 
-import pytest
-
 from tests.e2e.conftest import ClusterFactory, ProcessCluster
 from tests.operations import rows
 from tests.support import wait_until
-
-pytestmark = pytest.mark.nightly
 
 
 def type_row(cluster: ProcessCluster, situation: str, node: str) -> None:

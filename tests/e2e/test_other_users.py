@@ -102,7 +102,6 @@ def test_no_token_goes_to_a_program_on_the_port_of_a_killed_leader(
             assert not received
 
 
-@pytest.mark.nightly
 def test_a_worker_outlives_the_ports_of_all_members_its_invitation_and_any_date(
     cluster: ClusterFactory,
 ) -> None:
@@ -128,7 +127,6 @@ def test_a_worker_outlives_the_ports_of_all_members_its_invitation_and_any_date(
 
 
 @pytest.mark.hosts
-@pytest.mark.nightly
 def test_the_traffic_on_loopback_shows_no_token_argument_or_output(tmp_path: Path) -> None:
     with network("laptop", directory=tmp_path) as hosts:
         laptop, capture = hosts["laptop"], hosts["laptop"].home / "capture"

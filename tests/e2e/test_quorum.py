@@ -110,7 +110,6 @@ def test_an_isolated_leader_answers_no_requests_and_its_entries_are_replaced(fiv
     assert five.task(kept)["state"] == "succeeded"
 
 
-@pytest.mark.nightly  # simulated clusters have such cuts in every run of scripts/test
 def test_cuts_in_one_direction_lose_nothing(five: ProcessCluster) -> None:
     """First a follower can hear the leader but not answer it, then another can answer but not hear it."""
     leader = five.leader()

@@ -10,8 +10,6 @@ from tests.e2e.conftest import ClusterFactory, ProcessCluster
 from tests.e2e.test_documents import Command, follow, recipe
 from tests.support import wait_until
 
-pytestmark = pytest.mark.nightly  # each starts a cluster; test_help.py always checks that the commands parse
-
 
 def test_make_runs_each_rule_as_a_task(cluster: ClusterFactory, tmp_path: Path) -> None:
     one = cluster(1, name="default")

@@ -5,8 +5,6 @@ import sys
 from itertools import takewhile
 from pathlib import Path
 
-import pytest
-
 from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
 from tests.e2e.test_documents import Command, follow, steps
 from tests.support import wait_until
@@ -14,8 +12,6 @@ from tests.support import wait_until
 FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64")
 
 
-# Only nightly, because other tests of every run already render (test_workers.py) and kill a leader (test_sdk.py).
-@pytest.mark.nightly
 def test_a_picture_is_the_same_after_nodes_were_killed_and_isolated(
     five: ProcessCluster, tmp_path: Path
 ) -> None:
@@ -59,7 +55,6 @@ TURNING_CUBE = """<scene version="3.0.0"><default name="angle" value="0"/>
 </scene>"""
 
 
-@pytest.mark.nightly  # slow, because each frame starts Mitsuba; blender.py runs the rest of the page
 def test_the_recipes_for_mitsuba_are_as_documented(cluster: ClusterFactory, tmp_path: Path) -> None:
     (tmp_path / "scene.xml").write_text(TURNING_CUBE)
     recipes = takewhile(lambda step: isinstance(step, Command), steps(ROOT / "docs" / "rendering.md"))

@@ -93,6 +93,7 @@ def state(cluster: ProcessCluster) -> str:
     return found
 
 
+@pytest.mark.main_path
 def test_a_program_has_the_streams_and_the_exit_status_of_a_local_one(three: ProcessCluster) -> None:
     ran = subprocess.run(
         ["bash", "-c", STREAMS],
@@ -115,6 +116,7 @@ def test_four_tasks_share_two_gpus(three: ProcessCluster) -> None:
     assert set(printed) <= {"4", "6"}
 
 
+@pytest.mark.main_path
 def test_interrupts_reach_the_program(three: ProcessCluster) -> None:
     running = start(
         three, "sh", "-c", "trap 'echo saved; exit 4' INT; echo ready; while :; do sleep 0.1; done"
@@ -156,6 +158,7 @@ def test_the_program_goes_on_without_its_command(three: ProcessCluster, tmp_path
         assert three.run("logs", "-f", one).stdout == "ready\ndone\n"
 
 
+@pytest.mark.main_path
 def test_a_program_runs_again_if_its_node_is_killed(three: ProcessCluster, tmp_path: Path) -> None:
     """Its output is printed once, although two attempts have written it. This test is the last one of this file."""
     script = (

@@ -11,8 +11,6 @@ import pytest
 from tests.e2e.conftest import ClusterFactory
 from tests.support import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
-
 
 @pytest.mark.timeout(600)
 def test_no_lock_is_taken_twice_and_each_date_has_one_run_or_is_merged(

@@ -78,6 +78,7 @@ def test_every_documented_program_has_its_output_beside_it() -> None:
     assert len(programs()) == DOCUMENT.read_text(encoding="utf-8").count("```python\n") >= 6
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize(
     ("example", "output"),
     [
@@ -144,6 +145,7 @@ def test_nothing_is_left_of_the_cluster_of_a_program(home: Path, then: str, code
     assert made.processes() == ()
 
 
+@pytest.mark.main_path
 def test_an_exception_of_a_call_is_raised_in_the_client(client: Client) -> None:
     class Refused(Exception):
         """An exception class that only this program defines."""
@@ -160,6 +162,7 @@ def test_an_exception_of_a_call_is_raised_in_the_client(client: Client) -> None:
     )
 
 
+@pytest.mark.main_path
 def test_large_calls_and_results_are_stored_as_blobs(client: Client) -> None:
     large = os.urandom(2_000_000)
     future = client.call(lambda data: data[::-1], large)
@@ -300,7 +303,6 @@ def test_a_slow_reader_gets_everything_although_the_leader_is_killed(
         assert read_output(reader, task_id, be_slow) == 1_000_000_000
 
 
-@pytest.mark.nightly  # test_workload.py kills leaders under clients, too
 def test_a_sweep_continues_after_the_leader_was_killed(cluster: ClusterFactory) -> None:
     made = cluster(3)
     program = subprocess.Popen(

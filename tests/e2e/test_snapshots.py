@@ -69,9 +69,6 @@ def test_a_follower_that_missed_a_compaction_gets_a_snapshot_without_delaying_ot
     wait_level(made)
 
 
-# Nightly, because faster tests cover both parts: test_quorum.py kills all nodes, and tests/storage crashes after every
-# step of a snapshot.
-@pytest.mark.nightly
 def test_killing_all_nodes_after_snapshots_loses_nothing(cluster: ClusterFactory, settings: str) -> None:
     made = cluster(3, "--config", settings)
     with writing(made) as writer:
@@ -95,7 +92,6 @@ def test_killing_all_nodes_after_snapshots_loses_nothing(cluster: ClusterFactory
     assert (again["duplicate"], again["task_id"]) == (True, writer.acknowledged[first])
 
 
-@pytest.mark.nightly  # test_surroundings.py asks for snapshots, too
 def test_a_snapshot_is_taken_on_request(cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
     settings.write_text(f"{PATIENT}kept_entries = 0\n")

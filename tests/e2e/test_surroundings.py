@@ -192,8 +192,7 @@ def train(x): return x * ARGS.lr
 """
 
 
-# False only nightly: the test before this one also simulates another machine.
-@pytest.mark.parametrize("is_local", [True, pytest.param(False, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("is_local", [True, False])
 def test_functions_see_the_main_program_as_in_a_process_pool(
     pair: ProcessCluster, tmp_path: Path, is_local: bool
 ) -> None:

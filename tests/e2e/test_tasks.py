@@ -47,6 +47,7 @@ def test_twenty_simultaneous_submissions_of_one_request_create_one_task(three: P
     assert "twenty" in conflict.stderr
 
 
+@pytest.mark.main_path
 def test_a_task_from_submission_to_its_output_and_result(three: ProcessCluster, tmp_path: Path) -> None:
     words = ("--stdin", "-", "--wait", "--env", "A=1", "-o", "json")
     body = "echo out; echo err >&2; cat; printenv A"
@@ -64,6 +65,7 @@ def test_a_task_from_submission_to_its_output_and_result(three: ProcessCluster, 
     assert (tmp_path / "tile").stat().st_size == three.task(tile)["result"]["size_bytes"]
 
 
+@pytest.mark.main_path
 def test_files_are_passed_on_although_the_node_that_made_them_was_killed(
     three: ProcessCluster, tmp_path: Path
 ) -> None:
@@ -82,6 +84,7 @@ def test_files_are_passed_on_although_the_node_that_made_them_was_killed(
     assert three.run("task", "result", third).stdout.split() == ["1000", "2000"]
 
 
+@pytest.mark.main_path
 def test_failures_are_reported_and_retried(three: ProcessCluster, tmp_path: Path) -> None:
     failed = three.run("submit", "--wait", *shell("exit 3"), code=5)
     assert "exit status 3" in failed.stdout + failed.stderr
@@ -94,6 +97,7 @@ def test_failures_are_reported_and_retried(three: ProcessCluster, tmp_path: Path
     assert "time" in late.stdout + late.stderr
 
 
+@pytest.mark.main_path
 def test_pending_and_running_tasks_can_be_cancelled(three: ProcessCluster) -> None:
     job = three.submit("sleep", "60", "--array", "0-9")
     wait_until(lambda: three.status()["running"] == 3, 20, "every slot is taken")

@@ -104,7 +104,6 @@ def test_workers_without_options_end_when_idle_and_leave_no_trace(
     mixed.run("cluster", "wait", "--for", "healthy")
 
 
-@pytest.mark.nightly  # tests/transport/test_discovery.py has faster tests of this, without processes
 def test_a_worker_finds_the_leader_after_all_its_first_members_were_replaced(
     cluster: ClusterFactory,
 ) -> None:
@@ -121,7 +120,6 @@ def test_a_worker_finds_the_leader_after_all_its_first_members_were_replaced(
     assert "w2" not in [row["id"] for row in test.json("status")["nodes"]]
 
 
-@pytest.mark.nightly  # test_render.py renders, and the test above runs tasks on workers
 def test_a_frame_can_be_rendered_by_workers_only(mixed: ProcessCluster) -> None:
     drain_members(mixed)
     size = ("--width", "32", "--height", "16", "--samples", "1", "--tiles", "2x2")

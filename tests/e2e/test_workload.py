@@ -35,7 +35,6 @@ def test_answers_to_clients_stay_true_while_nodes_fail(five: ProcessCluster, tmp
     assert not report.failures, str(report)
 
 
-@pytest.mark.nightly  # test_dashboard.py checks the counts of a job after its leader was killed
 @pytest.mark.timeout(600)
 def test_reports_about_a_job_and_a_graph_are_true_while_a_leader_is_killed(
     five: ProcessCluster, tmp_path: Path

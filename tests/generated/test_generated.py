@@ -44,6 +44,12 @@ def accepted_in(cluster: ThreadedCluster, seed: int) -> set[tuple[type, str]]:
         raise
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_a_history_is_right(cluster: ThreadedCluster, seed: int) -> None:
+    accepted_in(cluster, seed)
+
+
+@pytest.mark.ci
 @pytest.mark.timeout(1_200)
 def test_the_first_histories_are_right_and_use_every_field(cluster: ThreadedCluster) -> None:
     never = declared_in(Command) - REFUSED

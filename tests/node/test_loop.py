@@ -239,6 +239,7 @@ async def test_a_refused_plan_is_not_repeated_in_every_turn() -> None:
 # --- a flood -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 async def test_the_end_of_an_attempt_does_not_wait_for_earlier_submissions() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()

@@ -22,6 +22,7 @@ def test_no_history_within_the_limits_breaks_an_invariant(bound: Bound) -> None:
     assert len(exploration.seen) > 1_000
 
 
+@pytest.mark.ci
 def test_no_early_history_of_two_terms_breaks_an_invariant() -> None:
     exploration = explored(Bound(states=15_000))
     assert exploration.left_open

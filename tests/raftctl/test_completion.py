@@ -112,6 +112,7 @@ def answer(*arguments: str) -> tuple[int, str, str]:
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "line", ["raftctl task info ", "raftctl node start ", "raftctl no such command ", ""]
 )

@@ -315,6 +315,7 @@ def messages(descriptor: Any) -> st.SearchStrategy[Any]:
     return st.fixed_dictionaries({}, optional=fields).map(lambda found: GetMessageClass(descriptor)(**found))
 
 
+@pytest.mark.ci
 @settings(max_examples=20 * EFFORT, deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     hello=messages(pb.Hello.DESCRIPTOR),

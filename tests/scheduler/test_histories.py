@@ -116,6 +116,7 @@ def digest_of(seed: int, length: int) -> str:
     return invariants.state_hash(machine.state)
 
 
+@pytest.mark.ci
 def test_processes_with_different_hash_seeds_have_the_same_state() -> None:
     digests = {digest_of(2024, 200)}
     environment = {**os.environ, "PYTHONHASHSEED": "77", "PYTHONPATH": str(ROOT)}
@@ -184,6 +185,7 @@ def test_histories_reach_every_state_and_every_kind_of_reply() -> None:
     }
 
 
+@pytest.mark.ci
 def test_histories_reach_every_case_of_a_reservation() -> None:
     missing = {
         "placed with its submission",

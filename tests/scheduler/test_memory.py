@@ -35,7 +35,7 @@ def request_id(number: int) -> str:
     return f"{START_MS:012x}-{number:020x}"
 
 
-@pytest.mark.nightly
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("submissions", "pending_bytes", "finished_bytes"),
     # The tasks of an array share one spec, request id and digest. A single task has its own, so it needs more memory.

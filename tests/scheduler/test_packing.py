@@ -131,6 +131,7 @@ def test_a_large_spec_is_not_encoded_with_the_task() -> None:
     assert unpack(pack(task)).spec is spec
 
 
+@pytest.mark.ci
 @settings(max_examples=30 * EFFORT)
 @given(
     st.lists(

@@ -1,5 +1,6 @@
 """Tests of tasks that require labels or several slots, of both placement policies, and of draining nodes."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -150,6 +151,7 @@ def test_no_slots_are_held_back_on_an_unsuitable_node() -> None:
     assert not places(plan(PlanningView(world.state, InFlight()), silent, world.now_ms))
 
 
+@pytest.mark.ci
 @settings(max_examples=30 * EFFORT)
 @given(st.integers(1, 4), st.integers(2, 4), st.integers(0, 12), st.sampled_from(Placement))
 def test_a_task_that_needs_a_whole_node_does_not_starve(

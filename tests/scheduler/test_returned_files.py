@@ -496,6 +496,7 @@ class Pipelines:
         reloaded(self.world)
 
 
+@pytest.mark.ci
 @given(st.integers(0, 1 << 64))
 @settings(max_examples=20 * EFFORT)
 def test_every_later_task_gets_all_of_its_files(seed: int) -> None:

@@ -53,6 +53,7 @@ def has_spare_slots(world: SchedulerWorld) -> bool:
     return sum(world.free().values()) > kept
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(25 * EFFORT))
 def test_a_task_waits_for_ever_only_because_older_tasks_of_its_owner_never_end(seed: int) -> None:
     random = Random(seed)

@@ -636,6 +636,7 @@ async def test_a_watch_with_invalid_ids_is_refused(tmp_path: Path, request_: pb.
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
+@pytest.mark.ci
 async def test_watchers_that_do_not_read_use_no_memory_and_delay_no_calls(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)

@@ -1,4 +1,4 @@
-"""Simulator runs that are cheap enough for every test run: a few seeds, and determinism.
+"""Runs of the simulator with fixed seeds, and its determinism.
 
 ``scripts/simulate`` runs as many seeds as there is time for.
 """
@@ -16,8 +16,9 @@ from tests.sim.plan import plan_of
 from tests.sim.world import run
 
 ROOT = Path(__file__).parent.parent.parent
-SEEDS = (0, 1, 2, 4)
-"""Seed 3 runs in the test of determinism."""
+SEEDS = [seed if seed < 2 else pytest.param(seed, marks=pytest.mark.ci) for seed in range(100)]
+
+pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -25,11 +26,13 @@ def test_no_seed_breaks_an_invariant(seed: int) -> None:
     run(plan_of(seed)).check()
 
 
+@pytest.mark.ci
 def test_seed_10227() -> None:
     """A reordering network and a large window of small appends once caused an endless storm of messages."""
     run(plan_of(10227)).check()
 
 
+@pytest.mark.ci
 def test_seed_510325() -> None:
     """Two commands of one log entry change the same setting.
 
@@ -38,6 +41,7 @@ def test_seed_510325() -> None:
     run(plan_of(510325)).check()
 
 
+@pytest.mark.ci
 def test_seed_124879663() -> None:
     """A member was replaced although the log was too full to record the new copies of its blobs."""
     run(plan_of(124879663)).check()

@@ -173,6 +173,7 @@ def words() -> tuple[int, bool, tuple[str, ...], str | None]:
     return hash("ant"), __debug__, tuple(sys.warnoptions), os.environ.get("PYTHONHASHSEED")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("seed", "options"), [("", ()), ("0", ()), ("7", ()), ("", ("-O", "-Werror")), ("", ("-I",))]
 )
@@ -319,6 +320,7 @@ async def test_all_processes_of_a_node_use_the_same_clock(
             assert await result(one, task) is False
 
 
+@pytest.mark.ci
 async def test_libraries_with_threads_work_in_two_programs_at_the_same_time(tmp_path: Path) -> None:
     def multiplies() -> tuple[float, int]:
         import numpy

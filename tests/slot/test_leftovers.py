@@ -36,6 +36,7 @@ def alive(pids: set[int]) -> set[int]:
     return pids & process_table().keys()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("meanwhile", ["nothing", "function", "program"])
 async def test_threads_and_children_stay_until_their_program_ends(
     tmp_path: Path, program: subprocess.Popen[bytes], meanwhile: str
@@ -97,7 +98,7 @@ async def test_threads_and_children_do_not_stay_on_a_node_with_limits(tmp_path: 
         assert not alive(pids)
 
 
-@pytest.mark.nightly
+@pytest.mark.ci
 async def test_ended_children_do_not_pile_up(tmp_path: Path) -> None:
     def starts() -> int:
         for _ in range(MAX_CHILDREN + 1):
@@ -167,6 +168,7 @@ def prefix() -> Iterator[str]:
         path.unlink()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("how", ["interpreter", "slot", "node"])
 async def test_only_own_shared_memory_is_removed(tmp_path: Path, prefix: str, how: str) -> None:
     def left() -> set[str]:

@@ -126,6 +126,7 @@ kept = b"x" * (30 << 20)
 signal.pause()"""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("make", [program, function])
 async def test_only_memory_that_is_really_used_counts(tmp_path: Path, make: Any) -> None:
     async with Node(tmp_path) as node:

@@ -22,6 +22,7 @@ REPAIRED = {
 """Scripts with a fault that a command can repair: content, mode, and the fault."""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", REPAIRED)
 async def test_the_command_in_the_reason_repairs_a_script(tmp_path: Path, name: str) -> None:
     content, mode, fault = REPAIRED[name]
@@ -37,6 +38,7 @@ async def test_the_command_in_the_reason_repairs_a_script(tmp_path: Path, name: 
             assert (await rig.run(assignment(counter, "shell", *argv))).outcome is AttemptOutcome.SUCCEEDED
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "content", "reason"),
     [

@@ -74,6 +74,7 @@ def program_leaves_its_output_unblocking() -> str:
     return "done"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("task", "is_kept"),
     [

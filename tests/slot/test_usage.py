@@ -29,6 +29,7 @@ def rig(directory: Path, limits: Limits = NONE, **more: Any) -> Rig:
     return made
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["test-greedy", "test-greedy-isolated"])
 @pytest.mark.parametrize(
     ("limits", "what", "words"),
@@ -56,6 +57,7 @@ async def test_python_kind_over_a_limit_fails(
         assert (await one.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
+@pytest.mark.ci
 async def test_task_that_ignores_the_cpu_limit_is_killed_by_the_kernel(tmp_path: Path) -> None:
     async with rig(tmp_path, Limits(cpu_ms=200)) as one:
         end = await one.run(assignment(1, "test-greedy", "deaf", "0"))
@@ -104,6 +106,7 @@ WRITE = """import signal; signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
 open("large", "wb", buffering=0).write(b"x" * 10_000); open("large", "ab", buffering=0).write(b"x" * 10_000)"""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("limits", "code", "words"),
     [

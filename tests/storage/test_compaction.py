@@ -181,6 +181,7 @@ def crashed(step: int | None, work: Workload) -> tuple[SimulatedDisk, Store | No
     return disk, store, first
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("work", [workload, full_workload])
 def test_a_crash_at_any_step_keeps_everything_acknowledged(work: Workload) -> None:
     finished, _, first = crashed(None, work)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
@@ -155,6 +156,7 @@ class History:
         return [entry(first + number, term, b"d" * size) for number, size in enumerate(move.sizes)]
 
 
+@pytest.mark.ci
 @settings(max_examples=150 * EFFORT)
 @given(st.lists(MOVES, min_size=4, max_size=24))
 def test_no_history_loses_anything_acknowledged(moves: list[Move]) -> None:

@@ -56,6 +56,7 @@ def test_the_workload_makes_several_segments() -> None:
     assert content(reopen(disk)[1]) == expected
 
 
+@pytest.mark.ci
 def test_a_flipped_bit_anywhere_is_damage_or_changes_nothing() -> None:
     disk, expected = finished_log()
     tried = noticed = 0

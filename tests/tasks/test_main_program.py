@@ -165,6 +165,7 @@ def test_functions_find_the_types_locks_and_settings_of_their_program(tmp_path: 
     assert result_of(tmp_path, SETTINGS) == (["Path"], 3000, "0.3333")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_functions_can_start_a_process_pool(tmp_path: Path, method: str) -> None:
     program = f"""

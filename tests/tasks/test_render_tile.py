@@ -222,6 +222,7 @@ def test_tiles_of_a_users_scene_equal_the_reference(
     assert middle[0] > 1.2 * middle[2]
 
 
+@pytest.mark.ci
 def test_files_of_every_format_load_with_any_number_of_threads(tmp_path: Path) -> None:
     file = tmp_path / "bundle.zip"
     file.write_bytes(make_bundle(write_formats_scene(tmp_path / "mine")))

@@ -342,6 +342,7 @@ async def test_a_snapshot_for_another_store_is_refused(
         assert not ends.receiver.intakes
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("error", [WrongIdentity("another cluster"), StorageError("no room")], ids=repr)
 async def test_the_reason_of_a_refusal_is_never_lost(tmp_path: Path, error: RaftdError) -> None:
     """The receiver refuses a snapshot while it is being sent. The sender must report the reason of the refusal.

@@ -104,6 +104,7 @@ def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
             assert failure.value.filename == str(path)
 
 
+@pytest.mark.ci
 def test_a_failed_write_names_the_file(cluster: ThreadedCluster, tmp_path: Path) -> None:
     in_new_process(
         write_to_full_disk, cluster.endpoints, tmp_path / "file"
@@ -126,6 +127,7 @@ def write_with_crashes(path: Path) -> None:
     kill_before_each_change(write, is_complete)
 
 
+@pytest.mark.ci
 def test_a_killed_command_leaves_the_earlier_backup_or_the_whole_new_one(tmp_path: Path) -> None:
     (tmp_path / "a.backup").write_bytes(b"earlier")
     in_new_process(write_with_crashes, tmp_path / "a.backup")

@@ -129,6 +129,7 @@ async def test_a_node_is_found_at_its_new_address(cluster: ThreadedCluster) -> N
         assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(3)
 async def test_a_client_that_only_makes_calls_learns_new_members(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
@@ -195,6 +196,7 @@ async def test_a_node_that_hangs_uses_only_part_of_the_timeout(
         assert cluster.nodes["n1"].calls["Cancel"] == count > 0, "nodes that did not answer are asked last"
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("_hanging")
 @pytest.mark.parametrize("was_heard", [False, True])
 @pytest.mark.cluster(3)

@@ -64,6 +64,7 @@ def test_quick_calls_share_tasks_by_default(cluster: ThreadedCluster, slots: Fun
     assert {task.name for task in cluster.tasks.values()} == {"abs"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "options",
     [{"name": "x"}, {"retries": 1}, {"run_timeout_ms": 60_000}, {"cpus": 2}, {"mem": "1G"}, {"gpus": 1},

@@ -305,6 +305,7 @@ threading.Thread(target=tell, daemon=True).start()
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "then", ["executor.shutdown()", "running.result()", ""], ids=["shutdown", "result", "at exit"]
 )
@@ -354,6 +355,7 @@ for x in (-1, -2):
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("then", ["", "executor.shutdown(wait=False)", "sys.exit(0)"])
 def test_the_interpreter_waits_for_submitted_calls(
     cluster: ThreadedCluster, slots: Functions, then: str

@@ -39,6 +39,7 @@ async def watch(client: AsyncClient) -> object:
         return await anext(batches)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("use", [submit, call, read, watch])
 @pytest.mark.cluster(2)
 async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(

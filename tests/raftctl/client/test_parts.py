@@ -73,6 +73,7 @@ def stored_bytes(cluster: ThreadedCluster) -> int:
     return sum(map(len, (*blobs, *payloads)))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("make", [global_table, bound_method, partial_function, closure])
 def test_equal_parts_of_calls_are_stored_once(
     cluster: ThreadedCluster, client: Client, make: Callable[[], Callable[[int], object]]

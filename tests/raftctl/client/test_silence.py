@@ -12,7 +12,7 @@ from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.transport.streams import Detour
 
 
-@pytest.mark.nightly
+@pytest.mark.ci
 async def test_output_is_followed_on_a_new_connection_after_silence(cluster: ThreadedCluster) -> None:
     """Takes 13 s: gRPC sends a ping after 10 s, and closes the connection if there is no answer for 3 s."""
     node = cluster.nodes["n1"]

@@ -154,7 +154,7 @@ def test_the_first_start_ends_with_the_error_of_a_member(hosts: Path, raftctl: R
     assert "failing exited during its start: the port is in use" in ran.err
 
 
-@pytest.mark.nightly  # it starts two real nodes
+@pytest.mark.ci  # it starts two real nodes
 def test_a_worker_offers_its_whole_host_if_the_members_have_no_slots(
     hosts: Path, raftctl: Raftctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:

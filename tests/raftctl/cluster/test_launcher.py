@@ -40,6 +40,7 @@ def interrupt(line: str, number: int, when: Callable[[], object]) -> str:
         return command.communicate()[1]
 
 
+@pytest.mark.ci
 def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     interrupt("cluster up -n 1", signal.SIGKILL, lambda: directory.running("n1"))
     first = directory.processes()["n1"]
@@ -79,6 +80,7 @@ def test_nothing_is_left_of_a_new_cluster_after_ctrl_c_or_a_timeout(
     assert not directory.exists()
 
 
+@pytest.mark.ci
 def test_nodes_get_new_ports_and_run_although_another_one_fails(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,6 +108,7 @@ def test_nodes_get_new_ports_and_run_although_another_one_fails(
     assert marked_with(MARK_VARIABLE, [directory.mark(directory.require(), "w1")]) == ()
 
 
+@pytest.mark.ci
 def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,7 +139,6 @@ async def test_a_local_cluster_works_where_an_event_loop_runs(directory: Cluster
     assert marked_with("XDG_STATE_HOME", [str(directory.path.parent)]) == ()
 
 
-@pytest.mark.nightly  # it starts nodes six times
 def test_a_killed_rolling_restart_leaves_no_node_drained(
     raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:
@@ -153,7 +155,6 @@ def test_a_killed_rolling_restart_leaves_no_node_drained(
     assert eligibilities() == ["cordoned", "ready"]
 
 
-@pytest.mark.nightly  # it needs three nodes, and waits for timeouts
 def test_a_start_goes_on_without_nodes_that_are_cut_off_silent_or_removed(
     raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:
@@ -180,7 +181,6 @@ def test_a_start_goes_on_without_nodes_that_are_cut_off_silent_or_removed(
     assert directory.running("n1") is not None
 
 
-@pytest.mark.nightly  # it needs three nodes
 def test_a_node_of_an_interrupted_addition_is_started_and_named(
     raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:

@@ -109,6 +109,7 @@ def files(directory: ClusterDirectory) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in directory.path.rglob("*") if path.is_file()}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("way", ["--address", "RAFTCTL_ADDRESS", "-c", "RAFTCTL_CLUSTER", "cluster use"])
 @pytest.mark.parametrize("command", [*REMOTE, *LOCAL, *READS])
 def test_a_command_uses_only_the_chosen_cluster(

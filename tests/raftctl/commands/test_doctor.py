@@ -90,6 +90,7 @@ def test_the_page_has_a_row_for_each_situation() -> None:
     assert set(rows()) == {*Situation, "move"}, "doctor cannot see that somebody wants to move a cluster"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("situation", FAULTS)
 @pytest.mark.cluster(3)
 def test_a_situation_is_named_with_the_words_of_the_page(

@@ -56,6 +56,7 @@ def changed(shell: Shell, line: str) -> str:
     return " ".join(sorted({json.loads(one)["task_id"] for one in lines} - {None}))
 
 
+@pytest.mark.ci
 def test_every_word_works_in_every_command(shell: Shell) -> None:
     for word, meant in MEANINGS.items():
         assert printed(shell, f"task priority {word} 5") == meant.both, word

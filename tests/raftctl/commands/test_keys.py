@@ -314,7 +314,7 @@ def test_a_worker_that_has_the_keys_from_its_file_still_gets_a_new_certificate(
 
 @pytest.mark.cluster(3)
 @pytest.mark.parametrize("steps", [0, 1, 2])
-@pytest.mark.nightly  # tests/e2e/test_join_files.py also has a member that is down
+@pytest.mark.ci  # tests/e2e/test_join_files.py also has a member that is down
 def test_a_renewal_waits_for_a_leader_that_has_stopped(
     cluster: ThreadedCluster, raftctl: Raftctl, steps: int
 ) -> None:
@@ -334,7 +334,7 @@ def test_a_renewal_waits_for_a_leader_that_has_stopped(
 
 
 @pytest.mark.cluster(3)
-@pytest.mark.nightly  # it takes three renewals
+@pytest.mark.ci  # it takes three renewals
 def test_a_new_key_is_replaced_if_the_next_leader_lacks_it_or_a_member_is_removed(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
@@ -395,7 +395,7 @@ def test_running_programs_and_workers_read_their_files_again(
     assert raftctl("n1", "cluster", "update-file", "n1.join").code == ExitCode.USAGE
 
 
-@pytest.mark.nightly  # tests/security/test_certificates.py has the rule
+@pytest.mark.ci  # tests/security/test_certificates.py has the rule
 @pytest.mark.parametrize("from_snapshot", [False, True])
 def test_a_member_that_is_added_later_keeps_its_key_while_it_applies_old_entries(
     cluster: ThreadedCluster, raftctl: Raftctl, from_snapshot: bool

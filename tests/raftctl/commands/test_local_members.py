@@ -58,6 +58,7 @@ def nodes() -> list[str]:
     return names
 
 
+@pytest.mark.ci
 def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(raftctl: Raftctl) -> None:
     with failing("add_member", errors.InvalidChange("no"), has_effect=False):
         assert raftctl("node add").code == ExitCode.REJECTED
@@ -75,6 +76,7 @@ def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(ra
     assert nodes() == ["n1", "n3"]
 
 
+@pytest.mark.ci
 def test_a_replacement_and_a_removal_continue_after_their_answers_were_lost(raftctl: Raftctl) -> None:
     with failing("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=True):
         assert raftctl("node replace leader").err.endswith("try: raftctl node replace n1\n")

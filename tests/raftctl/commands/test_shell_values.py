@@ -107,6 +107,7 @@ ATTACKS = [
 ]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("shell", ["sh", "bash", "zsh"])
 def test_a_value_is_refused_or_does_not_run(shell: str, tmp_path: Path) -> None:
     for line, (v, w) in itertools.product(LINES, ATTACKS):

@@ -184,6 +184,7 @@ def test_ctrl_c_cancels_the_tasks_of_run(cluster: ThreadedCluster) -> None:
     assert {task.state for task in cluster.tasks.values()} == {scheduler_pb2.TASK_STATE_CANCELLED}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "words",
     [

@@ -119,6 +119,7 @@ def busy(nodes: int, executing: int, pending: int, *, lost: int = 0) -> ClusterV
 NEWS = (Text("12:00:00  n3 leads after n1, term 4"), Text("12:00:00  2 of 3 voters are up " + "long " * 20))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("lines", [24, 30, 50])
 @pytest.mark.parametrize("lost", [0, 3])
 @pytest.mark.parametrize(("nodes", "executing"), [(3, 0), (3, 2), (3, 3), (5, 5), (5, 3), (30, 15)])
