@@ -23,7 +23,7 @@ from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.tasks.surroundings import Surroundings
+from raftd.tasks.surroundings import Surroundings, own_places
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
 from tests.tasks.surroundings import decoded
@@ -177,11 +177,18 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
 
 
 def contents(program: Program) -> dict[str, str]:
-    """Return what the program sends, without the modules of this project that other tests have imported."""
+    """Return what the program sends, without the modules from elsewhere that other tests have imported."""
     program.refresh()
     files = msgpack.decode(program.modules()[1], type=dict[bytes, bytes])
-    ours = (b"tests/", b"scripts/")
-    return {os.fsdecode(name): data.decode() for name, data in files.items() if not name.startswith(ours)}
+    ours = {
+        os.fsencode(Path(place).name)
+        for name, module in list(sys.modules.items())
+        for place in own_places(module)
+        if "." not in name and not Path(place).is_relative_to(sys.path[0])
+    }
+    return {
+        os.fsdecode(name): data.decode() for name, data in files.items() if name.split(b"/")[0] not in ours
+    }
 
 
 def test_all_modules_are_sent_as_they_were_at_first(directory: Path) -> None:

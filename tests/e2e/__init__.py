@@ -1,0 +1,1 @@
+"""Tests with real processes: clusters, commands and programs that use the SDK."""
