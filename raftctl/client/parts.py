@@ -11,7 +11,6 @@ object of a method, or among the arguments.
 
 from __future__ import annotations
 
-import hashlib
 import io
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
@@ -19,6 +18,7 @@ from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakValueDictionary
 
 from raftctl.client import pickling
+from raftd.base.digests import digest_of
 from raftd.scheduler.state.file_names import INLINE_BYTES
 
 PART_BYTES = 4 * 1024 * 1024
@@ -115,7 +115,7 @@ def pickle_call(
             room_bytes -= len(data)
             steps.append(data)
             continue
-        digest = hashlib.sha256(data).hexdigest()
+        digest = digest_of(data)
         parts[digest] = _known.setdefault(digest, Part(data))
         steps.append(digest)
     return PickledCall(steps, parts, size_bytes, by_name)

@@ -22,7 +22,7 @@ from raftd.errors import ExitCode
 
 app = Commands("Store files in the cluster, and get them on any machine.")
 
-BlobId = Annotated[str, typer.Argument(metavar="BLOB", help="The name of a blob, or its digest (SHA-256).")]
+BlobId = Annotated[str, typer.Argument(metavar="BLOB", help="The name of a blob, or its digest (BLAKE3).")]
 BlobIds = Annotated[list[str], typer.Argument(metavar="BLOB", help="Names or digests of blobs.")]
 
 

@@ -7,7 +7,6 @@ elect a leader, and the tasks in the backup would be lost.
 
 from __future__ import annotations
 
-import hashlib
 import shutil
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -17,6 +16,7 @@ from pathlib import Path
 
 from raftd.backup import archive
 from raftd.backup.archive import Restoration
+from raftd.base.digests import Hash
 from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import GROUP_BYTES
@@ -107,10 +107,10 @@ def _check_blobs(blobs: _Blobs) -> set[str]:
     digests: set[str] = set()
     for digest, size_bytes, pieces in blobs:
         check_size(size_bytes, DEFAULT_MAX_BLOB_BYTES)
-        hashed = hashlib.sha256()
+        hashed = Hash()
         for piece in pieces:
             hashed.update(piece)
-        check_content(BlobRef(hashed.hexdigest(), size_bytes), digest, size_bytes)
+        check_content(BlobRef(hashed.digest(), size_bytes), digest, size_bytes)
         digests.add(digest)
     return digests
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import hashlib
 import os
 import shutil
 import sys
@@ -27,11 +26,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from io import FileIO, RawIOBase
+from io import FileIO
 from pathlib import Path
-from typing import Self
+from typing import BinaryIO, Self
 
 from raftd.base.descriptors import is_exhausted
+from raftd.base.digests import Hash, digest_of_file
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
     FRAME_BYTES,
@@ -146,7 +146,7 @@ class Upload:
         self._limit_bytes = limit_bytes
         self._expected_digest = digest
         self._expected_bytes = size_bytes
-        self._hash = hashlib.sha256()
+        self._hash = Hash()
         self._fd: int | None = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         self._lock = threading.Lock()
         self.received_bytes = 0
@@ -180,7 +180,7 @@ class Upload:
         with self._lock:
             if self._fd is None:
                 raise ValueError("the upload has ended")
-            ref = BlobRef(self._hash.hexdigest(), self.received_bytes)
+            ref = BlobRef(self._hash.digest(), self.received_bytes)
             check_content(ref, self._expected_digest, self._expected_bytes)
             try:
                 self._sync(self._fd)
@@ -215,12 +215,12 @@ class Download:
         BlobCorrupt: the bytes have another digest, or cannot be read.
     """
 
-    def __init__(self, file: RawIOBase, digest: str, damaged: Callable[[str, int], None]) -> None:
+    def __init__(self, file: BinaryIO, digest: str, damaged: Callable[[str, int], None]) -> None:
         self._file = file
         self._digest = digest
         self._damaged = damaged
         self._lock = threading.Lock()
-        self._hash = hashlib.sha256()
+        self._hash = Hash()
         self._next = b""
         try:
             self._verify()
@@ -234,7 +234,7 @@ class Download:
 
     def _verify(self) -> None:
         try:
-            found = hashlib.file_digest(self._file, "sha256").hexdigest()
+            found = digest_of_file(self._file)
             self._file.seek(0)
             self._next = self._file.read(FRAME_BYTES) or b""
         except OSError as error:
@@ -260,7 +260,7 @@ class Download:
                 raise self._corrupt() from error
             # Return the last frame only after the whole file was verified again.
             if not self._next:
-                if self._hash.hexdigest() != self._digest:
+                if self._hash.digest() != self._digest:
                     raise self._corrupt()
                 self._file.close()
             return frame

@@ -18,7 +18,6 @@ These functions block; see ``local`` for coroutines. docs/internals/decisions/st
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import re
 import struct
@@ -29,6 +28,7 @@ from zlib import crc32
 
 from msgspec import Struct
 
+from raftd.base.digests import digest_of
 from raftd.base.filesystem import File, FileSystem
 from raftd.blobs.disk import FREE_SPACE, storage_error, write_error
 from raftd.blobs.ref import FRAME_BYTES
@@ -182,7 +182,7 @@ class Packs:
                     data = file.pread(place.size_bytes, place.offset)
                 except OSError:
                     data = b""  # an unreadable sector is damage, too
-                if len(data) == place.size_bytes and hashlib.sha256(data).digest() == key:
+                if len(data) == place.size_bytes and digest_of(data) == key.hex():
                     found[key.hex()] = data
                 else:
                     self._lose(key, place)
@@ -413,7 +413,7 @@ def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, Place]]:
             is_header
             and size_bytes <= SMALL_BYTES
             and end <= len(raw)
-            and hashlib.sha256(view[start:end]).digest() == digest
+            and digest_of(view[start:end]) == digest.hex()
         ):
             yield digest, Place(number, start, size_bytes)
             at = raw.find(_MAGIC, end)

@@ -5,10 +5,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterator
 
+from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, InvalidArguments, InvalidRequest, PayloadTooLarge, Unavailable
 from raftd.scheduler.state.model import BlobRef
 
@@ -21,11 +21,11 @@ _DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
 class BadDigest(InvalidArguments):
-    """The text is not a SHA-256 as 64 lower-case hex digits."""
+    """The text is not a BLAKE3 as 64 lower-case hex digits."""
 
     def __init__(self, digest: str) -> None:
         super().__init__(
-            f"{digest[:80]!r} is not a blob digest", try_="give the SHA-256 as 64 lower-case hex digits"
+            f"{digest[:80]!r} is not a blob digest", try_="give the BLAKE3 as 64 lower-case hex digits"
         )
 
 
@@ -115,7 +115,7 @@ def check_blob_name(name: str) -> str:
 
 def ref_of(data: bytes) -> BlobRef:
     """Return the reference to these bytes."""
-    return BlobRef(hashlib.sha256(data).hexdigest(), len(data))
+    return BlobRef(digest_of(data), len(data))
 
 
 def frames_of(data: bytes) -> Iterator[bytes]:

@@ -112,7 +112,7 @@ class BlobStore(Protocol):
     async def fetch(self, digest: str) -> Path:
         """Return a local file with the content of a blob. If this node does not have the blob, copy it from a peer.
 
-        The digest is the blob's SHA-256 (64 lower-case hex digits).
+        The digest is the blob's BLAKE3 (64 lower-case hex digits).
 
         Raises:
             RaftdError: no node that can be reached has it.

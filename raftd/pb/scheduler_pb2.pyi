@@ -205,7 +205,7 @@ class BlobRef(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     EXECUTABLE_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
-    """sha256, 64 lower-case hex digits"""
+    """BLAKE3, 64 lower-case hex digits"""
     size_bytes: _builtins.int
     executable: _builtins.bool
     """only for a file that a task has returned: whether it is a program"""

@@ -80,7 +80,7 @@ class Blobs:
     def get(self, digest: str, /) -> Path:
         """Return a local file with the content of a blob. Do not change the file.
 
-        The digest is the blob's SHA-256 (64 lower-case hex digits).
+        The digest is the blob's BLAKE3 (64 lower-case hex digits).
 
         Raises:
             BlobUnavailable: no node that has the blob can be reached now.

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from raftd.base.digests import digest_of
 from raftd.tasks.context import TaskCancelled, TaskContext, set_current_context
 from raftd.tasks.kind import Result, TaskKind
 
@@ -107,7 +107,7 @@ class LocalSlot:
     def store_blob(self, source: bytes | Path) -> str:
         """Store a blob and return its digest."""
         data = source if isinstance(source, bytes) else source.read_bytes()
-        digest = hashlib.sha256(data).hexdigest()
+        digest = digest_of(data)
         (self._directory / f"{digest}.blob").write_bytes(data)
         return digest
 

@@ -21,7 +21,7 @@ from raftd.errors import InvalidArguments, PayloadTooLarge
 
 def test_a_digest_is_64_lower_case_hex_digits() -> None:
     ref = ref_of(b"abc")
-    assert ref.digest.startswith("ba7816bf")
+    assert ref.digest.startswith("6437b3ac")
     assert ref.size_bytes == 3
     assert check_digest(ref.digest) == ref.digest
 

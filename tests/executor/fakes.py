@@ -14,6 +14,7 @@ from typing import Any, Self
 from msgspec import structs
 
 from raftd.base.config import SETTINGS, Config
+from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
 from raftd.executor.executor import Executor
 from raftd.executor.executor_config import ExecutorConfig
@@ -211,7 +212,7 @@ class FakeStore:
 
     def add(self, data: bytes) -> str:
         """Keep a blob that a client has stored, and return its digest."""
-        digest = hashlib.sha256(data).hexdigest()
+        digest = digest_of(data)
         self.kept[digest] = data
         return digest
 

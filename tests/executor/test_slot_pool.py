@@ -1,7 +1,6 @@
 """Attempts on real slot processes, with a fake leader."""
 
 import asyncio
-import hashlib
 import os
 import select
 import signal
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, LogsGone, QueueFull, StorageError, Unavailable
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
@@ -456,7 +456,7 @@ async def test_task_can_store_blobs(tmp_path: Path, source: str) -> None:
         assert rig.store.kept[end.result.decode()] == wanted
         assert rig.store.puts == 3
         end = await rig.run(assignment(2, "test-puts-isolated", source))
-        assert end.result == wanted + b" " + hashlib.sha256(wanted).hexdigest().encode()
+        assert end.result == wanted + b" " + digest_of(wanted).encode()
         assert not list((tmp_path / "work").rglob("*.blob"))
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
@@ -18,6 +17,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftctl.client.async_client import AsyncClient
+from raftd.base.digests import digest_of
 from raftd.base.formats import FORMAT
 from raftd.errors import RaftdError
 from raftd.pb import admin_pb2, blobs_pb2
@@ -232,7 +232,7 @@ def test_a_result_has_its_real_size_and_its_real_holders(liar: Liar) -> None:
 
 def test_a_worker_records_only_real_copies_for_its_own_attempts(liar: Liar) -> None:
     own = int(liar.start()["task_id"][1:])
-    copied = pb.BlobRef(digest=hashlib.sha256(b"copied").hexdigest(), size_bytes=6)
+    copied = pb.BlobRef(digest=digest_of(b"copied"), size_bytes=6)
     liar.call("Blobs/PutCopies", blobs_pb2.Copies(copies=[blobs_pb2.Copy(blob=copied, data=b"copied")]))
     for blob, holders, task_id, reason in (
         (NOWHERE, ["n1"], own, "n1 does not have"),

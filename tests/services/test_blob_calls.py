@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ import grpc
 import pytest
 
 from raftd import errors
+from raftd.base.digests import digest_of
 from raftd.blobs.cluster import Blobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.ref import FRAME_BYTES
@@ -38,7 +38,7 @@ from tests.support import eventually
 
 Code = grpc.StatusCode
 DATA = bytes(range(256)) * 2_500  # needs three messages
-DIGEST = hashlib.sha256(DATA).hexdigest()
+DIGEST = digest_of(DATA)
 NAMES = ("n1", "n2", "n3")
 
 
@@ -210,7 +210,7 @@ async def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
     file.write_bytes(data)
     async with three(tmp_path) as nodes:
         ref = await nodes[asked].cluster.put_file(file, 1)
-        assert (ref.digest, ref.size_bytes) == (hashlib.sha256(data).hexdigest(), len(data))
+        assert (ref.digest, ref.size_bytes) == (digest_of(data), len(data))
         holders = nodes[0].log.committed[ref.digest].holders
         assert len(holders) == 2
         for node in nodes:
@@ -250,7 +250,7 @@ async def test_any_node_returns_a_blob(tmp_path: Path) -> None:
 async def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) -> None:
     async with three(tmp_path) as (n1, _, n3):
         data = b"x" * size
-        answer = await put(n1, requests(data, digest=hashlib.sha256(data).hexdigest(), replicas=1))
+        answer = await put(n1, requests(data, digest=digest_of(data), replicas=1))
         assert (answer.blob.size_bytes, list(answer.holders)) == (size, ["n1"])
         announced, data, _ = await get(n3, answer.blob.digest)
         assert (announced, len(data)) == (size, size)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -14,6 +13,7 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
+from raftd.base.digests import digest_of
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state import commands
@@ -263,7 +263,7 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
         cluster.end("t2", pb.TASK_STATE_FAILED, inline=SECRET.encode(), reason=SECRET, exit_status=3)
         cluster.start("t3")
         cluster.submit(owner="bob")
-        secrets = [SECRET, digest, *(hashlib.sha256(data).hexdigest() for data in (b"result", b"file"))]
+        secrets = [SECRET, digest, *(digest_of(data) for data in (b"result", b"file"))]
 
         for who in ("anna", "vera", "olga"):
             text = str(await everything_about(connect(who), cluster.index))

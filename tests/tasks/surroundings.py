@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
+from raftd.base.digests import digest_of
 from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings, read
 
@@ -14,8 +14,6 @@ def decoded(variable: str, blob: bytes) -> Surroundings:
     """Decrypt what a client has sent for a task, as a slot does it."""
     with NamedTemporaryFile() as file:
         Path(file.name).write_bytes(blob)
-        found = read(
-            {SURROUNDINGS_VARIABLE: variable}, hashlib.sha256(blob).hexdigest(), lambda _: Path(file.name)
-        )
+        found = read({SURROUNDINGS_VARIABLE: variable}, digest_of(blob), lambda _: Path(file.name))
     assert found is not None
     return found

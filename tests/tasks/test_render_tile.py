@@ -13,6 +13,7 @@ import pytest
 
 from raftctl.commands.render.picture import assemble, read_tile, read_tiles
 from raftctl.commands.render.scenes import make_bundle
+from raftd.base.digests import digest_of
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.tasks.render import bundle, tile
 from raftd.tasks.render.__main__ import main as reference_main
@@ -141,7 +142,7 @@ class FakeBlobs:
     asked: list[str] = field(default_factory=list)
 
     def put(self, data: bytes) -> str:
-        digest = hashlib.sha256(data).hexdigest()
+        digest = digest_of(data)
         (self.directory / digest).write_bytes(data)
         return digest
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import io
 import re
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from raftctl.client import errors
 from raftctl.client.blobs.transfer import FRAME_BYTES, STORED_BYTES_PER_S, Transfers
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.sender import Sender
+from raftd.base.digests import digest_of, digest_of_file
 from raftd.base.replacing import remove_abandoned, replacing
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
@@ -40,7 +40,7 @@ class BlobStore:
         """Return the bytes of a blob, checked against its digest.
 
         Args:
-            digest: the SHA-256 of the bytes, in hex.
+            digest: the BLAKE3 of the bytes, in hex.
             timeout_s: fail after this many seconds without any progress.
             size_bytes: the size of the blob, if you know it. This call then waits longer for the first byte of a large
                 blob, because a node reads the whole blob before it sends anything.
@@ -92,7 +92,7 @@ class BlobStore:
             data: the bytes.
             replicas: on how many nodes; 0 means a majority of the voters.
         """
-        ref = BlobRef(hashlib.sha256(data).hexdigest(), len(data))
+        ref = BlobRef(digest_of(data), len(data))
         await self._put(ref, io.BytesIO(data), replicas)
         return ref
 
@@ -113,7 +113,7 @@ class BlobStore:
         """
         check_special(Path(path))
         with await asyncio.to_thread(Path(path).open, "rb") as file:
-            digest = (await asyncio.to_thread(hashlib.file_digest, file, "sha256")).hexdigest()
+            digest = await asyncio.to_thread(digest_of_file, file)
             ref = BlobRef(digest, file.tell())
             await self._put(ref, file, replicas)
         if name:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 from collections.abc import AsyncGenerator, Callable
 from math import inf
 from typing import BinaryIO
@@ -19,6 +18,7 @@ from raftctl.client import errors
 from raftctl.client.models import BlobRef
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
+from raftd.base.digests import Hash
 from raftd.pb import blobs_pb2 as pb
 
 FRAME_BYTES = 256 * 1024
@@ -48,7 +48,7 @@ class Transfers:
         """Write a blob to a file, from any node that has it.
 
         Args:
-            digest: the SHA-256 of the bytes, in hex.
+            digest: the BLAKE3 of the bytes, in hex.
             file: an empty file. It must be seekable: if a node is lost, the file is written again from the beginning.
             timeout_s: fail after this many seconds without progress.
             size_bytes: the size, if it is known. Nodes read the whole blob before they send the first byte, so a large
@@ -100,7 +100,7 @@ class Transfers:
         """Replace the contents of the file by what a node sends. Return the digest; nothing if it is too much."""
         file.seek(0)
         file.truncate()
-        hashed = hashlib.sha256()
+        hashed = Hash()
         async with contextlib.aclosing(frames):
             async for frame in frames:
                 file.write(frame.data)
@@ -109,7 +109,7 @@ class Transfers:
                 hashed.update(frame.data)
                 self._on_moved()
                 tries.progress(file.tell())
-        return hashed.hexdigest()
+        return hashed.digest()
 
     async def put(self, ref: BlobRef, file: BinaryIO, replicas: int, timeout_s: float) -> None:
         """Store a file; return when it is durable on `replicas` nodes (0: a majority of the voters).

@@ -9,12 +9,12 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
-from hashlib import sha256
 from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES
 from pathlib import Path
 from types import ModuleType
 
 from raftctl.client.errors import InvalidRequest
+from raftd.base.digests import digest_of
 from raftd.tasks.files import each_file_below
 from raftd.tasks.surroundings import (
     OF_PROJECT,
@@ -106,7 +106,7 @@ class Program:
             if str(path) in self._contents
         }
         data = encode_modules(found) if found else b""
-        self._sent = (self._version, sha256(data).hexdigest() if data else "", data)
+        self._sent = (self._version, digest_of(data) if data else "", data)
         return self._sent[1:]
 
     def _read(self, file: str, module: ModuleType | None = None) -> bytes:

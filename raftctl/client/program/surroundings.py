@@ -14,7 +14,6 @@ import os
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +27,7 @@ from raftctl.client.models import Submission
 from raftctl.client.program.main_program import MAIN, ExecutorSetup
 from raftctl.client.program.modules import PROGRAM
 from raftctl.client.program.process_limits import process_limits
+from raftd.base.digests import digest_of
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.files import KEPT, inputs_of
@@ -392,7 +392,7 @@ class ProgramSurroundings:
         if self._options.kind != "python" and found == Surroundings(with_node_env=True):
             return SentSurroundings()  # there is nothing to send
         key, blob = encrypt(found)
-        files = {SURROUNDINGS: sha256(blob).hexdigest()}
+        files = {SURROUNDINGS: digest_of(blob)}
         blobs = {files[SURROUNDINGS]: blob}
         if modules:
             files[f"blob:{found.modules}"] = found.modules

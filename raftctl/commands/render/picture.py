@@ -174,7 +174,7 @@ class FrameOptions:
         samples: camera rays per pixel.
         tiles: columns and rows of tiles.
         seed: for the scene and the noise.
-        scene: ``spheres``, or ``blob:<sha256>`` of a bundle in the blob store.
+        scene: ``spheres``, or ``blob:DIGEST`` of a bundle in the blob store.
     """
 
     width: int | None = None

@@ -50,7 +50,7 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> 
         parameters: values that replace the ``<default>`` values in `scene`.
 
     Returns:
-        The zip. Its SHA-256 is the digest to submit as ``--scene blob:<sha256>``.
+        The zip. Its BLAKE3 is the digest to submit as ``--scene blob:DIGEST``.
 
     Raises:
         BundleError: the XML is not valid, a file is missing, the name of a file contains a parameter (``$name``), or

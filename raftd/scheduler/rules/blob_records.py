@@ -27,7 +27,7 @@ _DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
 def is_valid_digest(digest: str) -> bool:
-    """Return whether this is a SHA-256 digest as the blob store writes it: 64 lower-case hex digits."""
+    """Return whether this is a BLAKE3 digest as the blob store writes it: 64 lower-case hex digits."""
     return _DIGEST.fullmatch(digest) is not None
 
 

@@ -217,7 +217,7 @@ class BlobRef(Record):
     """A reference to a blob by its content.
 
     Attributes:
-        digest: SHA-256, as 64 lower-case hex digits.
+        digest: BLAKE3, as 64 lower-case hex digits.
         executable: only for a file that a task has returned: whether it is a program.
     """
 

@@ -7,12 +7,12 @@ in the same format as the tasks' results. It uses no cluster, so a picture from 
 
 from __future__ import annotations
 
-import hashlib
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from raftd.base.digests import digest_of_file
 from raftd.errors import InvalidArguments, InvalidRequest, RaftdError
 from raftd.tasks.render import bundle
 from raftd.tasks.render.frame import FrameSpec, TileRequest, parse_frame_args
@@ -33,7 +33,7 @@ def render_frame(frame: FrameSpec, bundle_file: Path | None = None) -> Iterator[
     with tempfile.TemporaryDirectory(prefix="raftd-reference-") as scratch:
 
         def unpack(digest: str) -> Path:
-            if bundle_file is None or _sha256(bundle_file) != digest:
+            if bundle_file is None or _digest(bundle_file) != digest:
                 raise InvalidRequest(f"scene blob:{digest} needs its bundle: give the file with --bundle")
             return bundle.unpack(bundle_file, Path(scratch) / "scene")
 
@@ -46,7 +46,7 @@ def main(argv: Sequence[str]) -> int:
     try:
         out, bundle_file, rest = _own_options(argv)
         if bundle_file is not None:
-            rest = [*rest, "--scene", f"blob:{_sha256(bundle_file)}"]
+            rest = [*rest, "--scene", f"blob:{_digest(bundle_file)}"]
         frame = parse_frame_args(rest)
         with out.open("wb") as sink:
             for tile in render_frame(frame, bundle_file):
@@ -74,9 +74,9 @@ def _own_options(argv: Sequence[str]) -> tuple[Path, Path | None, list[str]]:
     return found["--out"], found.get("--bundle"), rest
 
 
-def _sha256(path: Path) -> str:
+def _digest(path: Path) -> str:
     with path.open("rb") as source:
-        return hashlib.file_digest(source, "sha256").hexdigest()
+        return digest_of_file(source)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ module imports little.
 
 The arguments have the form of a command line::
 
-    N [--width W] [--height H] [--samples S] [--tiles 8x8] [--seed K] [--scene spheres|blob:<sha256>]
+    N [--width W] [--height H] [--samples S] [--tiles 8x8] [--seed K] [--scene spheres|blob:DIGEST]
 
 Tiles are numbered row by row from 0. Column ``c`` begins at pixel ``c * width // tiles_x``, and rows work the same way.
 So the sizes of tiles differ by at most one pixel in each direction, and every pixel is in exactly one tile.
@@ -58,7 +58,7 @@ class FrameSpec:
         tiles_x, tiles_y: columns and rows of tiles; at most the number of pixels.
         samples: camera rays per pixel.
         seed: determines the random spheres and the noise of every tile.
-        scene: ``spheres``, or ``blob:<sha256>`` of a scene bundle.
+        scene: ``spheres``, or ``blob:DIGEST`` of a scene bundle.
 
     Raises:
         InvalidArguments: a value is out of range.
@@ -81,7 +81,7 @@ class FrameSpec:
         if self.scene != SPHERES and not _BLOB.fullmatch(self.scene):
             raise InvalidArguments(
                 f"scene {_shown(self.scene)} is unknown",
-                try_=f"use {SPHERES}, or blob:DIGEST with the SHA-256 of a scene bundle (64 lower-case hex digits)",
+                try_=f"use {SPHERES}, or blob:DIGEST with the digest of a scene bundle (64 lower-case hex digits)",
             )
 
     @property
@@ -91,7 +91,7 @@ class FrameSpec:
 
     @property
     def scene_digest(self) -> str | None:
-        """The SHA-256 of the scene bundle in the blob store; None for the built-in scene."""
+        """The digest of the scene bundle in the blob store; None for the built-in scene."""
         match = _BLOB.fullmatch(self.scene)
         return match.group(1) if match else None
 

@@ -55,7 +55,7 @@ SCENES_KEPT: Final = 2
 """How many scenes a slot keeps in memory. It usually renders tiles of one frame, and sometimes of two in turn."""
 
 UnpackBundle = Callable[[str], Path]
-"""Unpacks the bundle with this SHA-256 into a new directory and returns the directory."""
+"""Unpacks the bundle with this BLAKE3 into a new directory and returns the directory."""
 
 VARIANT: Final = "scalar_rgb"
 BLOCK_SIZE_PIXELS: Final = 16
@@ -82,7 +82,7 @@ class RenderContext(Protocol):
     """The part of a task's context that rendering uses."""
 
     def input(self, digest: str, /) -> Path:
-        """Return a local file with the content of a blob. The digest is the blob's SHA-256 (64 hex digits)."""
+        """Return a local file with the content of a blob. The digest is the blob's BLAKE3 (64 hex digits)."""
         ...
 
     @property
