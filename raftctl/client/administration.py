@@ -81,33 +81,57 @@ class Administration:
         )
         return (await self._sender.call_once(lambda s: s.admin.AddMember, request, timeout_s)).index
 
-    async def promote_member(self, name: str, *, timeout_s: float | None = None) -> int:
+    async def promote_member(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
         """Make a learner a voter as soon as it has caught up. Return the index of this change in the log.
+
+        Args:
+            name: the learner.
+            force: as for `remove_member`, for the member that the learner replaces.
 
         Raises:
             DeadlinePassed: the learner did not catch up in time.
             RaftdError: the errors of `add_member`.
         """
-        request = admin.PromoteMemberRequest(name=name)
+        request = admin.PromoteMemberRequest(name=name, force=force)
         return (await self._sender.call_once(lambda s: s.admin.PromoteMember, request, timeout_s)).index
 
     async def remove_member(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
         """Remove a member. Return the index of this change in the log.
 
-        Blobs that only this member has are copied to other nodes first. No node can ever join the cluster with the
+        The other voters first verify or fetch copies of all its blobs. No node can ever join the cluster with the
         data directory of a removed member.
 
         Args:
             name: the member.
-            force: remove the member even if some blobs are only on it. These blobs are lost.
-            timeout_s: includes the time for copying.
+            force: remove the member without this check. Blobs that only it has are lost.
+            timeout_s: includes the time for copying; `check_departure` has no such limit.
 
         Raises:
-            InvalidChange: some blobs are only on this member, and cannot be copied.
+            InvalidChange: some of its blobs would have too few copies.
             RaftdError: the errors of `add_member`.
         """
         request = admin.RemoveMemberRequest(name=name, force=force)
         return (await self._sender.call_once(lambda s: s.admin.RemoveMember, request, timeout_s)).index
+
+    async def check_departure(self, name: str, successor: str = "") -> tuple[bool, int]:
+        """Let the other voters verify or fetch the blobs of a member that will leave, or that has left.
+
+        This returns after a second at most. Repeat it until the check is done. Delete the data directory of a removed
+        member only if no blob lacks copies then.
+
+        Args:
+            name: the member.
+            successor: the node that replaces it, if any.
+
+        Returns:
+            Whether the check is done, and how many blobs of the member lack verified copies elsewhere.
+
+        Raises:
+            InvalidChange: it is still a member, and some of its blobs would have too few copies without it.
+        """
+        request = admin.CheckDepartureRequest(name=name, successor=successor)
+        answer = await self._sender.call(lambda s: s.admin.CheckDeparture, request, None)
+        return answer.is_done, answer.lacking_count
 
     async def transfer_leadership(self, target: str = "", *, timeout_s: float | None = None) -> n.Leadership:
         """Make another voter the leader; return when it leads.

@@ -16,11 +16,20 @@ class Wait:
     Args:
         timeout_s: how long all waits may take together, from now on, in seconds.
         progress: is called with what is still missing, before each pause.
+        is_default: the user has not chosen this limit, so `restart` may move it.
     """
 
-    def __init__(self, timeout_s: float, progress: Callable[[str], None] = lambda _: None) -> None:
+    def __init__(
+        self, timeout_s: float, progress: Callable[[str], None] = lambda _: None, *, is_default: bool = False
+    ) -> None:
         self._deadline_s = time.monotonic() + timeout_s
+        self._default_s = timeout_s if is_default else None
         self.progress = progress
+
+    def restart(self) -> None:
+        """Count a default limit from now on. Call this during work that may take any time, such as copying blobs."""
+        if self._default_s is not None:
+            self._deadline_s = time.monotonic() + self._default_s
 
     @property
     def left_s(self) -> float:

@@ -78,6 +78,7 @@ class BlockingAdministration(_Blocking[Administration]):
     add_member = _waiting(Administration.add_member)
     promote_member = _waiting(Administration.promote_member)
     remove_member = _waiting(Administration.remove_member)
+    check_departure = _waiting(Administration.check_departure)
     transfer_leadership = _waiting(Administration.transfer_leadership)
     why_no_leader = _waiting(Administration.why_no_leader)
     node_info = _waiting(Administration.node_info)

@@ -116,6 +116,7 @@ async def add_member(
     *,
     learner: bool = False,
     old: str = "",
+    force: bool = False,
     is_own: bool = False,
 ) -> Added:
     """Wait until a new node answers, add it to the cluster, and wait until it has its role and can run tasks.
@@ -123,6 +124,7 @@ async def add_member(
     Args:
         learner: whether the node stays a learner.
         old: a member to remove when the new node becomes a voter. It may be stopped afterwards.
+        force: remove `old` even if its blobs have too few verified copies elsewhere.
         is_own: the caller has created the node for this change. So if it is a member, an earlier call has added it.
 
     Raises:
@@ -147,7 +149,10 @@ async def add_member(
         except errors.RaftdError as error:
             raise NotAdded(error.message, error.try_, error.exit_code) from error
 
+    goal = 0  # when the new node has applied this entry, it knows the members, and can fetch blobs from them
+
     async def lacks(members: Membership) -> str:
+        nonlocal goal
         # This also tells the client the new address. It needs that if the new node replaces the only member.
         infos, _ = await client.admin.ask_all_nodes()
         if members.member(name) is None:
@@ -155,15 +160,31 @@ async def add_member(
         if (info := infos.get(name)) is None:
             return f"{name} does not answer"
         if not learner and (reason := why_no_vote(members, name)):
-            return describe_catching_up(leading(infos.values()), name) or reason
+            leader, new = leading(infos.values()), members.member(name)
+            if new and new.replaces and leader and info.last_applied >= (goal := goal or leader.last_applied):
+                return await _prepare_replacement(client, wait, new.replaces, name, force=force) or reason
+            return describe_catching_up(leader, name) or reason
         if info.last_applied < (index or 0):
             return f"{name} has applied {info.last_applied} of {index} log entries"
         return "" if info.slots_ready else f"{name} is still starting slots"
 
     members = await _until_members(client, wait, lacks)
     if members.member(old) is not None:  # it was the only voter, so no other one could have its blobs
-        return Added(store_id, index, await remove_member(client, wait, old))
+        return Added(store_id, index, await remove_member(client, wait, old, force=force))
     return Added(store_id, index, await _until_removed(client, wait, old) if old else members)
+
+
+async def _prepare_replacement(client: AsyncClient, wait: Wait, old: str, new: str, *, force: bool) -> str:
+    """Return what the leader does before it replaces a member by a learner. Raise its refusal, or override it."""
+    try:
+        if not force:
+            return (await _check_blobs(client, wait, old, new))[0]
+        await client.admin.promote_member(new, force=True, timeout_s=wait.left_s)
+    except errors.InvalidChange as error:
+        if (known := (await client.admin.members()).member(new)) is None or not known.voter:
+            problem = f"{error.message}. {new} stays a learner, and replaces {old} as soon as that is safe"
+            raise CliError(problem, error.try_, error.exit_code) from error
+    return ""
 
 
 async def _until_answers(client: AsyncClient, wait: Wait, name: str, address: str) -> NodeInfo:
@@ -253,12 +274,39 @@ async def remove_member(
         if members.leads and not force:  # without a leader, the request fails and says why
             infos, _ = await client.admin.ask_all_nodes(timeout_s=SLOW_ANSWER_S)
             check_quorum_without(name, members, infos, wake)
+            await count_lacking_blobs(client, wait, name)
         wait.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # the request of an interrupted command has removed it just now
             await client.admin.remove_member(name, force=force, timeout_s=wait.left_s)
     elif not members.leads and not force:
         raise CliError("there is no leader", f"raftctl node remove {name} --force", ExitCode.UNAVAILABLE)
     return await _until_removed(client, wait, name, force=force)
+
+
+async def count_lacking_blobs(client: AsyncClient, wait: Wait, name: str, successor: str = "") -> int:
+    """Wait until the other voters have verified or fetched the blobs of a node. Return how many still lack copies.
+
+    Raises:
+        InvalidChange: it is still a member, and must not be removed.
+    """
+    count = 0
+
+    async def lacks() -> str:
+        nonlocal count
+        missing, count = await _check_blobs(client, wait, name, successor)
+        return missing
+
+    await wait.until(lacks)
+    return count
+
+
+async def _check_blobs(client: AsyncClient, wait: Wait, name: str, successor: str) -> tuple[str, int]:
+    """Return what the check still does (empty if it is done), and how many blobs lack copies."""
+    is_done, count = await client.admin.check_departure(name, successor)
+    if is_done:
+        return "", count
+    wait.restart()  # the leader ends the check if the transfers make no progress
+    return f"verifying and copying the blobs of {name}" + f": {count} left" * bool(count), count
 
 
 def check_quorum_without(

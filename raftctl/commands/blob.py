@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile, gettempdir
 from typing import Annotated
@@ -15,6 +16,7 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.commands import Commands
 from raftctl.cli.input_files import pieces
 from raftctl.cli.options import Invocation
+from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError, naming_file
@@ -37,12 +39,6 @@ async def put(
             "--name", metavar="NAME", help="A name for the blob. It cannot be reused for other content."
         ),
     ] = "",
-    replicas: Annotated[
-        int,
-        typer.Option(
-            "--replicas", metavar="N", min=0, help="Store N copies; 0 means on a majority of the nodes."
-        ),
-    ] = 0,
 ) -> None:
     """Store a file and print its digest.
 
@@ -58,9 +54,9 @@ async def put(
         with naming_file(Path(gettempdir())), NamedTemporaryFile(prefix="raftctl-") as kept:
             kept.writelines(pieces(sys.stdin.buffer))
             kept.flush()
-            ref = await client.blob_put_file(kept.name, name=name, replicas=replicas)
+            ref = await client.blob_put_file(kept.name, name=name)
     else:
-        ref = await client.blob_put_file(file, name=name, replicas=replicas)
+        ref = await client.blob_put_file(file, name=name)
     _print_ref(asked, ref)
 
 
@@ -152,7 +148,8 @@ async def name(
 async def remove(asked: Invocation, client: AsyncClient, blobs: BlobIds) -> None:
     """Remove names of blobs, or delete unused blobs.
 
-    A blob whose name is removed is deleted later, when no task refers to it any more.
+    A blob whose name is removed is deleted, too, unless a task or another name needs it. The space of a large blob is
+    free within 40 seconds.
 
     Examples:
       raftctl blob remove data
@@ -171,8 +168,8 @@ async def verify(
 ) -> None:
     """Read all copies of blobs and compare them with their digests.
 
-    Damaged copies are replaced by good ones. Exits with code 7 if one was damaged. Nodes also do this by themselves, a
-    few blobs at a time.
+    Damaged copies are replaced by good ones. Exits with code 7 if one was damaged, or could not be verified. Nodes also
+    do this by themselves, a few blobs at a time.
 
     Examples:
       raftctl blob verify data
@@ -181,7 +178,19 @@ async def verify(
     if bool(blobs) == every:
         raise UsageError("give either the names or digests of blobs, or --all", "raftctl blob verify --all")
     wanted = blobs or [one.blob.digest for one in await client.blobs()]
-    found = {blob: await client.blob_verify(blob) for blob in wanted}
+    if not every:
+        for blob in wanted:
+            await client.blob_stat(blob)  # an unknown name is the user's mistake, and not damage
+    found: dict[str, dict[str, bool]] = {}
+    failed: list[str] = []
+    for blob in wanted:
+        try:
+            found[blob] = await client.blob_verify(blob)
+        except (errors.BlobNotFound, errors.Unavailable) as error:
+            with suppress(errors.BlobNotFound):  # it was deleted in the meantime
+                await client.blob_stat(blob)  # without a leader, this ends the command
+                output.say(asked, f"{printable(blob)}: {error.message}")
+                failed.append(blob)
     damaged = {blob: [node for node, intact in nodes.items() if not intact] for blob, nodes in found.items()}
     lines = [
         f"{printable(blob)}: damaged copy replaced on {', '.join(nodes)}"
@@ -189,8 +198,10 @@ async def verify(
         if nodes
     ]
     summary = f"{count_of(len(found), 'blob')} verified, {len(lines)} with damaged copies"
-    output.emit(asked, found, [blob for blob in found if damaged[blob]], lambda: "\n".join([*lines, summary]))
-    if lines:
+    summary += f"; {len(failed)} lost or not verified" * bool(failed)
+    names = [blob for blob in found if damaged[blob]] + failed
+    output.emit(asked, {**found, **dict.fromkeys(failed)}, names, lambda: "\n".join([*lines, summary]))
+    if names:
         raise typer.Exit(ExitCode.DEGRADED)
 
 

@@ -14,6 +14,7 @@ from raftd.backup.make import Backups
 from raftd.base.config import Config, parse_member
 from raftd.blobs.cluster import Blobs
 from raftd.leader.blob_upkeep import Upkeep
+from raftd.leader.departures import Departures
 from raftd.leader.leadership import Leadership
 from raftd.leader.member_changes import MemberChanges
 from raftd.monitoring.measurements import Measurements
@@ -94,7 +95,7 @@ class MemberServer:
         self._raft_events = RaftEvents(self._name_of, is_first_start=directory.incarnation == 1)
         self._storage = StorageThread(directory.log, self._on_durable, fatal, on_full=self._on_full)
         member = self._make_member()
-        self._upkeep = Upkeep(member)
+        self._departures = Departures(member)
         self._own_membership = OwnMembership(member, directory, self._network.set_members)
         self._measured = Measurements(member)
         self.member: ServingMember = self._add_duties(member)
@@ -129,7 +130,9 @@ class MemberServer:
             applier=applier,
             members=members,
             calls=calls,
-            blobs=Blobs(parts.local.name, parts.blobs, peer_blobs, blob_directory, self._enter_blob),
+            blobs=Blobs(
+                parts.local.name, parts.blobs, peer_blobs, blob_directory, self._enter_blob, self._drop_copies
+            ),
             clock=clock,
             cluster_clock=cluster_clock,
         )
@@ -151,7 +154,7 @@ class MemberServer:
             network=self._network,
             forwarder=Forwarder(member.node, member.members, parts.caller),
             leadership=Leadership(member),
-            membership=MemberChanges(member, self._upkeep),
+            membership=MemberChanges(member, self._departures),
             comparison=Comparison(member),
             snapshots=Snapshots(self._directory.snapshots, sender, member.applier, member.node, config),
             backups=Backups(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
@@ -204,7 +207,8 @@ class MemberServer:
             parts.keep_running(
                 self._own_membership.run(),
                 member.membership.run(),
-                self._upkeep.run(),
+                self._departures.run(),
+                Upkeep(member).run(),
                 Cleanup(member, self._blob_calls.write_barrier).run(),
                 member.comparison.run(),
                 member.comparison.propose(),
@@ -264,6 +268,9 @@ class MemberServer:
 
     async def _enter_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         await self._blob_calls.enter(ref, holders, task_id)
+
+    async def _drop_copies(self, digests: Sequence[str]) -> None:
+        await self._blob_calls.drop(digests)
 
     def _on_peer_ended(self, store_id: NodeId) -> None:
         self._raft_events.on_peer_ended(store_id)

@@ -13,7 +13,7 @@ from raftd.app.credentials import client_variables, member_node, worker_node
 from raftd.base.capacity import gpu_variable
 from raftd.base.config import ALLOW_ALL, Config
 from raftd.base.filesystem import RealFileSystem
-from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
 from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
@@ -72,7 +72,8 @@ class Parts:
         self.faults = FaultTable(identity.name, config.cuts_file)
         self.caller = Caller(self.local, self.faults)
         blobs = config.data_dir / BLOBS_DIRECTORY
-        self.blobs = LocalBlobs(DiskBlobs(blobs), Packs(RealFileSystem(), str(blobs / "packs")))
+        files = DiskBlobs(blobs, spare_bytes=0 if identity.worker else SPARE_BYTES)  # a worker has no log
+        self.blobs = LocalBlobs(files, Packs(RealFileSystem(), str(blobs / "packs")))
 
     def executor(self, role: str, leaders: LeaderWatch, blobs: BlobStore) -> Executor:
         """Make the executor, which runs attempts for the current leader."""

@@ -76,7 +76,7 @@ class WorkerServer:
         )
         peers = GrpcPeerBlobs(parts.caller, self.members.remote)
         asked = RemoteDirectory(self.members, peers)
-        self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, is_worker=True)
+        self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, None)
         self.executor = parts.executor("worker", self.members, self.blobs)
         self.node = ServingNode(
             config=config,

@@ -20,8 +20,8 @@ from raftd.base.digests import Hash
 from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import GROUP_BYTES
-from raftd.blobs.packs import SMALL_BYTES, Packs
-from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, check_content, check_size, ref_of
+from raftd.blobs.packs import Packs
+from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, SMALL_BYTES, check_content, check_size, ref_of
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration

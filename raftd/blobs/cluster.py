@@ -10,7 +10,8 @@ An attempt stores a blob in three steps:
 2. A majority of the voters writes the blob to disk.
 3. The log records these holders. From then on, the leader replaces the copies of holders that leave the cluster.
 
-All other callers skip the first step, so they must record the holders at once (``raftd.node.blob_cleanup``).
+All other callers skip the first step. The copies are renewed during the second one (``raftd.blobs.round``), and the
+caller must record the holders right after it (``raftd.node.blob_cleanup``).
 """
 
 from __future__ import annotations
@@ -20,59 +21,63 @@ import errno
 import logging
 import os
 import stat
+from collections import Counter
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
     Collection,
+    Coroutine,
     Iterable,
     Sequence,
 )
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Protocol, TypeAlias, TypeVar
 
+from msgspec.structs import replace
+
+from raftd.base.pace import MAX_FRAME_BYTES
+from raftd.base.stalls import Watched, note_progress, unless_stalled
 from raftd.blobs.disk import FREE_SPACE
-from raftd.blobs.local import GROUP_BYTES, Blob, Frames, LocalBlobs, Piece, in_groups, is_small
-from raftd.blobs.ref import FRAME_BYTES, ContentMismatch, NotEnoughReplicas
-from raftd.blobs.round import Round
-from raftd.errors import BlobNotFound, DiskFull, InvalidArguments, PeerUnreachable, RaftdError, Unavailable
+from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Frames, LocalBlobs, Piece, in_groups, is_small
+from raftd.blobs.ref import ContentMismatch, NotEnoughReplicas
+from raftd.blobs.round import Limits, Round, has_majority
+from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, Unavailable
+from raftd.scheduler.reads.copies import majority_of
+from raftd.scheduler.rules.blob_records import STORE_AGAIN
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-STORE_TIMEOUT_S = 20.0
-"""How long to try to store blobs. It must be much shorter than ``raftd.node.blob_cleanup.GRACE_S``."""
-
-HEDGE_S = 1.0
-"""If a node takes longer than this to store blobs, also send them to one more node. A paused node never answers."""
-
-STALL_S = 5.0
-"""If a holder sends nothing for this long, ask the next one."""
-
-USUAL_BYTES_PER_S = 16_000_000
-SLOWEST_BYTES_PER_S = 4_000_000
-"""How fast a node verifies or stores a blob. The times above grow with the size of the largest blob."""
+LIMITS = Limits()
 
 AVOIDED_S = 10.0
-"""If a node did not store blobs in time, prefer other nodes for this long."""
+"""If a transfer to a node has stalled, prefer other nodes for this long."""
 
 BATCHES_AT_ONCE = 2
 """How many batches are stored at the same time: one can be on its way while another one is written."""
 
 
 class PeerBlobs(Protocol):
-    """The blobs on other nodes, by node name. Both methods raise ``RaftdError``."""
+    """The blobs on other nodes, by node name. All methods raise ``RaftdError``, and note their progress."""
 
-    async def push(self, node: str, pieces: AsyncIterator[Piece]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
         """Send a group to a node. Wait until that node has verified, pinned and synced it."""
 
     def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
-        """Yield those blobs of a group that a node has."""
+        """Yield those blobs of a group that a node has. Yield empty pieces while it verifies a file."""
+
+    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+        """Call ``Blobs.hold`` on a member."""
+
+    async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
+        """Call ``LocalBlobs.renew`` on a member."""
 
 
 class BlobDirectory(Protocol):
@@ -87,6 +92,12 @@ class BlobDirectory(Protocol):
     def voters(self) -> Sequence[str]:
         """Return the names of the voters."""
 
+    def next_voters(self) -> Sequence[str]:
+        """Return the names of the voters after the changes that the leader prepares; without any, the present ones."""
+
+    def members(self) -> Sequence[str]:
+        """Return the names of the voters and the learners."""
+
     def is_up(self, node: str) -> bool:
         """Return whether a node can probably be reached. Such nodes are tried first."""
 
@@ -97,12 +108,15 @@ Enter: TypeAlias = Callable[[BlobRef, Sequence[str], int], Awaitable[None]]
 After a ``RaftdError`` it is not known whether this has happened. It is safe to try again.
 """
 
+Drop: TypeAlias = Callable[[Sequence[str]], Awaitable[None]]
+"""Records in the log that this member does not have the blobs with these digests. Raises ``RaftdError``."""
+
 
 @dataclass(slots=True)
 class _Batch:
     """Small blobs of several callers that are stored together."""
 
-    storing: asyncio.Future[tuple[str, ...]] = field(init=False)
+    storing: Watched[tuple[str, ...]] = field(init=False)
     blobs: list[Blob] = field(default_factory=list)
     size_bytes: int = 0
 
@@ -111,8 +125,16 @@ class _Batch:
 class _Flight:
     """The transfer of a blob to this node, which all callers that need the blob share."""
 
-    task: asyncio.Task[None]
+    transfer: Watched[None]
     waiter_count: int = 0
+
+
+@dataclass(slots=True, eq=False)
+class _Store:
+    """A blob that an attempt is storing, and how many of its bytes were sent to each node."""
+
+    size_bytes: int
+    sent_bytes: Counter[str] = field(default_factory=Counter)
 
 
 class Blobs:
@@ -120,7 +142,7 @@ class Blobs:
 
     Args:
         name: the name of this node.
-        is_worker: a worker can disappear for good at any time. So it is never a holder, and may evict all its copies.
+        drop: None for a worker. It can disappear at any time, so it is never a holder, and may evict all its copies.
     """
 
     def __init__(
@@ -130,21 +152,18 @@ class Blobs:
         peers: PeerBlobs,
         directory: BlobDirectory,
         enter: Enter,
-        *,
-        is_worker: bool = False,
-        hedge_s: float = HEDGE_S,
-        stall_s: float = STALL_S,
-        timeout_s: float = STORE_TIMEOUT_S,
+        drop: Drop | None,
+        limits: Limits = LIMITS,
     ) -> None:
         self.local = local
         self.directory = directory
         self._name = name
         self._peers = peers
         self._enter = enter
-        self._is_worker = is_worker
-        self._hedge_s = hedge_s
-        self._stall_s = stall_s
-        self._timeout_s = timeout_s
+        self._drop = drop
+        self._limits = limits
+        self._stores: dict[_Store, int] = {}
+        """What the attempts on this node are storing, each with the id of its task."""
         self._collecting: _Batch | None = None
         self._turns = asyncio.Semaphore(BATCHES_AT_ONCE)
         self._round_count = 0
@@ -178,125 +197,207 @@ class Blobs:
 
     async def _publish(self, blob: Blob, task_id: int) -> BlobRef:
         """Take the three steps."""
+        store = _Store(blob.ref.size_bytes)
+        self._stores[store] = task_id
         try:
             await self._enter(blob.ref, (), task_id)
-            await self._enter(blob.ref, await self.replicate([blob]), task_id)
+            await self._enter(blob.ref, await self.replicate([blob], store.sent_bytes), task_id)
         finally:
-            if self._is_worker:
+            del self._stores[store]
+            if self._drop is None:
                 await self.local.unpin(blob)
         return blob.ref
 
-    async def replicate(self, blobs: Sequence[Blob], replicas: int = 0, wait_s: float = 0) -> tuple[str, ...]:
-        """Store blobs on this many voters, or on a majority. Return the names of those that have all of them.
+    def being_stored(self, task_id: int) -> tuple[int, int]:
+        """Return how many bytes of what a task is storing were sent to a majority, and how many there are in all."""
+        wanted = majority_of(self.directory.voters())
+        stores = [store for store, its_task in self._stores.items() if its_task == task_id]
+        sent = [sorted(store.sent_bytes.values()) for store in stores]
+        return sum(one[-wanted] for one in sent if len(one) >= wanted), sum(one.size_bytes for one in stores)
+
+    async def replicate(
+        self, blobs: Sequence[Blob], sent_bytes: Counter[str] | None = None
+    ) -> tuple[str, ...]:
+        """Store blobs on a majority of the voters. Return the names of the nodes that have all of them.
 
         While some small blobs are being stored, further ones collect in a batch. So everything that arrives within a
         few milliseconds shares one call to each holder, and one fsync.
 
         Args:
-            wait_s: how long the caller can wait for a large blob, if this is longer than usual.
+            sent_bytes: counts how much of a large blob was sent to each node.
 
         Raises:
             NotEnoughReplicas: too few voters have stored them. It is safe to try again.
             DiskFull: the disks of too many voters are full.
-            InvalidArguments: there are not this many voters.
         """
         if not all(is_small(blob.ref) for blob in blobs):
             # In a batch, a large blob would delay the small ones, and could not be cancelled.
-            return await self._on_voters(blobs, replicas, wait_s)
-        if replicas:
-            return await self._on_voters(blobs, replicas)
+            push = partial(self._push, blobs, Counter() if sent_bytes is None else sent_bytes)
+            return await self._on_voters([blob.ref for blob in blobs], push, self._limits.stall_s)
         batch = self._collecting
         if batch is None:
             batch = self._collecting = _Batch()
-            batch.storing = asyncio.ensure_future(self._store_batch(batch))
+            batch.storing = Watched(self._store_batch(batch))
             # Retrieve the exception, so that asyncio does not log it if all callers were cancelled.
-            batch.storing.add_done_callback(lambda done: done.cancelled() or done.exception())
+            batch.storing.task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        else:
+            batch.storing.share()
         batch.blobs += blobs
         batch.size_bytes += sum(blob.ref.size_bytes for blob in blobs)
         if batch.size_bytes >= GROUP_BYTES:
             self._collecting = None
-        return await asyncio.shield(batch.storing)
+        return await asyncio.shield(batch.storing.task)
 
     async def _store_batch(self, batch: _Batch) -> tuple[str, ...]:
         async with self._turns:
             if self._collecting is batch:
                 self._collecting = None
-            return await self._on_voters(batch.blobs)
+            push = partial(self._push, batch.blobs, Counter())
+            return await self._on_voters([blob.ref for blob in batch.blobs], push, self._limits.hedge_s)
+
+    async def store_known(self, ref: BlobRef) -> tuple[str, ...]:
+        """Let a majority of the voters hold a blob that the cluster seems to have, so that a client need not send it.
+
+        Return the holders; none if the client must send it.
+        """
+        record = self.directory.record(ref.digest) or BlobRecord(ref, ())
+        if record.ref != ref or not (record.holders or self.local.stat(ref.digest)):
+            return ()
+
+        async def hold(name: str) -> None:
+            if failures := await self.hold_on(name, [record]):
+                raise BlobNotFound(failures[ref.digest])
+
+        try:
+            return await self._on_voters([ref], hold, self._limits.stall_s, record.holders)
+        except NotEnoughReplicas:
+            return ()
 
     async def _on_voters(
-        self, blobs: Sequence[Blob], replicas: int = 0, wait_s: float = 0
-    ) -> tuple[str, ...]:
-        voters = self.directory.voters()
-        if replicas > len(voters):
-            raise InvalidArguments(f"{replicas} replicas cannot be made on {len(voters)} nodes")
-        holders, error = await self._spread(blobs, voters, replicas or len(voters) // 2 + 1, (), wait_s)
-        if error is not None:
-            raise error
-        return holders
-
-    async def copy(
-        self, group: Sequence[BlobRecord], nodes: Sequence[str], replicas: int
-    ) -> list[tuple[BlobRecord, RaftdError | None]]:
-        """Copy a group of blobs that have the same holders, until ``replicas`` of these nodes have them.
-
-        Returns:
-            For each blob, its record with those of the nodes that have it now, and the error if they are too few.
-        """
-        known = tuple(name for name in group[0].holders if name in nodes)
-        # Other nodes get the blobs from this node, so this node needs them first.
-        blobs, errors = await self._load(group)
-        holders, error = await self._spread(blobs, nodes, replicas, known) if blobs else (known, None)
-        return [(BlobRecord(blob.ref, holders), error) for blob in blobs] + [
-            (BlobRecord(ref, known), error) for ref, error in errors.items()
-        ]
-
-    async def _spread(
         self,
-        blobs: Sequence[Blob],
-        nodes: Sequence[str],
-        replicas: int,
-        known: Collection[str],
-        wait_s: float = 0,
-    ) -> tuple[tuple[str, ...], RaftdError | None]:
-        """Send blobs to some of these nodes. Return those that have them, and the error if they are too few."""
-        waiting = self._in_order([name for name in nodes if name not in known])
-        transfers = Round(lambda name: self._push(name, blobs), replicas, known, waiting)
-        size_bytes = max(blob.ref.size_bytes for blob in blobs)
-        await transfers.run(
-            self._hedge_s + size_bytes / USUAL_BYTES_PER_S,
-            max(self._timeout_s, wait_s) + size_bytes / SLOWEST_BYTES_PER_S,
-        )
+        refs: Sequence[BlobRef],
+        store: Callable[[str], Awaitable[None]],
+        stall_s: float,
+        preferred: Collection[str] = (),
+    ) -> tuple[str, ...]:
+        voters, next_voters = self.directory.voters(), self.directory.next_voters()
+        if sum(map(self._is_likely, next_voters)) < majority_of(next_voters):
+            next_voters = voters  # otherwise each store would wait for a node that is down
+        waiting = self._in_order(list(dict.fromkeys((*voters, *next_voters))), preferred)
+        transfers = Round(store, partial(self.renew_on, refs=refs), waiting, self._limits)
+        with self.local.keeping(refs):
+            holders = await transfers.run(voters, next_voters, stall_s)
         avoided_until_s = asyncio.get_running_loop().time() + AVOIDED_S
-        self._avoided_until_s.update(dict.fromkeys(transfers.late, avoided_until_s))
-        holders = tuple(sorted(transfers.holders))
-        if transfers.has_enough:
-            return holders, None
-        if transfers.full and len(nodes) - len(transfers.full) < replicas:
-            names = ", ".join(sorted(transfers.full))
-            return holders, DiskFull(f"too many disks are full: {names}", try_=FREE_SPACE)
-        return holders, NotEnoughReplicas(blobs[0].ref.digest, replicas, holders, transfers.failures)
+        self._avoided_until_s.update(dict.fromkeys(transfers.stalled, avoided_until_s))
+        if has_majority(holders, voters):
+            return tuple(sorted(holders))
+        if transfers.full and not has_majority(set(voters) - transfers.full, voters):
+            raise DiskFull(f"too many disks are full: {', '.join(sorted(transfers.full))}", try_=FREE_SPACE)
+        counted = tuple(sorted(holders.intersection(voters)))
+        raise NotEnoughReplicas(refs[0].digest, majority_of(voters), counted, transfers.failures)
 
-    def _in_order(self, names: Sequence[str]) -> list[str]:
-        """Sort nodes: this one, then those that will probably answer. Each round begins with another of them."""
+    def _is_likely(self, name: str) -> bool:
+        """Return whether a node will probably answer."""
+        is_avoided = self._avoided_until_s.get(name, 0.0) > asyncio.get_running_loop().time()
+        return name == self._name or (self.directory.is_up(name) and not is_avoided)
+
+    def _in_order(self, names: Sequence[str], preferred: Collection[str]) -> list[str]:
+        """Sort nodes for a round. Among equally good ones, each round begins with another."""
         self._round_count += 1
-        now_s = asyncio.get_running_loop().time()
         first = self._round_count % max(len(names), 1)
         return sorted(
             (*names[first:], *names[:first]),
-            key=lambda name: (
-                name != self._name,
-                self._avoided_until_s.get(name, 0.0) > now_s,
-                not self.directory.is_up(name),
-            ),
+            key=lambda name: (not self._is_likely(name), name not in preferred, name != self._name),
         )
 
-    async def _push(self, name: str, blobs: Sequence[Blob]) -> None:
+    async def _push(self, blobs: Sequence[Blob], sent_bytes: Counter[str], name: str) -> None:
+        async def counted(pieces: AsyncIterator[Piece]) -> AsyncGenerator[Piece, None]:
+            async for piece in pieces:
+                yield piece
+                sent_bytes[name] += sum(map(len, piece.values()))
+
         for group in in_groups(blobs):
             if name == self._name:
                 await self.local.pin(group)
             else:
-                async with aclosing(self.local.send(group)) as pieces:
-                    await self._peers.push(name, pieces)
+                async with (
+                    aclosing(self.local.send(group, name)) as pieces,
+                    aclosing(counted(pieces)) as sent,
+                ):
+                    await self._peers.push(name, [blob.ref for blob in group], sent)
+            note_progress()
+        sent_bytes[name] = sum(blob.ref.size_bytes for blob in blobs)
+
+    async def renew_on(self, name: str, refs: Sequence[BlobRef]) -> None:
+        """Let a member keep its new copies for another while. Raises ``BlobNotFound``, ``Unavailable``."""
+        for first in range(0, len(refs), GROUP_COUNT):
+            if name == self._name:
+                await self.local.renew(refs[first : first + GROUP_COUNT])
+            else:
+                await self._peers.renew(name, refs[first : first + GROUP_COUNT], 2 * self._limits.renew_s)
+
+    # --- verifying and repairing ----------------------------------------------------------------------------------
+
+    async def hold(self, group: Sequence[BlobRecord]) -> dict[str, str]:
+        """Verify this member's copies of a group of blobs, fetch those that it lacks, and pin all of them.
+
+        If it is recorded as the holder of a blob and cannot get a copy, it takes itself off the holders.
+
+        Returns:
+            By digest, why this has failed.
+        """
+        # A member that is not a holder often has a good copy, because a task has read the blob there.
+        others = list(filter(self.directory.is_up, self.directory.members()))
+        missing = {one.ref: replace(one, holders=(*one.holders, *others)) for one in group}
+        try:
+            for ref in await self.local.pin_intact(list(missing)):
+                del missing[ref]
+            errors = await self._get_pinned(list(missing.values()))
+        except RaftdError as error:
+            errors = dict.fromkeys(missing, error)
+        recorded = (one.ref.digest for one in group if one.ref in errors and self._name in one.holders)
+        if (lost := [digest for digest in recorded if self.local.stat(digest) is None]) and self._drop:
+            log.warning(
+                "this node has lost %d blobs, and cannot get them back: %s",
+                len(lost),
+                next(iter(errors.values())),
+            )
+            with suppress(RaftdError):  # there is no leader; the next cleanup tries again
+                await self._drop(lost)
+        return {ref.digest: error.message for ref, error in errors.items()}
+
+    async def _get_pinned(self, group: Sequence[BlobRecord]) -> dict[BlobRef, RaftdError]:
+        if group and not is_small(ref := group[0].ref):
+            await self._shared(ref.digest, partial(self._keep, group[0]))
+            await self.local.pin([Blob(ref, None)])
+            return {}
+        blobs, errors = await self._pull(group)
+        await self.local.write(blobs)
+        return errors
+
+    async def hold_on(self, name: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+        """Call ``hold`` on any member. Raises ``RaftdError`` if it does not answer, or makes no progress."""
+        limit_s = 2 * self._limits.timeout_s  # the member may itself wait for a holder that has stalled
+        try:
+            return await unless_stalled(
+                self.hold(group) if name == self._name else self._peers.hold(name, group), limit_s
+            )
+        except TimeoutError:
+            raise PeerUnreachable(f"{name} made no progress for {limit_s:g} s") from None
+
+    async def silent_members(self) -> dict[str, str]:
+        """Ask all other members. Return the error for each that does not answer, by name."""
+        silent = {}
+
+        async def ask(name: str) -> None:
+            limit_s = self._limits.stall_s if self.directory.is_up(name) else self._limits.hedge_s
+            try:
+                await self._peers.renew(name, (), limit_s)
+            except RaftdError as error:
+                silent[name] = f"{name} does not answer ({error.message})"
+
+        await asyncio.gather(*(ask(name) for name in self.directory.members() if name != self._name))
+        return silent
 
     # --- reading many blobs ---------------------------------------------------------------------------------------
 
@@ -320,10 +421,6 @@ class Blobs:
             return [await self.local.open(blob) for blob in (await self._load(group))[0]]
         return [await self.local.open(blob) for blob in (await self._pull(group))[0]]
 
-    async def restore(self, group: Sequence[BlobRecord]) -> None:
-        """Copy a group of blobs to this node, which has lost them. Those that no holder can send now stay missing."""
-        await self.local.write((await self._pull(group))[0])
-
     async def _load(self, group: Sequence[BlobRecord]) -> tuple[list[Blob], dict[BlobRef, RaftdError]]:
         """Like ``_pull``, but look on this node first."""
         here = await self.local.load(record.ref.digest for record in group)
@@ -339,14 +436,17 @@ class Blobs:
         """
         blobs: list[Blob] = []
         missing: dict[BlobRef, dict[str, RaftdError]] = {record.ref: {} for record in group}
-        names = sorted({name for record in group for name in record.holders} - {self._name})
-        for name in sorted(names, key=lambda name: not self.directory.is_up(name)):
+        holders = dict.fromkeys(name for record in group for name in record.holders if name != self._name)
+        names = sorted(holders, key=lambda name: not self._is_likely(name))
+        for name in names:
             wanted = [record for record in group if record.ref in missing and name in record.holders]
             if not wanted:
                 continue
             failure: RaftdError = BlobNotFound("it has no copy")
             try:
-                blobs += await self._pull_from(name, wanted)
+                # If the connection of this node is slow, all holders seem to stall. So the last one gets more time.
+                limit_s = self._limits.timeout_s if name == names[-1] else self._limits.stall_s
+                blobs += await self._pull_from(name, wanted, limit_s)
             except DiskFull:
                 raise
             except (BlobNotFound, ContentMismatch, Unavailable) as error:
@@ -358,14 +458,14 @@ class Blobs:
                 missing.pop(blob.ref, None)
         return blobs, {ref: _not_copied(ref, failures) for ref, failures in missing.items()}
 
-    async def _pull_from(self, name: str, group: Sequence[BlobRecord]) -> list[Blob]:
-        async with aclosing(self._unstalled(name, group)) as pieces:
+    async def _pull_from(self, name: str, group: Sequence[BlobRecord], limit_s: float) -> list[Blob]:
+        async with aclosing(self._unstalled(name, group, limit_s)) as pieces:
             return await self.local.receive_group(pieces, pinned=self._name in group[0].holders)
 
-    async def _unstalled(self, name: str, group: Sequence[BlobRecord]) -> AsyncGenerator[Piece, None]:
+    async def _unstalled(
+        self, name: str, group: Sequence[BlobRecord], limit_s: float
+    ) -> AsyncGenerator[Piece, None]:
         """Yield what another node sends. Raises ``PeerUnreachable`` if it stops sending, and ``BlobNotFound``."""
-        # The other node verifies a file before it sends the first frame.
-        limit_s = self._stall_s + group[0].ref.size_bytes / USUAL_BYTES_PER_S
         async with aclosing(self._peers.pull(name, [record.ref.digest for record in group])) as pieces:
             while True:
                 try:
@@ -379,7 +479,6 @@ class Blobs:
                     # If the disk of that node has failed, for example, another holder can still send the blobs.
                     raise (PeerUnreachable if error.retryable else BlobNotFound)(error.message) from error
                 yield piece
-                limit_s = self._stall_s
 
     # --- keeping one blob on this node ----------------------------------------------------------------------------
 
@@ -411,21 +510,26 @@ class Blobs:
         Raises ``BlobNotFound`` if no node has the blob, ``PeerUnreachable`` if a node that may have it does not
         respond, ``BadDigest``, ``DiskFull``, ``StorageError``.
         """
-        if self.local.stat(digest) is not None:
-            return
+        if self.local.stat(digest) is None:
+            await self._shared(digest, partial(self._find, digest))
+
+    async def _shared(self, digest: str, transfer: Callable[[], Coroutine[None, None, None]]) -> None:
+        """Wait for the transfer of a blob to this node. Start it unless another caller has done so."""
         flight = self._flights.get(digest)
         if flight is None:
-            flight = self._flights[digest] = _Flight(asyncio.create_task(self._find(digest)))
-            flight.task.add_done_callback(lambda _: self._forget(digest, flight))
+            flight = self._flights[digest] = _Flight(Watched(transfer()))
+            flight.transfer.task.add_done_callback(lambda _: self._forget(digest, flight))
+        else:
+            flight.transfer.share()
         flight.waiter_count += 1
         try:
-            await asyncio.shield(flight.task)
+            await asyncio.shield(flight.transfer.task)
         finally:
             flight.waiter_count -= 1
-            if not flight.waiter_count and not flight.task.done():
+            if not flight.waiter_count and not flight.transfer.task.done():
                 # All requests for this blob were cancelled, so cancel the transfer. A later request starts a new one.
                 self._forget(digest, flight)
-                flight.task.cancel()
+                flight.transfer.task.cancel()
 
     def _forget(self, digest: str, flight: _Flight) -> None:
         if self._flights.get(digest) is flight:
@@ -443,6 +547,8 @@ class Blobs:
                 return
         if (latest := await self.directory.latest_record(digest)) is None:
             raise BlobNotFound(f"there is no blob {digest[:12]} in this cluster")
+        if not latest.holders:
+            raise BlobNotFound(f"blob {digest[:12]} is lost: no member has a copy", try_=STORE_AGAIN)
         await self._keep(latest)
 
     async def _keep(self, record: BlobRecord) -> None:
@@ -462,6 +568,6 @@ def _not_copied(ref: BlobRef, failures: dict[str, RaftdError]) -> RaftdError:
 
 async def _frames(file: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:
     """Yield this many bytes of a file, even if the file grows meanwhile."""
-    while size_bytes > 0 and (frame := await asyncio.to_thread(file.read, min(FRAME_BYTES, size_bytes))):
+    while size_bytes > 0 and (frame := await asyncio.to_thread(file.read, min(MAX_FRAME_BYTES, size_bytes))):
         yield frame
         size_bytes -= len(frame)

@@ -7,11 +7,13 @@ These functions block; see ``local`` for coroutines.
     BLOBS/pinned/DIGEST      replicas that the cluster relies on; never evicted
     BLOBS/cache/DIGEST       copies for local use; if they need too much space, the least recently used are deleted
     BLOBS/temp/N             uploads in progress; removed at startup
-    BLOBS/quarantine/DIGEST  damaged copies, kept for inspection until the next start
+    BLOBS/quarantine/DIGEST  damaged copies, kept for inspection until the next start, or until the disk is full
 
 The directory of a file says whether the blob is pinned, so this is known after a restart. An upload is verified and
 synced before its file gets its final name, and is acknowledged after the directory was synced too. A blob is verified
 again each time before it is read.
+
+A cached copy that gets pinned also keeps its old name until the next start: a task may be about to open that path.
 """
 
 from __future__ import annotations
@@ -26,15 +28,18 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import BinaryIO, Self
 
 from raftd.base.descriptors import is_exhausted
-from raftd.base.digests import Hash, digest_of_file
+from raftd.base.digests import Hash
+from raftd.base.stalls import note_progress
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
     FRAME_BYTES,
+    SMALL_BYTES,
     BlobCorrupt,
     ContentMismatch,
     check_content,
@@ -46,8 +51,10 @@ from raftd.errors import BlobNotFound, DiskFull, RaftdError, StorageError, Unava
 from raftd.scheduler.state.model import BlobRef
 
 DEFAULT_CACHE_BYTES = 1024**3
-CHECKED_BYTES = 1024 * 1024
-"""An upload of at least this size is refused at once if the disk has no space for it, before it fills the disk."""
+SPARE_BYTES = 64 * 1024 * 1024
+"""Blobs leave this much space on the disk free for the log. Without space for its log, a node cannot work."""
+SYNCED_BYTES = 16 * 1024 * 1024
+"""An upload is synced in steps of this size. One fsync of gigabytes would show no progress for minutes."""
 EVICTION_GRACE_MS = 60_000
 """A cached copy that was used more recently than this is not evicted: a task may be about to open its path."""
 
@@ -88,7 +95,7 @@ def sync_directory(path: Path) -> None:
         os.close(fd)
 
 
-FREE_SPACE = "delete files on this node's disk to free space"
+FREE_SPACE = "free space on the node's disk: raftctl blob remove, raftctl task purge, or delete files of other programs"
 
 
 def storage_error(doing: str, error: OSError) -> StorageError | Unavailable:
@@ -125,6 +132,7 @@ class Upload:
         publish: function that moves the synced file to its final place. Its arguments are the path, the reference, and
             whether the blob is pinned.
         sync: writes a file descriptor's bytes to the medium.
+        check_space: raises ``DiskFull`` unless this many further bytes may be written.
         digest: the expected digest, if known.
         size_bytes: the expected size, if known.
         limit_bytes: the largest allowed size.
@@ -135,6 +143,7 @@ class Upload:
         path: Path,
         publish: Callable[[Path, BlobRef, bool], None],
         sync: Callable[[int], None],
+        check_space: Callable[[int], None],
         *,
         digest: str | None,
         size_bytes: int | None,
@@ -143,6 +152,8 @@ class Upload:
         self._path = path
         self._publish = publish
         self._sync = sync
+        self._check_space = check_space
+        self._synced_bytes = 0
         self._limit_bytes = limit_bytes
         self._expected_digest = digest
         self._expected_bytes = size_bytes
@@ -166,11 +177,16 @@ class Upload:
                 raise ContentMismatch(f"received more than the announced {self._expected_bytes} bytes")
             self._hash.update(frame)
             view = memoryview(frame)
+            self._check_space(len(frame))  # other uploads may have taken the space since this one began
             try:
                 while view:
                     view = view[os.write(self._fd, view) :]
+                if self.received_bytes - self._synced_bytes >= SYNCED_BYTES:
+                    self._sync(self._fd)
+                    self._synced_bytes = self.received_bytes
             except OSError as error:
                 raise write_error("writing a blob", error) from error
+            note_progress()
 
     def commit(self, *, pinned: bool) -> BlobRef:
         """Verify the blob and store it durably.
@@ -221,7 +237,7 @@ class Download:
         self._damaged = damaged
         self._lock = threading.Lock()
         self._hash = Hash()
-        self._next = b""
+        self._left_bytes = 0
         try:
             self._verify()
         except BaseException:
@@ -233,33 +249,36 @@ class Download:
         self._file.close()
 
     def _verify(self) -> None:
+        found = Hash()
         try:
-            found = digest_of_file(self._file)
+            while frame := self._file.read(FRAME_BYTES):
+                found.update(frame)
+                self._left_bytes += len(frame)
+                note_progress()
             self._file.seek(0)
-            self._next = self._file.read(FRAME_BYTES) or b""
         except OSError as error:
             # An unreadable sector is damage too: another node can replace the copy.
             raise self._corrupt() from error
-        if found != self._digest:
+        if found.digest() != self._digest:
             raise self._corrupt()
 
     def _corrupt(self) -> BlobCorrupt:
         self._damaged(self._digest, os.fstat(self._file.fileno()).st_ino)
         return BlobCorrupt(self._digest)
 
-    def read(self) -> bytes:
+    def read(self, size_bytes: int = FRAME_BYTES) -> bytes:
         """Return the next frame, or no bytes at the end. Close the file after the last one. Raises ``BlobCorrupt``."""
         with self._lock:
-            frame = self._next
             if self._file.closed:
                 return b""
-            self._hash.update(frame)
             try:
-                self._next = self._file.read(FRAME_BYTES) or b""
+                frame = self._file.read(min(size_bytes, self._left_bytes))
             except OSError as error:
                 raise self._corrupt() from error
+            self._hash.update(frame)
+            self._left_bytes -= len(frame)
             # Return the last frame only after the whole file was verified again.
-            if not self._next:
+            if not frame or not self._left_bytes:
                 if self._hash.digest() != self._digest:
                     raise self._corrupt()
                 self._file.close()
@@ -273,7 +292,6 @@ class Download:
     def close(self) -> None:
         """Close the file."""
         with self._lock:
-            self._next = b""
             self._file.close()
 
     def __enter__(self) -> Self:
@@ -306,6 +324,7 @@ class DiskBlobs:
         max_blob_bytes: the largest blob that this node accepts.
         sync: writes a file descriptor's bytes to the medium.
         clock_ms: returns monotonic milliseconds, to know which copies were used recently.
+        spare_bytes: how much of the disk must stay free.
         free_bytes: returns the free space of the disk.
     """
 
@@ -317,9 +336,13 @@ class DiskBlobs:
         max_blob_bytes: int = DEFAULT_MAX_BLOB_BYTES,
         sync: Callable[[int], None] = sync_fd,
         clock_ms: Callable[[], int] = _monotonic_ms,
+        spare_bytes: int = SPARE_BYTES,
         free_bytes: Callable[[Path], int] = lambda path: shutil.disk_usage(path).free,
     ) -> None:
         self._free_bytes = free_bytes
+        self._spare_bytes = spare_bytes
+        self.damage_count = 0
+        """How many damaged or missing files were found."""
         self.max_blob_bytes = max_blob_bytes
         self._sync = sync
         self._cache_limit_bytes = cache_limit_bytes
@@ -354,12 +377,7 @@ class DiskBlobs:
 
         Raises ``BadDigest``, ``PayloadTooLarge``, ``DiskFull``, ``StorageError``.
         """
-        if digest is not None:
-            check_digest(digest)
-        if size_bytes is not None:
-            check_size(size_bytes, self.max_blob_bytes)
-            if size_bytes >= CHECKED_BYTES and size_bytes > self._free_bytes(self._temp):
-                raise DiskFull(f"there is no space for a blob of {size_bytes} bytes", try_=FREE_SPACE)
+        self.check_upload(digest, size_bytes)
         with self._lock:
             self._upload_count += 1
             path = self._temp / str(self._upload_count)
@@ -368,12 +386,40 @@ class DiskBlobs:
                 path,
                 self._publish,
                 self._sync,
+                partial(self._check_space, size_bytes),
                 digest=digest,
                 size_bytes=size_bytes,
                 limit_bytes=self.max_blob_bytes,
             )
         except OSError as error:
             raise write_error("storing a blob", error) from error
+
+    def check_upload(self, digest: str | None, size_bytes: int | None) -> None:
+        """Raise the error with which ``begin`` would refuse an upload."""
+        if digest is not None:
+            check_digest(digest)
+        if size_bytes is not None:
+            self._check_space(size_bytes, check_size(size_bytes, self.max_blob_bytes))
+
+    def _check_space(self, size_bytes: int | None, more_bytes: int) -> None:
+        """Raise ``DiskFull`` unless a blob of this size may write further bytes. First delete what is not needed."""
+        # A small file is the cached input of a task, such as its environment. Tasks should still start when large blobs
+        # have filled the disk, so it may use half of the reserve.
+        is_small = size_bytes is not None and size_bytes <= SMALL_BYTES
+        needed_bytes = more_bytes + self._spare_bytes // (2 if is_small else 1)
+        try:
+            if (missing_bytes := needed_bytes - self._free_bytes(self._temp)) <= 0:
+                return
+            with self._lock:
+                for damaged in self._quarantine.iterdir():
+                    damaged.unlink()
+                self._evict(self.cached_bytes - missing_bytes)
+            if needed_bytes > self._free_bytes(self._temp):
+                raise DiskFull(
+                    f"there is no space for a blob of {size_bytes or more_bytes} bytes", try_=FREE_SPACE
+                )
+        except OSError as error:
+            raise storage_error("making room for a blob", error) from error
 
     def put(
         self, data: bytes, *, digest: str | None = None, size_bytes: int | None = None, pinned: bool = True
@@ -465,11 +511,19 @@ class DiskBlobs:
         self.open(digest).close()
         return self._move(digest, pinned=True)
 
+    def renew(self, digest: str) -> bool:
+        """Let a pinned blob count as used just now. Return whether it is here, and pinned."""
+        with self._lock:
+            if (held := self._held.get(digest)) is None or not held.pinned:
+                return False
+            self._touch(digest, self._place(digest, pinned=True))
+            return True
+
     def unpin(self, digest: str) -> None:
         """Turn a pinned replica into a cached copy, which may be evicted. Raises ``BlobNotFound``, ``StorageError``."""
         self._move(digest, pinned=False)
         with self._lock:
-            self._evict()
+            self._evict(self._cache_limit_bytes)
 
     def forget(self, blobs: Iterable[tuple[str, int]]) -> None:
         """Delete blobs, except those that were stored or read since ``idle`` returned them."""
@@ -488,6 +542,7 @@ class DiskBlobs:
             self._note(digest, None)
             place = self._place(digest, held.pinned)
             try:
+                (self._cache / digest).unlink(missing_ok=True)
                 place.unlink(missing_ok=True)
                 sync_directory(place.parent)
             except OSError as error:
@@ -536,7 +591,7 @@ class DiskBlobs:
             if held.pinned and digest in self._held:
                 (self._cache / digest).unlink()
             self._note(digest, held)
-        self._evict()
+        self._evict(self._cache_limit_bytes)
 
     def _touch(self, digest: str, place: Path) -> None:
         with self._lock:
@@ -556,17 +611,17 @@ class DiskBlobs:
     def _publish(self, temp: Path, ref: BlobRef, pinned: bool) -> None:
         with self._lock:
             known = self._held.get(ref.digest)
-            pinned = pinned or (known is not None and known.pinned)
-            place = self._place(ref.digest, pinned)
-            # Replace an existing copy too: it may be damaged, and the new one was just verified.
+            # Replace an existing copy too, in its place: it may be damaged, and the new one was just verified.
+            held = _Held(ref.size_bytes, pinned if known is None else known.pinned, self._clock_ms())
+            place = self._place(ref.digest, held.pinned)
             os.replace(temp, place)
             sync_directory(place.parent)
-            self._note(ref.digest, _Held(ref.size_bytes, pinned, self._clock_ms()))
-            if not pinned:
+            self._note(ref.digest, held)
+            if pinned:
+                self._move(ref.digest, pinned=True)
+            elif not held.pinned:
                 self._mark_latest(place)
-            if known is not None and known.pinned != pinned:
-                self._place(ref.digest, known.pinned).unlink(missing_ok=True)
-            self._evict()
+            self._evict(self._cache_limit_bytes)
 
     def _move(self, digest: str, *, pinned: bool) -> BlobRef:
         check_digest(digest)
@@ -577,7 +632,11 @@ class DiskBlobs:
             if held.pinned != pinned:
                 source, target = self._place(digest, held.pinned), self._place(digest, pinned)
                 try:
-                    os.replace(source, target)
+                    if not (pinned and _link(source, target)):
+                        os.replace(source, target)
+                        source.unlink(
+                            missing_ok=True
+                        )  # if both were names of one file, ``replace`` has done nothing
                     sync_directory(target.parent)
                     sync_directory(source.parent)
                 except OSError as error:
@@ -585,15 +644,15 @@ class DiskBlobs:
                 self._note(digest, replace(held, pinned=pinned))
             return BlobRef(digest, held.size_bytes)
 
-    def _evict(self) -> None:
+    def _evict(self, limit_bytes: int) -> None:
         spare_from_ms = self._clock_ms() - EVICTION_GRACE_MS
-        if self.cached_bytes <= self._cache_limit_bytes:
+        if self.cached_bytes <= limit_bytes:
             return
         for digest in list(self._cached):
             if self._held[digest].used_ms <= spare_from_ms:
                 self._place(digest, pinned=False).unlink(missing_ok=True)
                 self._note(digest, None)
-                if self.cached_bytes <= self._cache_limit_bytes:
+                if self.cached_bytes <= limit_bytes:
                     return
 
     def _set_aside(self, digest: str, inode: int | None) -> None:
@@ -611,14 +670,25 @@ class DiskBlobs:
                 if place.exists() and place.stat().st_ino != inode:
                     return
                 self._note(digest, None)
+                self.damage_count += 1
                 with suppress(FileNotFoundError):
                     os.replace(place, self._quarantine / digest)
+                (self._cache / digest).unlink(missing_ok=True)
                 sync_directory(place.parent)
             except OSError as error:
                 raise storage_error(f"moving blob {digest[:12]} to quarantine", error) from error
 
     def _place(self, digest: str, pinned: bool) -> Path:
         return (self._pinned if pinned else self._cache) / digest
+
+
+def _link(source: Path, target: Path) -> bool:
+    """Give a file a second name. Return False if the file system cannot do that."""
+    try:
+        os.link(source, target)
+    except OSError:
+        return False
+    return True
 
 
 def _not_here(digest: str) -> BlobNotFound:

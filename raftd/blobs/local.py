@@ -11,21 +11,26 @@ more CPU time than reading or writing a small blob. So a group of small blobs ne
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
+    Callable,
     Iterable,
     Iterator,
     Mapping,
     Sequence,
 )
-from contextlib import aclosing, suppress
+from contextlib import aclosing, contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple, Self, TypeAlias, TypeVar
 
+from raftd.base.pace import Pace
+from raftd.base.stalls import note_progress
 from raftd.blobs.disk import BlobStat, DiskBlobs, Download, Upload
-from raftd.blobs.packs import SMALL_BYTES, Packs, Place
-from raftd.blobs.ref import check_content, check_digest, ref_of
+from raftd.blobs.packs import Packs, Place
+from raftd.blobs.ref import FRAME_BYTES, SMALL_BYTES, ContentMismatch, check_content, check_digest, ref_of
 from raftd.errors import BlobNotFound
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 
@@ -36,8 +41,11 @@ GROUP_COUNT = 500
 VERIFIED_BYTES = 32 * 1024 * 1024
 """How many bytes of files ``verify_next`` reads. With a call every 30 seconds, this is 90 GB a day."""
 
+PACE_COUNT = 256
+"""For how many receivers a node remembers the pace."""
+
 Piece: TypeAlias = Mapping[BlobRef, bytes]
-"""One message between two nodes: a whole group of small blobs, or the next frame of a large blob."""
+"""One message between two nodes: some small blobs, or the next frame of a large blob."""
 
 Copy: TypeAlias = tuple[str, Place | int]
 """The digest of a blob on this node, and a value that changes when the blob is stored again."""
@@ -81,24 +89,28 @@ class Frames:
     """An open blob. Iterate over its frames once, and close it (``contextlib.aclosing``).
 
     Args:
-        download: reads the frames after the first one; None if there are none.
+        data: the bytes of a small blob.
+        download: reads those of a large one.
     """
 
-    def __init__(self, ref: BlobRef, first: bytes, download: Download | None = None) -> None:
+    def __init__(self, ref: BlobRef, data: bytes, download: Download | None = None) -> None:
         self.ref = ref
-        self._first = first
+        self._data = data
         self._download = download
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> bytes:
-        frame, self._first = self._first, b""
-        if not frame and self._download is not None and not self._download.ended:
-            frame = await asyncio.to_thread(self._download.read)
-        if not frame:
-            await self.aclose()
-            raise StopAsyncIteration
+        if frame := await self.read(FRAME_BYTES):
+            return frame
+        raise StopAsyncIteration
+
+    async def read(self, size_bytes: int) -> bytes:
+        """Return a frame of at most this size; no bytes at the end."""
+        if self._download is not None and not self._download.ended:
+            return await asyncio.to_thread(self._download.read, size_bytes)
+        frame, self._data = self._data[:size_bytes], self._data[size_bytes:]
         return frame
 
     async def aclose(self) -> None:
@@ -118,6 +130,9 @@ class LocalBlobs:
         self.packs = packs
         self._verified = ""
         """The digest of the file that ``verify_next`` has read last."""
+        self._in_use: Counter[str] = Counter()
+        self.pace_to: Callable[[str], Pace] = lru_cache(PACE_COUNT)(lambda _: Pace())
+        """Returns the pace for a receiver, by its name or address."""
 
     # --- receiving: a large blob is on the disk afterwards, but a small one only after ``write`` ------------------
 
@@ -166,10 +181,16 @@ class LocalBlobs:
 
     async def receive_group(self, pieces: AsyncIterator[Piece], *, pinned: bool = True) -> list[Blob]:
         """Receive and check what ``send`` yields on another node."""
-        blobs = []
+        blobs: list[Blob] = []
+        size_bytes = 0
         async for piece in pieces:
+            note_progress()
             for ref, data in piece.items():
                 if is_small(ref):
+                    # Small blobs stay in memory until the group is complete.
+                    if len(blobs) >= GROUP_COUNT or size_bytes > 2 * GROUP_BYTES:
+                        raise ContentMismatch("received more small blobs than one group can have")
+                    size_bytes += len(data)
                     blobs.append(_checked(data, ref.digest, ref.size_bytes))
                 else:
                     frames = _continued(data, pieces)
@@ -191,6 +212,45 @@ class LocalBlobs:
         for ref, data in blobs:
             if data is None:
                 await asyncio.to_thread(self.disk.pin, ref.digest)
+
+    async def pin_intact(self, refs: Sequence[BlobRef]) -> list[BlobRef]:
+        """Verify and pin those blobs of a group that are here. Return them, without the damaged ones."""
+        wanted = set(refs)
+        blobs = [blob for blob in await self.load(ref.digest for ref in refs) if blob.ref in wanted]
+        if not blobs:
+            return []
+        in_packs = await asyncio.to_thread(lambda: {ref for ref, _ in blobs if self.packs.renew(ref.digest)})
+        try:
+            with self.keeping(refs):
+                await self.pin([blob for blob in blobs if blob.ref not in in_packs])
+        except BlobNotFound:  # only a large blob raises this, and it is alone in its group
+            return []
+        return [blob.ref for blob in blobs]
+
+    async def renew(self, refs: Sequence[BlobRef]) -> None:
+        """Let the cleanup treat pinned copies as new ones. Raises ``BlobNotFound`` if one is missing."""
+        if refs:
+            await asyncio.to_thread(self._renew, refs)
+
+    def _renew(self, refs: Sequence[BlobRef]) -> None:
+        for ref in refs:
+            found = self.stat(ref.digest)
+            if (
+                found is None
+                or found.ref != ref
+                or not (self.packs.renew(ref.digest) or self.disk.renew(ref.digest))
+            ):
+                raise BlobNotFound(f"it does not have blob {ref.digest[:12]}")
+
+    @contextmanager
+    def keeping(self, refs: Iterable[BlobRef]) -> Iterator[None]:
+        """Keep the cleanup away from the files of these blobs within the block."""
+        digests = Counter(ref.digest for ref in refs if not is_small(ref))
+        self._in_use += digests
+        try:
+            yield
+        finally:
+            self._in_use -= digests
 
     async def unpin(self, blob: Blob) -> None:
         """Allow the eviction of the file of a blob, if it has one."""
@@ -218,25 +278,26 @@ class LocalBlobs:
         """Open a blob. A file is verified first: raises ``BlobNotFound`` if it is missing or damaged."""
         if blob.data is not None:
             return Frames(blob.ref, blob.data)
-        return await asyncio.to_thread(self._open, blob.ref)
+        return Frames(blob.ref, b"", await asyncio.to_thread(self.disk.open, blob.ref.digest))
 
-    def _open(self, ref: BlobRef) -> Frames:
-        download = self.disk.open(ref.digest)
-        try:
-            return Frames(ref, download.read(), download)
-        except BaseException:
-            download.close()
-            raise
-
-    async def send(self, group: Sequence[Blob]) -> AsyncGenerator[Piece, None]:
-        """Yield a group for another node. Raises like ``open``."""
-        if small := {ref: data for ref, data in group if data is not None}:
-            yield small
+    async def send(self, group: Sequence[Blob], receiver: str) -> AsyncGenerator[Piece, None]:
+        """Yield a group for another node, in pieces that suit the connection. Raises like ``open``."""
+        pace, now_s = self.pace_to(receiver), asyncio.get_running_loop().time
+        small = {ref: data for ref, data in group if data is not None}
+        while small:
+            piece, size_bytes, most_bytes = {}, 0, pace.frame_bytes(now_s())
+            while small and size_bytes < most_bytes:
+                ref = next(iter(small))
+                piece[ref] = small.pop(ref)
+                size_bytes += ref.size_bytes
+            yield piece
+            pace.sent(size_bytes, now_s())
         for blob in group:
             if blob.data is None:
                 async with aclosing(await self.open(blob)) as frames:
-                    async for frame in frames:
+                    while frame := await frames.read(pace.frame_bytes(now_s())):
                         yield {blob.ref: frame}
+                        pace.sent(len(frame), now_s())
 
     async def path(self, digest: str) -> Path:
         """Verify a blob and return the path of a file with its bytes. Raises ``BlobNotFound`` if it is missing."""
@@ -283,13 +344,14 @@ class LocalBlobs:
             if read_bytes >= VERIFIED_BYTES:
                 return
 
-    def copies(self, idle_ms: int) -> list[Copy]:
-        """Return all copies on this node, except for files that were used in the last ``idle_ms``."""
-        return [*self.disk.idle(idle_ms), *self.packs.places()]
+    @property
+    def damage_count(self) -> int:
+        """How many damaged or missing copies were found since the start."""
+        return self.disk.damage_count + self.packs.damage_count
 
     async def delete(self, copies: Sequence[Copy]) -> None:
-        """Delete copies, except those that were stored again since ``copies`` returned them. Free their space."""
-        await asyncio.to_thread(self._delete, copies)
+        """Delete copies, except those that were stored again since they were listed. Free their space."""
+        await asyncio.to_thread(self._delete, [copy for copy in copies if copy[0] not in self._in_use])
 
     def _delete(self, copies: Sequence[Copy]) -> None:
         self.disk.forget([(digest, used_ms) for digest, used_ms in copies if isinstance(used_ms, int)])
@@ -307,6 +369,7 @@ async def _start_of(frames: AsyncIterator[bytes]) -> bytes:
     """Return all bytes of a small blob. Stop reading as soon as there are too many for that."""
     data = bytearray()
     async for frame in frames:
+        note_progress()
         data += frame
         if len(data) > SMALL_BYTES:
             break

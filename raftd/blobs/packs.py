@@ -27,23 +27,18 @@ from contextlib import suppress
 from zlib import crc32
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftd.base.digests import digest_of
 from raftd.base.filesystem import File, FileSystem
-from raftd.blobs.disk import FREE_SPACE, storage_error, write_error
-from raftd.blobs.ref import FRAME_BYTES
+from raftd.blobs.disk import FREE_SPACE, SPARE_BYTES, storage_error, write_error
+from raftd.blobs.ref import SMALL_BYTES
 from raftd.errors import DiskFull, StorageError
 
 log = logging.getLogger(__name__)
 
-SMALL_BYTES = FRAME_BYTES
-"""The maximum size of a small blob. Larger ones have a file of their own (``disk``)."""
-
 PACK_BYTES = 64 * 1024 * 1024
 """A pack is complete when it has reached this size."""
-
-SPARE_BYTES = 64 * 1024 * 1024
-"""Small blobs leave this much space on the disk free for the log. Without space for its log, a node cannot work."""
 
 COPIED_BYTES = 1024 * 1024
 """How many bytes to copy in one step while a pack is removed. Between two steps, new blobs can be stored."""
@@ -65,6 +60,7 @@ class Place(Struct, frozen=True, gc=False):
     pack: int
     offset: int
     size_bytes: int
+    renewed_count: int = 0
 
 
 class _Pack:
@@ -117,6 +113,8 @@ class Packs:
         self._offset = 0
         self._number = 0
         self._verified = 0
+        self.damage_count = 0
+        """How many damaged blobs were found."""
         try:
             self._load()
         except OSError as error:
@@ -141,10 +139,13 @@ class Packs:
 
     # --- storing and reading ------------------------------------------------------------------------------------
 
-    def put(self, blobs: Mapping[str, bytes]) -> None:
+    def put(self, blobs: Mapping[str, bytes], spare_bytes: int = SPARE_BYTES) -> None:
         """Store blobs, given by digest. The caller has checked that the digests are right.
 
         All of them are durable when this returns.
+
+        Args:
+            spare_bytes: how much of the disk must stay free.
 
         Raises:
             DiskFull: the disk has no space. Some of the blobs may be stored.
@@ -152,7 +153,7 @@ class Packs:
         """
         if blobs:
             with self._lock:
-                self._append(blobs)
+                self._append(blobs, spare_bytes)
 
     def read(self, digests: Iterable[str]) -> dict[str, bytes]:
         """Return the bytes of those blobs that are here and intact, by digest.
@@ -184,8 +185,8 @@ class Packs:
                     data = b""  # an unreadable sector is damage, too
                 if len(data) == place.size_bytes and digest_of(data) == key.hex():
                     found[key.hex()] = data
-                else:
-                    self._lose(key, place)
+                elif not self._lose(key, place):
+                    found.update(self.read([key.hex()]))
         finally:
             file.close()
         return found
@@ -196,6 +197,7 @@ class Packs:
             return False
         log.warning("blob %s in %s is damaged", key.hex()[:12], self._path(place.pack))
         self.forget([(key.hex(), place)])
+        self.damage_count += 1
         return True
 
     def verify_next(self) -> None:
@@ -207,6 +209,13 @@ class Packs:
                 self.read(part)
 
     # --- deleting -----------------------------------------------------------------------------------------------
+
+    def renew(self, digest: str) -> bool:
+        """Let a blob count as stored again, so that ``forget`` keeps it. Return whether it is here."""
+        with self._lock:
+            if (place := self.place(digest)) is not None:
+                self._places[bytes.fromhex(digest)] = replace(place, renewed_count=place.renewed_count + 1)
+        return place is not None
 
     def forget(self, blobs: Iterable[tuple[str, Place]]) -> None:
         """Delete blobs, except those that were stored again since ``places`` returned these places."""
@@ -221,7 +230,7 @@ class Packs:
         """Remove all packs of which less than half is needed, after copying what is needed. Raises like ``put``."""
         while (pack := self._take_unneeded()) is not None:
             for part in self._needed_in(pack.number):
-                self.put(self.read(part))
+                self.put(self.read(part), 0)  # borrow the log's reserve, or a full disk could free nothing
             with self._lock:
                 assert not pack.needed_bytes, "all of its blobs were copied"
                 del self._packs[pack.number]
@@ -253,7 +262,7 @@ class Packs:
 
     # --- writing ------------------------------------------------------------------------------------------------
 
-    def _append(self, blobs: Mapping[str, bytes]) -> None:
+    def _append(self, blobs: Mapping[str, bytes], spare_bytes: int) -> None:
         """Write blobs to the current pack, and sync it."""
         data = bytearray()
         offsets = []
@@ -262,7 +271,7 @@ class Packs:
             offsets.append(len(data))
             data += blob
         data += bytes(-len(data) % SECTOR_BYTES)
-        if self._fs.available_bytes(self._directory) < len(data) + SPARE_BYTES:
+        if self._fs.available_bytes(self._directory) < len(data) + spare_bytes:
             raise DiskFull(f"there is no space for {len(blobs)} small blobs", try_=FREE_SPACE)
         try:
             is_new = self._file is None

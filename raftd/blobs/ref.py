@@ -13,7 +13,9 @@ from raftd.errors import BlobNotFound, InvalidArguments, InvalidRequest, Payload
 from raftd.scheduler.state.model import BlobRef
 
 FRAME_BYTES = 256 * 1024
-"""The largest size of a frame. Blobs are sent and hashed in frames."""
+"""The size of the pieces in which a node reads a blob, unless ``raftd.base.pace`` chooses another one."""
+SMALL_BYTES = 256 * 1024
+"""The maximum size of a small blob. Small blobs are in ``packs``, and larger ones have a file of their own."""
 DEFAULT_MAX_BLOB_BYTES = 4 * 1024**3
 MAX_NAME_BYTES = 255
 
@@ -62,7 +64,7 @@ class NotEnoughReplicas(Unavailable):
         super().__init__(
             f"blob {digest[:12]} is on {len(holders)} of the {needed} nodes that must hold it"
             + (f" ({why})" if why else ""),
-            try_="start or reconnect the missing nodes, or ask for fewer replicas",
+            try_="start or reconnect the missing nodes",
         )
         self.holders = holders
         self.failures = failures

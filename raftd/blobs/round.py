@@ -1,103 +1,142 @@
-"""Send the same data to more and more nodes, until enough of them have stored it."""
+"""Store the same blobs on more and more nodes, until a majority of the voters has them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 
-from raftd.errors import DiskFull, RaftdError
+from raftd.base.stalls import Watched, note_progress
+from raftd.errors import DiskFull, RaftdError, Unavailable
+from raftd.scheduler.reads.copies import majority_of
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The times of transfers between nodes, in seconds.
+
+    Attributes:
+        hedge_s: if small blobs make no progress on a node for this long, also send them to one more node. A paused node
+            never answers.
+        stall_s: the same for a large blob, whose further copy would slow down the others. A reader asks the next holder
+            after this time.
+        timeout_s: give up if no node has made progress for this long.
+        renew_s: how often to ask a node to keep its new copy, while the other copies are on their way. It must be much
+            shorter than ``raftd.node.blob_cleanup.UNRECORDED_MS``.
+    """
+
+    hedge_s: float = 1.0
+    stall_s: float = 5.0
+    timeout_s: float = 20.0
+    renew_s: float = 5.0
 
 
 class Round:
-    """The transfers that store the same data on several nodes.
+    """The transfers that store the same blobs on several nodes.
+
+    The log does not list the new copies yet, so a node deletes its copy if it hears nothing about it for a while. So
+    each copy is renewed until the round ends, and counts only if it was stored or renewed recently.
 
     Args:
-        push: stores the data on the node with this name.
-        replicas: on how many nodes the data must be.
-        holders: the nodes that already have it.
-        waiting: the other nodes, in the order in which to try them.
+        store: stores the blobs on the node with this name.
+        renew: lets this node keep them for another while. Raises ``BlobNotFound`` if it does not have them.
+        waiting: the nodes, in the order in which to try them.
 
     Attributes:
-        holders: the nodes that have the data now.
-        failures: for each other node that was tried, by name: why it did not store the data.
+        failures: by name, why a node did not store the blobs.
         full: the nodes whose disks are full.
-        late: the nodes that had not answered when enough others had, or at the end of the time.
+        stalled: the nodes that made no progress at the end of the round.
     """
 
     def __init__(
         self,
-        push: Callable[[str], Awaitable[None]],
-        replicas: int,
-        holders: Iterable[str],
+        store: Callable[[str], Awaitable[None]],
+        renew: Callable[[str], Awaitable[None]],
         waiting: Iterable[str],
+        limits: Limits,
     ) -> None:
-        self._push = push
-        self._replicas = replicas
+        self._store = store
+        self._renew = renew
         self._waiting = list(waiting)
-        self._pushes: dict[asyncio.Future[None], str] = {}
-        self.holders = set(holders)
+        self._limits = limits
+        self._now_s = asyncio.get_running_loop().time
+        self._transfers: dict[str, Watched[None]] = {}
+        self._kept_until_s: dict[str, float] = {}
+        self._changed = asyncio.Event()
         self.failures: dict[str, str] = {}
         self.full: set[str] = set()
-        self.late: set[str] = set()
+        self.stalled: set[str] = set()
 
-    @property
-    def has_enough(self) -> bool:
-        """Whether enough nodes have the data."""
-        return len(self.holders) >= self._replicas
-
-    async def run(self, hedge_s: float, timeout_s: float) -> None:
-        """Send the data to more and more nodes until enough of them have it, all were tried, or the time is over.
+    async def run(self, voters: Collection[str], next_voters: Collection[str], stall_s: float) -> set[str]:
+        """Store the blobs. Return the nodes that have them, which may be too few.
 
         Args:
-            hedge_s: if no node answers for this long, also send the data to one more node.
-            timeout_s: how long to try.
+            next_voters: the voters after a change that is being prepared. Try to reach a majority of these, too, but
+                do not wait for a stalled one: the present voters alone decide whether the cluster can work.
+            stall_s: if a node makes no progress for this long, begin with one more.
         """
+        timeout_s = self._limits.timeout_s
         try:
-            async with asyncio.timeout(timeout_s):
-                await self._run(hedge_s)
-        except TimeoutError:
-            for name in self._pushes.values():
-                self.failures.setdefault(name, f"no answer within {round(1000 * timeout_s)} ms")
-            for name in self._waiting:
-                self.failures.setdefault(name, "not tried in time")
+            while True:
+                self._changed.clear()
+                holders = self._holders()
+                for nodes in (next_voters, voters):
+                    self._start_enough(nodes, holders | self._moving(stall_s))
+                if has_majority(holders, voters):
+                    if has_majority(holders, next_voters) or self._moving(stall_s) <= holders:
+                        break
+                elif self._moving(timeout_s) <= holders:
+                    break
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(stall_s, timeout_s) / 4):
+                        await self._changed.wait()
+            self.stalled = self._transfers.keys() - holders - self._moving(min(stall_s, timeout_s))
+            self.failures.update(dict.fromkeys(self.stalled, f"no progress for {timeout_s:g} s"))
+            return holders
         finally:
-            await self._cancel()
+            # If a further node has received the blobs anyway, its copy does no harm.
+            await asyncio.gather(*(transfer.stop() for transfer in self._transfers.values()))
 
-    async def _run(self, hedge_s: float) -> None:
-        while not self.has_enough:
-            while self._waiting and len(self.holders) + len(self._pushes) < self._replicas:
-                self._start_one()
-            if not self._pushes:
-                return
-            done, _ = await asyncio.wait(
-                self._pushes, timeout=hedge_s if self._waiting else None, return_when=asyncio.FIRST_COMPLETED
-            )
-            for push in done:
-                self._settle(push)
-            if not done:
-                self._start_one()
+    def _holders(self) -> set[str]:
+        """Note the transfers that have failed, and return the nodes whose copies count now."""
+        for name in [name for name, transfer in self._transfers.items() if transfer.task.done()]:
+            try:
+                self._transfers.pop(name).task.result()
+            except (RaftdError, OSError) as error:
+                self.failures[name] = str(error)
+                if isinstance(error, DiskFull):
+                    self.full.add(name)
+        return {name for name in self._transfers if self._kept_until_s.get(name, 0.0) > self._now_s()}
 
-    async def _cancel(self) -> None:
-        """Cancel the transfers that have not ended. If a node has received the data anyway, its copy does no harm."""
-        self.late.update(self._pushes.values())
-        for push in self._pushes:
-            push.cancel()
-        for push in self._pushes:
-            with suppress(asyncio.CancelledError, RaftdError, OSError):
-                await push
+    def _moving(self, within_s: float) -> set[str]:
+        return {name for name, transfer in self._transfers.items() if transfer.idle_s < within_s}
 
-    def _start_one(self) -> None:
-        name = self._waiting.pop(0)
-        self._pushes[asyncio.ensure_future(self._push(name))] = name
+    def _start_enough(self, nodes: Collection[str], expected: set[str]) -> None:
+        missing_count = majority_of(nodes) - len(expected.intersection(nodes))
+        for name in [name for name in self._waiting if name in nodes][: max(0, missing_count)]:
+            self._waiting.remove(name)
+            self._transfers[name] = Watched(self._store_and_renew(name))
+            self._transfers[name].task.add_done_callback(lambda _: self._changed.set())
 
-    def _settle(self, push: asyncio.Future[None]) -> None:
-        name = self._pushes.pop(push)
-        try:
-            push.result()
-        except (RaftdError, OSError) as error:
-            self.failures[name] = str(error)
-            if isinstance(error, DiskFull):
-                self.full.add(name)
-        else:
-            self.holders.add(name)
+    async def _store_and_renew(self, name: str) -> None:
+        # Count from the request, as for a lease: this process may be paused before it reads the answer.
+        asked_s = self._now_s()
+        await self._store(name)
+        self._confirmed(name, asked_s)
+        while True:
+            await asyncio.sleep(asked_s + self._limits.renew_s - self._now_s())
+            asked_s = self._now_s()
+            with suppress(Unavailable):  # if this goes on, the node counts as stalled
+                await self._renew(name)
+                self._confirmed(name, asked_s)
+
+    def _confirmed(self, name: str, asked_s: float) -> None:
+        note_progress()
+        self._kept_until_s[name] = asked_s + 3 * self._limits.renew_s
+        self._changed.set()
+
+
+def has_majority(holders: set[str], voters: Collection[str]) -> bool:
+    """Return whether a majority of these voters is among the holders."""
+    return len(holders.intersection(voters)) >= majority_of(voters)

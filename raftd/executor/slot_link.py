@@ -378,15 +378,16 @@ class Results:
 
 
 async def _retry(work: Callable[[], Awaitable[Done]], what: str, timeout_s: float = math.inf) -> Done:
-    """Retry ``work`` after retryable errors, for ``timeout_s`` seconds; then raise the last error."""
+    """Retry ``work`` after retryable errors, until ``timeout_s`` seconds after the first; then raise the last."""
     pause = GrowingPause(_RETRY_FIRST_S, _RETRY_MAX_S)
     loop = asyncio.get_running_loop()
-    give_up = loop.time() + timeout_s
+    give_up = math.inf
     while True:
         try:
             return await work()
         except RaftdError as error:
             delay_s = pause.take()
+            give_up = min(give_up, loop.time() + timeout_s)  # a slow transfer may have taken longer than that
             if not error.retryable or loop.time() + delay_s > give_up:
                 raise
             log.warning("%s failed and is retried: %s", what, error.message)

@@ -1,49 +1,126 @@
-"""Keep enough replicas of each blob: the leader finds the blobs that lack some, and copies them."""
+"""Keep each blob on a majority of all voters: the leader finds those that lack copies, and asks voters to hold them.
+
+No bytes pass through the leader. A voter that is asked verifies its own copy, or fetches one (``Blobs.hold``).
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
-from itertools import chain
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
-from raftd.base.pauses import until_next_multiple_s
+from raftd.base.pauses import GrowingPause, until_next_multiple_s
 from raftd.blobs.local import in_groups, is_small
-from raftd.errors import DeadlinePassed, InvalidChange, RaftdError
+from raftd.errors import RaftdError
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
 from raftd.node.member import Member
+from raftd.scheduler.reads import copies
 from raftd.scheduler.state.commands import RecordBlob
+from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import BlobRecord
 
 log = logging.getLogger(__name__)
 
 CHECK_S = 1.0
-"""How often the leader checks whether the set of voters has changed, and whether tasks have new inputs."""
+"""How often the leader looks for blobs that lack copies."""
 
-CHECK_ALL_S = 60.0
-"""How often the leader checks all blobs for missing replicas, for example because a copy failed before."""
-
-LOST_AFTER_S = 300.0
-"""If a voter is down for this long, its replicas count as lost. Most voters return sooner."""
+AGAIN_S = 60.0
+"""The longest pause before the leader tries again with blobs that could not be copied."""
 
 GROUPS_AT_ONCE = 4
 """How many groups of blobs to copy at the same time."""
 
 RECORD_BYTES = 128
-"""About the size of a command that records new holders."""
-
-Outcome = tuple[BlobRecord, RaftdError | None]
-"""A blob with the nodes that have it after a copy, and the error if they are too few or could not be recorded."""
+"""About the size of a command that records a new holder."""
 
 
-def replicas_for(voter_count: int) -> int:
-    """Return how many voters must have a blob so that it survives the loss of any minority of them."""
-    return (voter_count + 1) // 2
+class Repair:
+    """One attempt to get ``wanted`` copies of some blobs on some nodes.
+
+    Args:
+        nodes: the nodes whose copies count.
+        unverified: by digest, recorded holders that do not count until they have answered ``Hold``. It is updated.
+
+    Attributes:
+        silent: by name, why a node is not asked any more. Otherwise a paused node would delay each group.
+        failures: by digest, the last reason why a node could not hold a blob.
+    """
+
+    def __init__(
+        self, member: Member, nodes: Sequence[str], wanted: int, unverified: dict[str, tuple[str, ...]]
+    ) -> None:
+        self._member = member
+        self._nodes = nodes
+        self._wanted = wanted
+        self._unverified = unverified
+        self.silent: dict[str, str] = {}
+        self.failures: dict[str, str] = {}
+        self.tried_count = 0
+
+    def is_lacking(self, record: BlobRecord) -> bool:
+        """Return whether too few copies of a blob count."""
+        return len(self._counted(record)) < self._wanted
+
+    def _counted(self, record: BlobRecord) -> set[str]:
+        return (
+            set(record.holders)
+            .intersection(self._nodes)
+            .difference(self._unverified.get(record.ref.digest, ()))
+        )
+
+    async def run(self, records: Iterable[BlobRecord]) -> None:
+        """Copy blobs, and record each new holder. Raises ``RaftdError`` if that cannot be written to the log."""
+        groups = iter(_groups_by_holders(records))
+
+        async def work() -> None:
+            for group in groups:
+                await self._copy(group)
+                self.tried_count += len(group)
+
+        for outcome in await asyncio.gather(*(work() for _ in range(GROUPS_AT_ONCE)), return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+    async def _copy(self, group: Sequence[BlobRecord]) -> None:
+        # The holders come first, because they only read their disks. The digest spreads new copies over the others.
+        first = blob_key(group[0].ref.digest) % max(len(self._nodes), 1)
+        nodes = sorted(
+            (*self._nodes[first:], *self._nodes[:first]), key=lambda name: name not in group[0].holders
+        )
+        # If all of them fail, ask the other holders, too. Those that have lost their copies then leave the record.
+        for name in dict.fromkeys((*nodes, *group[0].holders)):
+            records = filter(None, (self._member.state.blob(one.ref.digest) for one in group))
+            asked = [one for one in records if self.is_lacking(one) and name not in self._counted(one)]
+            if asked and name not in self.silent:
+                await self._ask(name, asked)
+
+    async def _ask(self, name: str, group: Sequence[BlobRecord]) -> None:
+        try:
+            failures = await self._member.blobs.hold_on(name, group)
+        except RaftdError as error:
+            self.silent[name] = error.message
+            return
+        self.failures.update({digest: f"{name}: {reason}" for digest, reason in failures.items()})
+        held = [one for one in group if one.ref.digest not in failures]
+        if commands := [
+            RecordBlob(one.ref, (name,), is_copy=True) for one in held if name not in one.holders
+        ]:
+            await self._member.node.propose(
+                commands, timeout=ASK_TIMEOUT_S, size_bytes=RECORD_BYTES * len(commands), can_wait=True
+            )
+        for one in held:
+            if names := self._unverified.get(one.ref.digest):
+                self._unverified[one.ref.digest] = tuple(other for other in names if other != name)
+
+    def reason(self, digest: str) -> str:
+        """Return why a blob still lacks copies."""
+        return self.failures.get(digest) or "; ".join(self.silent.values()) or "too few voters are up"
 
 
 class Upkeep:
-    """Replaces replicas that are lost because voters leave or stay down. Only the leader does this.
+    """Replaces copies that are damaged, or lost because voters leave or stay down. Only the leader does this.
 
     It also copies the small inputs of unfinished tasks to all voters. One of them, the environment, may belong to
     thousands of tasks. So these tasks can still run if only one disk is left (``raftd recover``).
@@ -54,152 +131,75 @@ class Upkeep:
         member: Member,
         *,
         check_s: float = CHECK_S,
-        check_all_s: float = CHECK_ALL_S,
-        lost_after_s: float = LOST_AFTER_S,
+        again_s: float = AGAIN_S,
+        lost_after_ms: int = copies.LOST_AFTER_MS,
     ) -> None:
         self._member = member
         self._directory = member.blobs.directory
         self._check_s = check_s
-        self._check_all_s = check_all_s
-        self._lost_after_s = lost_after_s
-        self._down_since: dict[str, float] = {}
+        self._pause = GrowingPause(again_s / 32, again_s)
+        self._lost_after_ms = lost_after_ms
+        self._tried: set[int] = set()
+        """The keys of the blobs that still lacked copies after the last check."""
         self._inputs: set[str] = set()
-        """The inputs at the last check. If one of them could not be copied, the next check of all blobs tries again."""
+        """The inputs at the last check."""
 
     async def run(self) -> None:
-        """Restore missing replicas whenever this node is the leader, until cancelled."""
+        """Restore missing copies whenever this node is the leader, until cancelled."""
         loop = asyncio.get_running_loop()
-        seen: tuple[str, ...] = ()
-        check_all_at = 0.0
+        seen: list[str] = []
+        again_at_s = 0.0
         while True:
-            if self._member.node.leads:
-                counted = self._counted(loop.time())
-                if counted != seen or loop.time() >= check_all_at:
-                    await self._restore(counted)
-                    self._inputs.clear()
-                    seen, check_all_at = counted, loop.time() + self._check_all_s
-                await self._spread_inputs([name for name in counted if self._directory.is_up(name)])
-            else:
-                seen = ()
-                self._down_since.clear()
+            leads = self._member.node.leads
+            up = list(filter(self._directory.is_up, self._directory.voters())) if leads else []
+            if up != seen:
+                self._pause.reset()
+            if up != seen or loop.time() >= again_at_s:
+                self._tried, self._inputs = set(), set()
+                seen, again_at_s = up, loop.time() + self._pause.take()
+            if leads:
+                with suppress(RaftdError):  # this node has lost its leadership or its quorum
+                    await self._spread_inputs(up)
+                    await self._restore()
             await asyncio.sleep(until_next_multiple_s(self._check_s))
-
-    async def copy_data_elsewhere(self, name: str, timeout: float | None) -> None:
-        """Copy the blobs of a member that will leave, so that enough of the other members have them.
-
-        Args:
-            timeout: in seconds; None for no limit.
-
-        Raises:
-            InvalidChange: a blob is only on this member and cannot be copied.
-            DeadlinePassed: not all blobs were copied in time. The finished copies are kept.
-        """
-        copied, last_round = 0, None
-        try:
-            async with asyncio.timeout(timeout):
-                # During a round, the member may get further blobs, and the voters may change.
-                while last_round != (copied, staying := self._voters_besides(name)):
-                    last_round = copied, staying
-                    async for record, error in self._copy_lacking(staying, held_by=name):
-                        if error is None:
-                            copied += 1
-                        else:
-                            self._require_elsewhere(record, name, staying, error)
-        except TimeoutError:
-            raise DeadlinePassed(
-                f"the blobs of {name} are not on enough other nodes yet; {copied} blobs were copied",
-                try_="repeat the command with a longer --timeout; the finished copies are kept",
-            ) from None
-
-    def _voters_besides(self, name: str) -> tuple[str, ...]:
-        """Return the other voters that are up, or else all others. One that is down may have lost its disk."""
-        others = tuple(voter for voter in self._directory.voters() if voter != name)
-        return tuple(filter(self._directory.is_up, others)) or others
-
-    def _require_elsewhere(
-        self, record: BlobRecord, name: str, staying: Collection[str], error: RaftdError
-    ) -> None:
-        digest = record.ref.digest[:12]
-        if not any(holder in staying and self._directory.is_up(holder) for holder in record.holders):
-            raise InvalidChange(
-                f"only {name} has blob {digest}, and it cannot be copied: {error}",
-                try_=f"make sure that {name} is up and that the other nodes have free space; "
-                f"if the blob may be lost: raftctl node remove {name} --force",
-            ) from error
-        log.warning("blob %s will have too few replicas when %s leaves: %s", digest, name, error)
 
     async def _spread_inputs(self, voters: Sequence[str]) -> None:
         """Copy small inputs that are new since the last check to all of these voters."""
         before, self._inputs = self._inputs, set(self._member.state.indexes.inputs.digests)
-        records = filter(None, map(self._directory.record, self._inputs - before))
-        lacking = (one for one in records if is_small(one.ref) and not set(voters).issubset(one.holders))
-        for group in _groups_by_holders(lacking):
-            await self._copy(group, voters, len(voters))
+        repair = self._repair(voters, len(voters))
+        records = filter(None, map(self._directory.record, sorted(self._inputs - before)))
+        if lacking := [one for one in records if is_small(one.ref) and repair.is_lacking(one)]:
+            await repair.run(lacking)
 
-    async def _restore(self, counted: Sequence[str]) -> None:
-        made, failures = 0, []
-        async for record, error in self._copy_lacking(counted):
-            if error is None:
-                made += 1
-            else:
-                failures.append((record, error))
-        if made:
-            log.info("%d blobs have enough replicas again", made)
-        if failures:
-            record, error = failures[0]
+    async def _restore(self) -> None:
+        """Copy the blobs that have begun to lack copies since the last check."""
+        member = self._member
+        counted = copies.counted_voters(member.state, member.cluster_clock.now_ms(), self._lost_after_ms)
+
+        def lacking() -> set[int]:
+            return set().union(*copies.lacking_blobs(member.state, counted).values())
+
+        before = lacking()
+        if not (new := before - self._tried):
+            self._tried = before
+            return
+        repair = self._repair(counted, copies.majority_of(copies.staying_voters(member.state)))
+        async for records in select(member.state, lambda one: blob_key(one.ref.digest) in new):
+            await repair.run(records)
+        self._tried = before & lacking()
+        if failed := new & self._tried:
+            digest = f"{min(failed):064x}"
             log.warning(
-                "%d blobs have too few replicas, for example %s: %s",
-                len(failures),
-                record.ref.digest[:12],
-                error,
+                "%d blobs lack copies, for example %s: %s", len(failed), digest[:12], repair.reason(digest)
             )
+        else:
+            log.info("%d blobs have enough copies again", len(new))
 
-    async def _copy_lacking(
-        self, counted: Sequence[str], *, held_by: str | None = None
-    ) -> AsyncIterator[Outcome]:
-        """Copy the blobs that have too few replicas, and yield the outcome for each.
-
-        Args:
-            counted: the names of the voters whose replicas count.
-            held_by: copy only blobs that this node has; None: all blobs.
-        """
-        wanted = replicas_for(len(counted))
-
-        def is_lacking(record: BlobRecord) -> bool:
-            is_meant = held_by is None or held_by in record.holders
-            return is_meant and len(set(record.holders).intersection(counted)) < wanted
-
-        async for records in select(self._member.state, is_lacking):
-            groups = _groups_by_holders(records)
-            for first in range(0, len(groups), GROUPS_AT_ONCE):
-                copying = [self._copy(one, counted, wanted) for one in groups[first : first + GROUPS_AT_ONCE]]
-                for outcome in chain.from_iterable(await asyncio.gather(*copying)):
-                    yield outcome
-
-    async def _copy(self, group: Sequence[BlobRecord], nodes: Sequence[str], replicas: int) -> list[Outcome]:
-        """Copy a group of blobs, and record their new holders, even if these are too few."""
-        try:
-            outcomes = await self._member.blobs.copy(group, nodes, replicas)
-            commands = [
-                RecordBlob(record.ref, added, is_copy=True)
-                for record, _ in outcomes
-                if (added := tuple(name for name in record.holders if name not in group[0].holders))
-            ]
-            if commands:
-                await self._member.node.propose(
-                    commands, timeout=ASK_TIMEOUT_S, size_bytes=RECORD_BYTES * len(commands), can_wait=True
-                )
-        except RaftdError as error:
-            return [(record, error) for record in group]
-        return outcomes
-
-    def _counted(self, now_s: float) -> tuple[str, ...]:
-        """Return the voters whose replicas count: all but those that are down for LOST_AFTER_S or longer."""
-        voters = tuple(self._directory.voters())
-        down = [name for name in voters if not self._directory.is_up(name)]
-        self._down_since = {name: self._down_since.get(name, now_s) for name in down}
-        lost = {name for name, since_s in self._down_since.items() if now_s - since_s >= self._lost_after_s}
-        return tuple(name for name in voters if name not in lost)
+    def _repair(self, nodes: Sequence[str], wanted: int) -> Repair:
+        repair = Repair(self._member, nodes, wanted, {})
+        down = (name for name in self._directory.members() if not self._directory.is_up(name))
+        repair.silent = {name: f"{name} is down" for name in down}
+        return repair
 
 
 def _groups_by_holders(records: Iterable[BlobRecord]) -> list[list[BlobRecord]]:

@@ -12,7 +12,7 @@ from raftd.errors import (
     RaftdError,
     TransferFailed,
 )
-from raftd.leader.blob_upkeep import Upkeep
+from raftd.leader.departures import Checked, Departures
 from raftd.node.member import Member
 from raftd.node.member_views import MemberView
 from raftd.raft.types import NO_NODE, NodeId, Role
@@ -40,12 +40,12 @@ class MemberChanges:
     """Adds, promotes and removes members, and transfers the leadership.
 
     Args:
-        upkeep: copies the blobs of a member to other nodes before it is removed.
+        departures: copies the blobs of a member to other nodes before it is removed.
     """
 
-    def __init__(self, member: Member, upkeep: Upkeep) -> None:
+    def __init__(self, member: Member, departures: Departures) -> None:
         self._node, self._members, self._calls = member.node, member.members, member.calls
-        self._upkeep = upkeep
+        self._departures = departures
         self._goals: dict[NodeId, int] = {}
 
     async def add(
@@ -75,7 +75,6 @@ class MemberChanges:
             RaftdError: as ``Node.change_membership``.
             NodeNotFound: there is no member to replace.
             WrongIdentity, PeerUnreachable: that store is not at that address, or belongs to another cluster.
-            InvalidChange, DeadlinePassed: as ``remove``, for the member to replace.
         """
         deadline = asyncio.get_running_loop().time() + timeout
         known = self._members.by_store_id(store_id)
@@ -84,8 +83,6 @@ class MemberChanges:
             return await self._node.read_barrier(timeout=timeout)
         replaced = self._named(replaces).store_id if replaces else 0
         await self._calls.check_identity(RemoteNode(name, store_id, address), timeout)
-        # The promotion does this, too. But here, the operator gets the error if the data cannot be copied.
-        await self._save_data(replaced, deadline)
         change = MembershipChange(
             MembershipChangeKind.ADD_LEARNER, store_id, name, address, not learner, replaced, by
         )
@@ -93,8 +90,11 @@ class MemberChanges:
             (change,), timeout=deadline - asyncio.get_running_loop().time()
         )
 
-    async def promote(self, name: str, *, timeout: float, by: str = "") -> int:
+    async def promote(self, name: str, *, force: bool = False, timeout: float, by: str = "") -> int:
         """Make a learner a voter as soon as it has the whole log. Return the index of the entry with this change.
+
+        Args:
+            force: as for ``remove``, for the member that it replaces.
 
         Raises:
             RaftdError: as ``Node.change_membership``.
@@ -109,7 +109,8 @@ class MemberChanges:
             if member.voter:
                 raise InvalidChange(f"{name} is a voter already")
             if self._has_caught_up(member.store_id):
-                await self._save_data(member.replaces, deadline)
+                if not force:
+                    await self._save_data(member.replaces, name, deadline)
                 return await self._node.change_membership(
                     self._promotion(member, by), timeout=deadline - loop.time()
                 )
@@ -124,7 +125,7 @@ class MemberChanges:
         """Remove a member. Return the index of the entry that removed it. Its store can never join again.
 
         Args:
-            force: remove it even if it has data that no other node has.
+            force: remove it even if its blobs have too few verified copies elsewhere.
             timeout: seconds.
             by: who has sent the request (``commands.Cancel``).
 
@@ -137,7 +138,7 @@ class MemberChanges:
         deadline = loop.time() + timeout
         member = self._named(name)
         if not force:
-            await self._save_data(member.store_id, deadline)
+            await self._save_data(member.store_id, "", deadline)
         kind = MembershipChangeKind.REMOVE
         change = MembershipChange(kind, member.store_id, member.name, member.address, by=by)
         return await self._node.change_membership((change,), timeout=deadline - loop.time())
@@ -214,7 +215,7 @@ class MemberChanges:
             if not member.promote or member.voter or not self._has_caught_up(member.store_id):
                 continue
             try:
-                await self._save_data(member.replaces, None)
+                await self._save_data(member.replaces, member.name, None)
             except RaftdError as error:
                 log.warning("%s is not promoted yet: %s; try: %s", member.name, error.message, error.try_)
                 await asyncio.sleep(COPY_AGAIN_S)
@@ -229,16 +230,26 @@ class MemberChanges:
                 log.info("%s has caught up and became a voter in entry %d", member.name, index)
             return
 
-    async def _save_data(self, store_id: NodeId, deadline: float | None) -> None:
-        """Copy the blobs of a member that will leave, if there is one. Raises as ``Upkeep.copy_data_elsewhere``."""
-        leaving = self._members.by_store_id(store_id)
-        if leaving is None or not self._node.leads:
+    async def check_departure(self, name: str, successor: str, wait_s: float | None) -> Checked:
+        """See ``Departures.check``."""
+        # The only voter cannot be removed, and stays if it is replaced (``_promotion``).
+        if [one.name for one in self._members.all() if one.voter] == [name]:
+            return Checked(True, 0)
+        return await self._departures.check(name, successor, wait_s)
+
+    async def _save_data(self, store_id: NodeId, successor: str, deadline: float | None) -> None:
+        """Wait until a member may leave, if there is one. Raises as ``Departures.check``, and ``DeadlinePassed``."""
+        if not (name := self._members.name_of(store_id)):
             return
-        timeout = None
+        wait_s = None
         if deadline is not None:  # keep some of the time for the change itself and for the answer
             left_s = deadline - asyncio.get_running_loop().time()
-            timeout = left_s - min(ANSWER_S, left_s / 2)
-        await self._upkeep.copy_data_elsewhere(leaving.name, timeout)
+            wait_s = left_s - min(ANSWER_S, left_s / 2)
+        if not (await self.check_departure(name, successor, wait_s)).is_done:
+            raise DeadlinePassed(
+                f"the blobs of {name} are still being verified and copied",
+                try_="repeat the command with a longer --timeout; the finished copies are kept",
+            )
 
     def _promotion(self, member: MemberView, by: str) -> tuple[MembershipChange, ...]:
         kind = MembershipChangeKind.ADD_VOTER

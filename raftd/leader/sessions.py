@@ -21,7 +21,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftd import __version__
-from raftd.blobs.packs import SMALL_BYTES
+from raftd.blobs.ref import SMALL_BYTES
 from raftd.errors import (
     IncarnationLost,
     InvalidRequest,

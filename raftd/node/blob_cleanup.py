@@ -6,17 +6,19 @@ all blobs. Then the nodes delete their copies. A node that is down deletes them 
 A new blob is on the disks before the log lists its holders, and must not be deleted in between:
 
 - An attempt tells the log about a blob before it stores the blob (``raftd.blobs.cluster``). So it can take any time.
-- For all other blobs, the command is proposed right after they were stored. So a node keeps a new copy for a while. The
-  command may then still wait for a quorum, so the node also waits for a write barrier before it deletes anything.
+- All other new copies are renewed until enough nodes have them (``raftd.blobs.round``), and the command is proposed
+  right after that. So a node keeps a copy for a while after it was stored or renewed. The command may then still wait
+  for a quorum, so the node also waits for a write barrier before it deletes anything.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
+from raftd.base.pauses import until_next_multiple_s
 from raftd.blobs.local import Copy, in_groups
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
@@ -28,13 +30,22 @@ from raftd.scheduler.state.model import BlobRecord
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 30.0
-"""How often each member looks for blobs to delete."""
+"""How often each member checks some copies for damage, and looks for unused and for small blobs to delete."""
+
+FILE_CHECKS = 6
+"""How often in this time it looks for files to delete. An operator may be waiting for their space."""
+
+DAMAGE_CHECKS = 30
+"""How often in this time it looks whether a read has found a damaged copy."""
 
 GRACE_S = 60.0
-"""How long to keep a copy that is not needed. It may be a new blob that is still being stored on other nodes."""
+"""How long to keep a small copy that is not needed. It may be new, or a backup may still read it."""
+
+UNRECORDED_MS = 30_000
+"""How long after its last use to keep a file that has no record: it is new, or its blob was removed."""
 
 IDLE_MS = 600_000
-"""The grace of a file begins this long after its last use, because storing a large blob can take minutes."""
+"""How long after its last use to keep any other file that is not needed. A task may still open its path."""
 
 CHECKED_AT_ONCE = 1000
 """After checking this many copies, let the event loop do other work."""
@@ -54,6 +65,7 @@ class Cleanup:
         *,
         interval_s: float = INTERVAL_S,
         grace_s: float = GRACE_S,
+        unrecorded_ms: int = UNRECORDED_MS,
         idle_ms: int = IDLE_MS,
     ) -> None:
         self._member = member
@@ -61,30 +73,50 @@ class Cleanup:
         self._write_barrier = write_barrier
         self._interval_s = interval_s
         self._grace_s = grace_s
+        self._unrecorded_ms = unrecorded_ms
         self._idle_ms = idle_ms
+        self._damage_count: int | None = 0
+        """``LocalBlobs.damage_count`` at the last search for missing copies; None if the next one is due."""
+        self._deleting = asyncio.Lock()
         self._unneeded: set[Copy] = set()
-        """The copies that were not needed at the last check."""
+        """The small copies that were not needed at the last check."""
         self._unneeded_at_s = 0.0
 
     async def run(self) -> None:
         """Clean up until cancelled."""
-        while True:
-            await asyncio.sleep(self._interval_s)
-            # This fails while there is no leader. The next cleanup tries again.
-            with suppress(RaftdError):
-                await self.clean()
+
+        async def repeat(work: Callable[[], Awaitable[None]], count: int) -> None:
+            while True:
+                await asyncio.sleep(until_next_multiple_s(self._interval_s / count))
+                # This fails while there is no leader. The next round tries again.
+                with suppress(RaftdError):
+                    await work()
+
+        # Each has its own loop: verifying or fetching a large blob can take minutes.
+        await asyncio.gather(
+            repeat(self.clean, 1),
+            repeat(self.delete_files, FILE_CHECKS),
+            repeat(self.restore_missing, DAMAGE_CHECKS),
+        )
 
     async def clean(self) -> None:
-        """Remove the blobs that nothing uses, and check some copies on this node for damage.
+        """Check some copies on this node for damage, forget unused blobs, and delete small copies.
 
         Raises:
             RaftdError: no leader answered in time, or the disk failed.
         """
+        await self._local.verify_next()
+        self._damage_count = None
         if self._member.node.leads:
             await self._forget_unused()
-        await self._delete_unneeded()
-        await self._local.verify_next()
-        await self._restore_missing()
+        await self._delete(await self._old_copies())
+
+    async def delete_files(self) -> None:
+        """Delete the files that this node need not keep. Raises like ``clean``."""
+        unneeded = await self._unneeded_of(self._local.disk.idle(self._unrecorded_ms))
+        idle = set(self._local.disk.idle(self._idle_ms) if unneeded else ())
+        if old := [copy for copy in unneeded if copy in idle or self._member.state.blob(copy[0]) is None]:
+            await self._delete(old)
 
     async def _forget_unused(self) -> None:
         """Remove the blobs to which nothing refers from the blob directory."""
@@ -96,18 +128,19 @@ class Cleanup:
         if count:
             log.info("deleting %d blobs that no task or name refers to", count)
 
-    async def _delete_unneeded(self) -> None:
-        """Delete the copies that this node need not keep, except those that are stored again in the meantime."""
-        if old := await self._old_copies():
+    async def _delete(self, old: Sequence[Copy]) -> None:
+        """Delete copies, except those that are needed or stored again in the meantime."""
+        if old:
             await self._write_barrier()
-        await self._local.delete(await self._unneeded_of(old))
+        async with self._deleting:  # two threads must not remove the same pack
+            await self._local.delete(await self._unneeded_of(old))
 
     async def _old_copies(self) -> list[Copy]:
-        """Return the copies that are not needed, and that were neither needed nor stored again since the last check."""
+        """Return the small copies that were neither needed nor stored again since the last check."""
         loop = asyncio.get_running_loop()
         if self._unneeded and loop.time() - self._unneeded_at_s < self._grace_s:
             return []
-        unneeded = await self._unneeded_of(self._local.copies(self._idle_ms))
+        unneeded = await self._unneeded_of(self._local.packs.places())
         before, self._unneeded, self._unneeded_at_s = self._unneeded, set(unneeded), loop.time()
         return [copy for copy in unneeded if copy in before]
 
@@ -120,8 +153,11 @@ class Cleanup:
                 await asyncio.sleep(0)
         return unneeded
 
-    async def _restore_missing(self) -> None:
-        """Fetch blobs that this node should have and does not have."""
+    async def restore_missing(self) -> None:
+        """Fetch blobs that this node should have and does not have. If that fails, take it off their holders."""
+        if self._damage_count == self._local.damage_count:
+            return
+        self._damage_count = self._local.damage_count
 
         def is_missing(record: BlobRecord) -> bool:
             return self._member.local.name in record.holders and self._local.stat(record.ref.digest) is None
@@ -129,4 +165,4 @@ class Cleanup:
         async for missing in select(self._member.state, is_missing):
             log.warning("%d blobs are damaged or missing on this node; copying them again", len(missing))
             for group in in_groups(missing):
-                await self._member.blobs.restore(group)
+                await self._member.blobs.hold(group)

@@ -9,6 +9,7 @@ from typing import TypeVar
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
 from raftd.node.member_views import Members
 from raftd.node.node import Node
+from raftd.scheduler.reads.copies import next_voters
 from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.rules.machine import StateMachine
 from raftd.scheduler.state.model import BlobRecord, BlobRef, Health
@@ -62,6 +63,14 @@ class AppliedDirectory:
         """Return the names of the voters, in the order of the membership."""
         return [member.name for member in self._members.all() if member.voter]
 
+    def next_voters(self) -> Sequence[str]:
+        """See ``BlobDirectory``."""
+        return next_voters(self._machine.state)
+
+    def members(self) -> Sequence[str]:
+        """Return the names of the voters and the learners."""
+        return [member.name for member in self._machine.state.members]
+
     def is_up(self, node: str) -> bool:
         """Return whether the node is up, as far as the cluster knows. A node that has never registered counts as up."""
         known = self._machine.state.nodes.get(node)
@@ -74,6 +83,7 @@ class RemoteDirectory:
     def __init__(self, known: Discovery, calls: GrpcPeerBlobs) -> None:
         self._members = known
         self._calls = calls
+        self._next_voters: Sequence[str] = ()
 
     def record(self, digest: str) -> BlobRecord | None:
         """Return None: a worker has no local records. It caches none, because the holders of a blob may change."""
@@ -92,7 +102,9 @@ class RemoteDirectory:
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.cluster.Enter``."""
-        await self._first_voter(lambda name: self._calls.enter(name, ref, holders, task_id, ASK_TIMEOUT_S))
+        self._next_voters = await self._first_voter(
+            lambda name: self._calls.enter(name, ref, holders, task_id, ASK_TIMEOUT_S)
+        )
 
     async def _first_voter(self, ask: Callable[[str], Awaitable[T]]) -> T:
         """Ask the leader, then the other voters, until one answers."""
@@ -114,6 +126,14 @@ class RemoteDirectory:
     def voters(self) -> Sequence[str]:
         """Return the names of the voters."""
         return self._members.voters()
+
+    def next_voters(self) -> Sequence[str]:
+        """Return what the leader has answered to ``enter``, with which each store begins."""
+        return self._next_voters
+
+    def members(self) -> Sequence[str]:
+        """Return the names of the voters and the learners."""
+        return [member.name for member in self._members.members()]
 
     def is_up(self, node: str) -> bool:
         """Return True. A worker does not know which nodes are up, so it tries all of them."""

@@ -74,6 +74,11 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberResponse.FromString,
                 _registered_method=True)
+        self.CheckDeparture = channel.unary_unary(
+                '/raftd.v1.Admin/CheckDeparture',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureResponse.FromString,
+                _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
                 '/raftd.v1.Admin/TransferLeadership',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.TransferLeadershipRequest.SerializeToString,
@@ -212,6 +217,14 @@ class AdminServicer(object):
 
     def RemoveMember(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckDeparture(self, request, context):
+        """Verifies and copies the blobs of a member that will leave, or that has left. This can take long, so the call answers
+        within a second, and the work goes on as long as the call is repeated. Fails if the member must not be removed.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -370,6 +383,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RemoveMember,
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.RemoveMemberResponse.SerializeToString,
+            ),
+            'CheckDeparture': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckDeparture,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.CheckDepartureResponse.SerializeToString,
             ),
             'TransferLeadership': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeadership,
@@ -668,6 +686,33 @@ class Admin(object):
             '/raftd.v1.Admin/RemoveMember',
             raftd_dot_pb_dot_admin__pb2.RemoveMemberRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.RemoveMemberResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckDeparture(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Admin/CheckDeparture',
+            raftd_dot_pb_dot_admin__pb2.CheckDepartureRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.CheckDepartureResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -35,6 +35,10 @@ class AdminStub:
     """
     PromoteMember: _aio.UnaryUnaryMultiCallable[_admin_pb2.PromoteMemberRequest, _admin_pb2.PromoteMemberResponse]
     RemoveMember: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveMemberRequest, _admin_pb2.RemoveMemberResponse]
+    CheckDeparture: _aio.UnaryUnaryMultiCallable[_admin_pb2.CheckDepartureRequest, _admin_pb2.CheckDepartureResponse]
+    """Verifies and copies the blobs of a member that will leave, or that has left. This can take long, so the call answers
+    within a second, and the work goes on as long as the call is repeated. Fails if the member must not be removed.
+    """
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_admin_pb2.TransferLeadershipRequest, _admin_pb2.TransferLeadershipResponse]
     TakeSnapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.TakeSnapshotRequest, _admin_pb2.TakeSnapshotResponse]
     """Makes the node that receives the call take a snapshot now and compact its log."""
@@ -142,6 +146,16 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RemoveMemberRequest,
         context: _aio.ServicerContext[_admin_pb2.RemoveMemberRequest, _abc.Awaitable[_admin_pb2.RemoveMemberResponse]],
     ) -> _abc.Awaitable[_admin_pb2.RemoveMemberResponse]: ...
+
+    @_abc_1.abstractmethod
+    def CheckDeparture(
+        self,
+        request: _admin_pb2.CheckDepartureRequest,
+        context: _aio.ServicerContext[_admin_pb2.CheckDepartureRequest, _abc.Awaitable[_admin_pb2.CheckDepartureResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.CheckDepartureResponse]:
+        """Verifies and copies the blobs of a member that will leave, or that has left. This can take long, so the call answers
+        within a second, and the work goes on as long as the call is repeated. Fails if the member must not be removed.
+        """
 
     @_abc_1.abstractmethod
     def TransferLeadership(

@@ -26,7 +26,9 @@ if _version_not_supported:
 
 
 class BlobsStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """A transfer may take any time. While a call with a stream of answers makes progress but has nothing else to say, the
+    node sends an empty message four times a second. Callers should limit only the time between two messages.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -34,7 +36,7 @@ class BlobsStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.Put = channel.stream_unary(
+        self.Put = channel.stream_stream(
                 '/raftd.v1.Blobs/Put',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.PutRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.PutResponse.FromString,
@@ -64,7 +66,7 @@ class BlobsStub(object):
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.RemoveBlobsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.RemoveBlobsResponse.FromString,
                 _registered_method=True)
-        self.Verify = channel.unary_unary(
+        self.Verify = channel.unary_stream(
                 '/raftd.v1.Blobs/Verify',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.VerifyBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.VerifyBlobResponse.FromString,
@@ -74,7 +76,7 @@ class BlobsStub(object):
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobResponse.FromString,
                 _registered_method=True)
-        self.PutCopies = channel.stream_unary(
+        self.PutCopies = channel.stream_stream(
                 '/raftd.v1.Blobs/PutCopies',
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.FromString,
@@ -84,14 +86,32 @@ class BlobsStub(object):
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
                 _registered_method=True)
+        self.RenewCopies = channel.unary_unary(
+                '/raftd.v1.Blobs/RenewCopies',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesResponse.FromString,
+                _registered_method=True)
+        self.Hold = channel.unary_stream(
+                '/raftd.v1.Blobs/Hold',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.HoldRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.HoldResponse.FromString,
+                _registered_method=True)
+        self.DropCopies = channel.unary_unary(
+                '/raftd.v1.Blobs/DropCopies',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.FromString,
+                _registered_method=True)
 
 
 class BlobsServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """A transfer may take any time. While a call with a stream of answers makes progress but has nothing else to say, the
+    node sends an empty message four times a second. Callers should limit only the time between two messages.
+    """
 
     def Put(self, request_iterator, context):
-        """Stores a blob, sent in pieces of at most 256 KiB. Answers when `replicas` nodes have it on disk and the replicated
-        state names them.
+        """Stores a blob, sent in pieces of at most 2 MiB. Ends when a majority of the voters has it on disk and the replicated
+        state names them. After a header without data, wait for `accepted`: if a majority of the voters can verify or fetch
+        a copy, the call ends without it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -126,7 +146,7 @@ class BlobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Remove(self, request, context):
-        """Removes names, and deletes blobs that no task and no name refers to.
+        """Removes names. Deletes their blobs and the given ones, unless a task or another name refers to them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,7 +168,7 @@ class BlobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PutCopies(self, request_iterator, context):
-        """Only between nodes: stores a group of blobs on this node, without recording them. Answers when all are on its disk.
+        """Only between nodes: stores a group of blobs on this node, without recording them. Ends when all are on its disk.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -161,10 +181,31 @@ class BlobsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RenewCopies(self, request, context):
+        """Only between nodes: keeps copies that may not be recorded yet for another while. Fails if this node lacks one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Hold(self, request, context):
+        """Only between members: verifies this node's copies of a group of blobs, fetches those that it lacks, and pins them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DropCopies(self, request, context):
+        """Only from a member to the leader: takes the caller off the holders of blobs that it has lost.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BlobsServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Put': grpc.stream_unary_rpc_method_handler(
+            'Put': grpc.stream_stream_rpc_method_handler(
                     servicer.Put,
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.PutRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.PutResponse.SerializeToString,
@@ -194,7 +235,7 @@ def add_BlobsServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.RemoveBlobsRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.RemoveBlobsResponse.SerializeToString,
             ),
-            'Verify': grpc.unary_unary_rpc_method_handler(
+            'Verify': grpc.unary_stream_rpc_method_handler(
                     servicer.Verify,
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.VerifyBlobRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.VerifyBlobResponse.SerializeToString,
@@ -204,7 +245,7 @@ def add_BlobsServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobResponse.SerializeToString,
             ),
-            'PutCopies': grpc.stream_unary_rpc_method_handler(
+            'PutCopies': grpc.stream_stream_rpc_method_handler(
                     servicer.PutCopies,
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.SerializeToString,
@@ -213,6 +254,21 @@ def add_BlobsServicer_to_server(servicer, server):
                     servicer.GetCopies,
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
+            ),
+            'RenewCopies': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewCopies,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.RenewCopiesResponse.SerializeToString,
+            ),
+            'Hold': grpc.unary_stream_rpc_method_handler(
+                    servicer.Hold,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.HoldRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.HoldResponse.SerializeToString,
+            ),
+            'DropCopies': grpc.unary_unary_rpc_method_handler(
+                    servicer.DropCopies,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -223,7 +279,9 @@ def add_BlobsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Blobs(object):
-    """Missing associated documentation comment in .proto file."""
+    """A transfer may take any time. While a call with a stream of answers makes progress but has nothing else to say, the
+    node sends an empty message four times a second. Callers should limit only the time between two messages.
+    """
 
     @staticmethod
     def Put(request_iterator,
@@ -236,7 +294,7 @@ class Blobs(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.stream_unary(
+        return grpc.experimental.stream_stream(
             request_iterator,
             target,
             '/raftd.v1.Blobs/Put',
@@ -398,7 +456,7 @@ class Blobs(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
             '/raftd.v1.Blobs/Verify',
@@ -452,7 +510,7 @@ class Blobs(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.stream_unary(
+        return grpc.experimental.stream_stream(
             request_iterator,
             target,
             '/raftd.v1.Blobs/PutCopies',
@@ -485,6 +543,87 @@ class Blobs(object):
             '/raftd.v1.Blobs/GetCopies',
             raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.SerializeToString,
             raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewCopies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Blobs/RenewCopies',
+            raftd_dot_pb_dot_blobs__pb2.RenewCopiesRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.RenewCopiesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Hold(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/raftd.v1.Blobs/Hold',
+            raftd_dot_pb_dot_blobs__pb2.HoldRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.HoldResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DropCopies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Blobs/DropCopies',
+            raftd_dot_pb_dot_blobs__pb2.DropCopiesRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.DropCopiesResponse.FromString,
             options,
             channel_credentials,
             insecure,

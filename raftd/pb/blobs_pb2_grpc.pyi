@@ -15,10 +15,15 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BlobsStub:
+    """A transfer may take any time. While a call with a stream of answers makes progress but has nothing else to say, the
+    node sends an empty message four times a second. Callers should limit only the time between two messages.
+    """
+
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Put: _aio.StreamUnaryMultiCallable[_blobs_pb2.PutRequest, _blobs_pb2.PutResponse]
-    """Stores a blob, sent in pieces of at most 256 KiB. Answers when `replicas` nodes have it on disk and the replicated
-    state names them.
+    Put: _aio.StreamStreamMultiCallable[_blobs_pb2.PutRequest, _blobs_pb2.PutResponse]
+    """Stores a blob, sent in pieces of at most 2 MiB. Ends when a majority of the voters has it on disk and the replicated
+    state names them. After a header without data, wait for `accepted`: if a majority of the voters can verify or fetch
+    a copy, the call ends without it.
     """
     Get: _aio.UnaryStreamMultiCallable[_blobs_pb2.GetBlobRequest, _blobs_pb2.GetBlobResponse]
     """Sends a blob. If this node has no copy, it first fetches one from another node."""
@@ -30,27 +35,38 @@ class BlobsStub:
     after it was removed.
     """
     Remove: _aio.UnaryUnaryMultiCallable[_blobs_pb2.RemoveBlobsRequest, _blobs_pb2.RemoveBlobsResponse]
-    """Removes names, and deletes blobs that no task and no name refers to."""
-    Verify: _aio.UnaryUnaryMultiCallable[_blobs_pb2.VerifyBlobRequest, _blobs_pb2.VerifyBlobResponse]
+    """Removes names. Deletes their blobs and the given ones, unless a task or another name refers to them."""
+    Verify: _aio.UnaryStreamMultiCallable[_blobs_pb2.VerifyBlobRequest, _blobs_pb2.VerifyBlobResponse]
     """Reads the copy on this node and compares it with the digest. A damaged or missing copy is replaced."""
     Record: _aio.UnaryUnaryMultiCallable[_blobs_pb2.RecordBlobRequest, _blobs_pb2.RecordBlobResponse]
     """Records which nodes have a blob. Forwarded to the leader. Clients may name neither holders nor a task: their call
     only restarts the time after which an unused blob is deleted.
     """
-    PutCopies: _aio.StreamUnaryMultiCallable[_blobs_pb2.Copies, _blobs_pb2.PutCopiesResponse]
-    """Only between nodes: stores a group of blobs on this node, without recording them. Answers when all are on its disk."""
+    PutCopies: _aio.StreamStreamMultiCallable[_blobs_pb2.Copies, _blobs_pb2.PutCopiesResponse]
+    """Only between nodes: stores a group of blobs on this node, without recording them. Ends when all are on its disk."""
     GetCopies: _aio.UnaryStreamMultiCallable[_blobs_pb2.GetCopiesRequest, _blobs_pb2.Copies]
     """Only between nodes: sends those blobs of a group that this node has."""
+    RenewCopies: _aio.UnaryUnaryMultiCallable[_blobs_pb2.RenewCopiesRequest, _blobs_pb2.RenewCopiesResponse]
+    """Only between nodes: keeps copies that may not be recorded yet for another while. Fails if this node lacks one."""
+    Hold: _aio.UnaryStreamMultiCallable[_blobs_pb2.HoldRequest, _blobs_pb2.HoldResponse]
+    """Only between members: verifies this node's copies of a group of blobs, fetches those that it lacks, and pins them."""
+    DropCopies: _aio.UnaryUnaryMultiCallable[_blobs_pb2.DropCopiesRequest, _blobs_pb2.DropCopiesResponse]
+    """Only from a member to the leader: takes the caller off the holders of blobs that it has lost."""
 
 class BlobsServicer(metaclass=_abc_1.ABCMeta):
+    """A transfer may take any time. While a call with a stream of answers makes progress but has nothing else to say, the
+    node sends an empty message four times a second. Callers should limit only the time between two messages.
+    """
+
     @_abc_1.abstractmethod
     def Put(
         self,
         request_iterator: _abc.AsyncIterator[_blobs_pb2.PutRequest],
-        context: _aio.ServicerContext[_abc.AsyncIterator[_blobs_pb2.PutRequest], _abc.Awaitable[_blobs_pb2.PutResponse]],
-    ) -> _abc.Awaitable[_blobs_pb2.PutResponse]:
-        """Stores a blob, sent in pieces of at most 256 KiB. Answers when `replicas` nodes have it on disk and the replicated
-        state names them.
+        context: _aio.ServicerContext[_abc.AsyncIterator[_blobs_pb2.PutRequest], _abc.AsyncIterator[_blobs_pb2.PutResponse]],
+    ) -> _abc.AsyncIterator[_blobs_pb2.PutResponse]:
+        """Stores a blob, sent in pieces of at most 2 MiB. Ends when a majority of the voters has it on disk and the replicated
+        state names them. After a header without data, wait for `accepted`: if a majority of the voters can verify or fetch
+        a copy, the call ends without it.
         """
 
     @_abc_1.abstractmethod
@@ -92,14 +108,14 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         request: _blobs_pb2.RemoveBlobsRequest,
         context: _aio.ServicerContext[_blobs_pb2.RemoveBlobsRequest, _abc.Awaitable[_blobs_pb2.RemoveBlobsResponse]],
     ) -> _abc.Awaitable[_blobs_pb2.RemoveBlobsResponse]:
-        """Removes names, and deletes blobs that no task and no name refers to."""
+        """Removes names. Deletes their blobs and the given ones, unless a task or another name refers to them."""
 
     @_abc_1.abstractmethod
     def Verify(
         self,
         request: _blobs_pb2.VerifyBlobRequest,
-        context: _aio.ServicerContext[_blobs_pb2.VerifyBlobRequest, _abc.Awaitable[_blobs_pb2.VerifyBlobResponse]],
-    ) -> _abc.Awaitable[_blobs_pb2.VerifyBlobResponse]:
+        context: _aio.ServicerContext[_blobs_pb2.VerifyBlobRequest, _abc.AsyncIterator[_blobs_pb2.VerifyBlobResponse]],
+    ) -> _abc.AsyncIterator[_blobs_pb2.VerifyBlobResponse]:
         """Reads the copy on this node and compares it with the digest. A damaged or missing copy is replaced."""
 
     @_abc_1.abstractmethod
@@ -116,9 +132,9 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
     def PutCopies(
         self,
         request_iterator: _abc.AsyncIterator[_blobs_pb2.Copies],
-        context: _aio.ServicerContext[_abc.AsyncIterator[_blobs_pb2.Copies], _abc.Awaitable[_blobs_pb2.PutCopiesResponse]],
-    ) -> _abc.Awaitable[_blobs_pb2.PutCopiesResponse]:
-        """Only between nodes: stores a group of blobs on this node, without recording them. Answers when all are on its disk."""
+        context: _aio.ServicerContext[_abc.AsyncIterator[_blobs_pb2.Copies], _abc.AsyncIterator[_blobs_pb2.PutCopiesResponse]],
+    ) -> _abc.AsyncIterator[_blobs_pb2.PutCopiesResponse]:
+        """Only between nodes: stores a group of blobs on this node, without recording them. Ends when all are on its disk."""
 
     @_abc_1.abstractmethod
     def GetCopies(
@@ -127,5 +143,29 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_blobs_pb2.GetCopiesRequest, _abc.AsyncIterator[_blobs_pb2.Copies]],
     ) -> _abc.AsyncIterator[_blobs_pb2.Copies]:
         """Only between nodes: sends those blobs of a group that this node has."""
+
+    @_abc_1.abstractmethod
+    def RenewCopies(
+        self,
+        request: _blobs_pb2.RenewCopiesRequest,
+        context: _aio.ServicerContext[_blobs_pb2.RenewCopiesRequest, _abc.Awaitable[_blobs_pb2.RenewCopiesResponse]],
+    ) -> _abc.Awaitable[_blobs_pb2.RenewCopiesResponse]:
+        """Only between nodes: keeps copies that may not be recorded yet for another while. Fails if this node lacks one."""
+
+    @_abc_1.abstractmethod
+    def Hold(
+        self,
+        request: _blobs_pb2.HoldRequest,
+        context: _aio.ServicerContext[_blobs_pb2.HoldRequest, _abc.AsyncIterator[_blobs_pb2.HoldResponse]],
+    ) -> _abc.AsyncIterator[_blobs_pb2.HoldResponse]:
+        """Only between members: verifies this node's copies of a group of blobs, fetches those that it lacks, and pins them."""
+
+    @_abc_1.abstractmethod
+    def DropCopies(
+        self,
+        request: _blobs_pb2.DropCopiesRequest,
+        context: _aio.ServicerContext[_blobs_pb2.DropCopiesRequest, _abc.Awaitable[_blobs_pb2.DropCopiesResponse]],
+    ) -> _abc.Awaitable[_blobs_pb2.DropCopiesResponse]:
+        """Only from a member to the leader: takes the caller off the holders of blobs that it has lost."""
 
 def add_BlobsServicer_to_server(servicer: BlobsServicer, server: _aio.Server) -> None: ...

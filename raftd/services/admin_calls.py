@@ -17,6 +17,7 @@ from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound, RaftdErro
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.raft.ready import Status
+from raftd.scheduler.rules.nodes import MAX_NAME_CHARS
 from raftd.scheduler.rules.settings import LIMITS
 from raftd.scheduler.state.commands import (
     DeclareDead,
@@ -188,7 +189,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     ) -> pb.PromoteMemberResponse:
         """Make a learner a voter as soon as it has caught up; see admin.proto."""
         index = await self._member.membership.promote(
-            request.name, timeout=remaining_s(context), by=proved_caller().user
+            request.name, force=request.force, timeout=remaining_s(context), by=proved_caller().user
         )
         return pb.PromoteMemberResponse(index=index)
 
@@ -205,6 +206,18 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             by=proved_caller().user,
         )
         return pb.RemoveMemberResponse(index=index)
+
+    @served
+    @on_leader(repeatable=True)
+    async def CheckDeparture(
+        self, request: pb.CheckDepartureRequest, context: Context
+    ) -> pb.CheckDepartureResponse:
+        """Verify and copy the blobs of a member that will leave, or that has left; see admin.proto."""
+        if max(len(request.name), len(request.successor)) > MAX_NAME_CHARS:
+            raise InvalidRequest(f"the name of a node has at most {MAX_NAME_CHARS} characters")
+        wait_s = min(1.0, remaining_s(context) / 2)
+        checked = await self._member.membership.check_departure(request.name, request.successor, wait_s)
+        return pb.CheckDepartureResponse(is_done=checked.is_done, lacking_count=checked.lacking_count)
 
     @served
     @on_leader()

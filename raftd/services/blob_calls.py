@@ -8,19 +8,24 @@ is interrupted, there may be copies that the directory does not list; they are d
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence, Sized
 from contextlib import aclosing
+from typing import cast
 
-from raftd.blobs.local import GROUP_COUNT, Piece
-from raftd.blobs.ref import FRAME_BYTES, check_blob_name, check_digest
+from google.protobuf.message import Message
+
+from raftd.base.pace import MAX_FRAME_BYTES, MIN_FRAME_BYTES
+from raftd.base.stalls import with_reports
+from raftd.blobs.local import GROUP_COUNT, Piece, in_groups, is_small
+from raftd.blobs.ref import check_blob_name, check_digest
 from raftd.errors import (
     BlobNotFound,
     InvalidRequest,
     NotInBackup,
     PayloadTooLarge,
-    RaftdError,
     Rejected,
     Unavailable,
     from_code,
@@ -29,73 +34,125 @@ from raftd.pb import blobs_pb2 as pb
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules.blob_records import is_not_in_backup
-from raftd.scheduler.state.commands import Command, ForgetBlobs, NameBlob, RecordBlob, RemoveBlobName
+from raftd.scheduler.state.commands import (
+    Command,
+    DropCopies,
+    ForgetBlobs,
+    NameBlob,
+    RecordBlob,
+    RemoveBlobName,
+)
 from raftd.scheduler.state.indexes import blob_key
-from raftd.scheduler.state.model import BlobRef
+from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replies import Affected, Named, Recorded, Refused, Reply
 from raftd.services.forwarding import was_forwarded
-from raftd.services.grpc_status import DEFAULT_DEADLINE_S, Context, own_call, remaining_s, served
+from raftd.services.grpc_status import DEFAULT_DEADLINE_S, Context, Handler, own_call, remaining_s, served
 from raftd.services.proved_caller import proved_caller
 from raftd.services.rights import Role
-from raftd.services.serving_member import MemberService, on_leader
-from raftd.transport.caller import Purpose
-from raftd.transport.channels import ACCEPTED_KEY
-from raftd.transport.peer_blobs import STAT, decode_piece, encode_piece, encode_ref, is_whole
+from raftd.services.serving_member import MemberService, ServingMember, on_leader
+from raftd.transport.caller import CallFailed, Purpose
+from raftd.transport.peer_blobs import decode_piece, decode_ref, encode_piece, encode_ref
 
 log = logging.getLogger(__name__)
 
 GET = "/raftd.v1.Blobs/Get"
+DROP_COPIES = "/raftd.v1.Blobs/DropCopies"
 
 DEFAULT_PAGE = 100
 MAX_PAGE = 1000
 
-PUT_DEADLINE_S = 60.0
-"""How long replication may take if the client sets no deadline."""
+DOWNLOADS_BYTES = 8 * 1024 * 1024
+"""The frames of all downloads grow only up to this total, because ``raftd.services.unread`` limits what waits."""
 
-DRAIN_FRAMES = 256
-DRAIN_S = 2.0
-"""How long to read and discard the data of a put after it was refused.
 
-Otherwise a client that is still writing would get a general error from gRPC instead of the reason.
-"""
+def _reporting(report: Message) -> Callable[[Handler], Handler]:
+    """Let a handler send this message while its next answer takes long, but makes progress."""
+
+    def decorate(handler: Handler) -> Handler:
+        @functools.wraps(handler)
+        async def reporting(self: object, request: object, context: Context) -> AsyncIterator[Message]:
+            async with aclosing(with_reports(handler(self, request, context), report)) as answers:
+                async for answer in answers:
+                    yield answer
+
+        return cast("Handler", reporting)
+
+    return decorate
 
 
 class BlobsService(MemberService, BlobsServicer):
     """Serves blobs on one member."""
 
+    def __init__(self, member: ServingMember) -> None:
+        super().__init__(member)
+        self._download_count = 0
+
     # --- store --------------------------------------------------------------------------------------------------
 
     @served
-    async def Put(self, request_iterator: AsyncIterator[pb.PutRequest], context: Context) -> pb.PutResponse:
-        """Store a blob on as many nodes as the request asks for; see blobs.proto."""
+    @_reporting(pb.PutResponse())
+    async def Put(
+        self, request_iterator: AsyncIterator[pb.PutRequest], context: Context
+    ) -> AsyncGenerator[pb.PutResponse, None]:
+        """Store a blob on a majority of the voters; see blobs.proto."""
         blobs, requests = self._member.blobs, aiter(request_iterator)
-        try:
-            first = _with_header(await anext(requests, None))
-            digest, size_bytes = first.header.digest or None, first.header.size_bytes or None
-            blob = await blobs.local.receive(_frames(first, requests, context), digest, size_bytes)
-        except RaftdError:
-            await _drain(requests)
-            raise
-        holders = await blobs.replicate([blob], first.header.replicas, remaining_s(context, PUT_DEADLINE_S))
+        first = _with_header(await anext(requests, None))
+        ref = BlobRef(first.header.digest, first.header.size_bytes)
+        holders = await blobs.store_known(ref) if ref.digest and not first.data else ()
+        if not holders:
+            if not first.data:
+                await self._check_upload(ref)
+                yield pb.PutResponse(accepted=True)
+            blob = await blobs.local.receive(
+                _frames(first, requests), ref.digest or None, ref.size_bytes or None
+            )
+            ref, holders = blob.ref, await blobs.replicate([blob])
         # The holders keep a new blob only for a while (``raftd.node.blob_cleanup``), so do not wait for a leader as
         # long as the client would.
-        request = pb.RecordBlobRequest(blob=encode_ref(blob.ref), holders=holders)
+        request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders)
         record = await self._record(request, own_call())
-        return pb.PutResponse(blob=request.blob, holders=record.holders)
+        yield pb.PutResponse(blob=request.blob, holders=record.holders)
+
+    async def _check_upload(self, ref: BlobRef) -> None:
+        """Refuse a blob that does not fit, before it is sent."""
+        if not is_small(ref):
+            await asyncio.to_thread(
+                self._member.blobs.local.disk.check_upload, ref.digest or None, ref.size_bytes
+            )
 
     @served
     async def PutCopies(
         self, request_iterator: AsyncIterator[pb.Copies], context: Context
-    ) -> pb.PutCopiesResponse:
+    ) -> AsyncIterator[pb.PutCopiesResponse]:
         """Store a group of blobs for another node; see blobs.proto."""
-        local, requests = self._member.blobs.local, aiter(request_iterator)
-        try:
-            blobs = await local.receive_group(_pieces(requests, context))
-        except RaftdError:
-            await _drain(requests)
-            raise
-        await local.write(blobs)
-        return pb.PutCopiesResponse()
+        requests = aiter(request_iterator)
+        first = await anext(requests, pb.Copies())
+        answers = self._put_copies(decode_piece(first), requests if first.has_more else None)
+        async with aclosing(
+            with_reports(answers, pb.PutCopiesResponse()) if first.has_more else answers
+        ) as sent:
+            async for answer in sent:
+                yield answer
+
+    async def _put_copies(
+        self, first: Piece, others: AsyncIterator[pb.Copies] | None
+    ) -> AsyncGenerator[pb.PutCopiesResponse, None]:
+        local = self._member.blobs.local
+        if others is not None:
+            # An earlier try may have succeeded here, and failed on another node.
+            if len(first) == 1 and not is_small(*first) and await local.pin_intact(list(first)):
+                return
+            yield pb.PutCopiesResponse(accepted=True)
+        await local.write(await local.receive_group(_pieces(first, others)))
+        if others is None:
+            yield pb.PutCopiesResponse()
+
+    @served
+    async def RenewCopies(self, request: pb.RenewCopiesRequest, context: Context) -> pb.RenewCopiesResponse:
+        """Keep new copies for another while; see blobs.proto."""
+        _check_group(request.blobs)
+        await self._member.blobs.local.renew(list(map(decode_ref, request.blobs)))
+        return pb.RenewCopiesResponse()
 
     @served
     async def Record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
@@ -108,34 +165,27 @@ class BlobsService(MemberService, BlobsServicer):
     async def _record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
         if proved_caller().role is Role.WORKER:
-            await self._check_worker(request, context)
+            await self._check_worker(request)
         reply = await self._execute(RecordBlob(ref, tuple(request.holders), request.task_id), context)
         assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
         if request.holders and not reply.holders:
             raise Unavailable(f"the nodes that have stored blob {ref.digest[:12]} have left the cluster")
-        return pb.RecordBlobResponse(holders=reply.holders)
+        return pb.RecordBlobResponse(
+            holders=reply.holders, next_voters=self._member.blobs.directory.next_voters()
+        )
 
-    async def _check_worker(self, request: pb.RecordBlobRequest, context: Context) -> None:
+    async def _check_worker(self, request: pb.RecordBlobRequest) -> None:
         """Refuse a record unless it is for an attempt of the calling worker, and each holder confirms its replica."""
         member, digest = self._member, request.blob.digest
         task = member.state.tasks.get(request.task_id)
         attempt = None if task is None else task.current
         if attempt is None or member.state.nodes[attempt.node].store_id != proved_caller().store_id:
             raise Rejected(f"this worker does not run t{request.task_id}, so it cannot store blobs for it")
-        question = pb.StatBlobRequest(digest=digest, pinned=True)
         for name in dict.fromkeys(request.holders):
-            answer = self._replica(digest) if name == member.local.name else pb.StatBlobResponse()
-            if (remote := member.members.remote_named(name)) is not None:
-                data = await member.caller.unary(
-                    remote, STAT, question.SerializeToString(), remaining_s(context)
-                )
-                answer.ParseFromString(data)
-            if answer.blob != request.blob:
-                raise Unavailable(f"{name[:80]} does not have blob {digest[:12]}")
-
-    def _replica(self, digest: str) -> pb.StatBlobResponse:
-        found = self._member.blobs.local.stat(digest)
-        return pb.StatBlobResponse(blob=encode_ref(found.ref) if found is not None and found.pinned else None)
+            try:
+                await member.blobs.renew_on(name, [decode_ref(request.blob)])
+            except BlobNotFound:
+                raise Unavailable(f"{name} does not have blob {digest[:12]}") from None
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.cluster.Enter``."""
@@ -145,28 +195,46 @@ class BlobsService(MemberService, BlobsServicer):
     # --- read ---------------------------------------------------------------------------------------------------
 
     @served
-    async def GetCopies(self, request: pb.GetCopiesRequest, context: Context) -> AsyncIterator[pb.Copies]:
+    @_reporting(pb.Copies())
+    async def GetCopies(
+        self, request: pb.GetCopiesRequest, context: Context
+    ) -> AsyncGenerator[pb.Copies, None]:
         """Yield this node's copies of a group of blobs to another node; see blobs.proto."""
-        if len(request.digests) > GROUP_COUNT:
-            raise InvalidRequest(f"a group has at most {GROUP_COUNT} blobs, not {len(request.digests)}")
+        _check_group(request.digests)
         local = self._member.blobs.local
-        async with aclosing(local.send(await local.load(request.digests))) as pieces:
+        async with aclosing(local.send(await local.load(request.digests), proved_caller().node)) as pieces:
             async for piece in pieces:
                 yield encode_piece(piece)
 
     @served
-    async def Get(self, request: pb.GetBlobRequest, context: Context) -> AsyncIterator[pb.GetBlobResponse]:
+    @_reporting(pb.GetBlobResponse())
+    async def Get(
+        self, request: pb.GetBlobRequest, context: Context
+    ) -> AsyncGenerator[pb.GetBlobResponse, None]:
         """Yield the bytes of a blob, from this node or from a holder; see blobs.proto."""
         digest = check_digest(request.digest)
         if not await self._is_known(digest, context):
-            async with aclosing(self._from_leader(request, context)) as responses:
+            async with aclosing(self._from_leader(request)) as responses:
                 async for response in responses:
                     yield response
             return
-        async with aclosing(await self._member.blobs.open(digest)) as frames:
-            yield pb.GetBlobResponse(size_bytes=frames.ref.size_bytes, data=await anext(frames, b""))
-            async for frame in frames:
-                yield pb.GetBlobResponse(data=frame)
+        pace, now_s = self._member.blobs.local.pace_to(context.peer()), asyncio.get_running_loop().time
+
+        def frame_bytes() -> int:
+            return min(
+                pace.frame_bytes(now_s()), max(MIN_FRAME_BYTES, DOWNLOADS_BYTES // self._download_count)
+            )
+
+        self._download_count += 1
+        try:
+            async with aclosing(await self._member.blobs.open(digest)) as frames:
+                size_bytes = frames.ref.size_bytes
+                while frame := await frames.read(frame_bytes()):
+                    yield pb.GetBlobResponse(size_bytes=size_bytes, data=frame)
+                    size_bytes = 0
+                    pace.sent(len(frame), now_s())
+        finally:
+            self._download_count -= 1
 
     def _is_here(self, digest: str) -> bool:
         return self._member.blobs.local.stat(digest) is not None
@@ -195,13 +263,9 @@ class BlobsService(MemberService, BlobsServicer):
             )
         return BlobNotFound(f"there is no blob {digest[:12]}", try_="raftctl blob list")
 
-    async def _from_leader(
-        self, request: pb.GetBlobRequest, context: Context
-    ) -> AsyncGenerator[pb.GetBlobResponse, None]:
+    async def _from_leader(self, request: pb.GetBlobRequest) -> AsyncGenerator[pb.GetBlobResponse, None]:
         """Yield the bytes of a blob from the leader, which may know of copies that this node does not know yet."""
-        raw = self._member.forwarder.stream_from_leader(
-            GET, request, Purpose.BLOBS, remaining_s(context, PUT_DEADLINE_S)
-        )
+        raw = self._member.forwarder.stream_from_leader(GET, request, Purpose.BLOBS)
         async with aclosing(raw) as responses:
             async for response in responses:
                 yield pb.GetBlobResponse.FromString(response)
@@ -209,8 +273,6 @@ class BlobsService(MemberService, BlobsServicer):
     @served
     async def Stat(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
         """Return the size and the holders of a blob; see blobs.proto."""
-        if request.pinned:
-            return self._replica(request.digest)
         if not request.name:
             check_digest(request.digest)
         elif proved_caller().role is Role.WORKER:
@@ -300,7 +362,9 @@ class BlobsService(MemberService, BlobsServicer):
         # All in one entry: if this node lost the leadership between two entries, the next leader would get the whole
         # request again.
         removed: list[Command] = [*map(RemoveBlobName, request.names), ForgetBlobs(digests, at_once=True)]
-        replies = await self._member.node.propose(removed, timeout=remaining_s(context))
+        names = filter(None, map(self._member.state.blob_names.get, request.names))
+        named = ForgetBlobs(tuple(name.digest for name in names if not name.removed), at_once=True)
+        *replies, _ = await self._member.node.propose([*removed, named], timeout=remaining_s(context))
         return pb.RemoveBlobsResponse(removed_count=sum(map(_removed_count, replies)))
 
     async def write_barrier(self) -> None:
@@ -312,19 +376,60 @@ class BlobsService(MemberService, BlobsServicer):
         await self._remove(pb.RemoveBlobsRequest(), own_call())
         await self._member.node.read_barrier(timeout=DEFAULT_DEADLINE_S)
 
+    # --- verify and repair --------------------------------------------------------------------------------------
+
     @served
-    async def Verify(self, request: pb.VerifyBlobRequest, context: Context) -> pb.VerifyBlobResponse:
+    @_reporting(pb.VerifyBlobResponse())
+    async def Verify(
+        self, request: pb.VerifyBlobRequest, context: Context
+    ) -> AsyncGenerator[pb.VerifyBlobResponse, None]:
         """Verify this node's copy of a blob; see blobs.proto."""
         digest, blobs, name = check_digest(request.digest), self._member.blobs, self._member.local.name
         record = await blobs.directory.latest_record(digest)
         if record is None or name not in record.holders:
             raise BlobNotFound(f"{name} has no copy of blob {digest[:12]}")
         if not (was_intact := await blobs.local.is_intact(digest)):
-            await blobs.ensure(digest)
+            if failures := await blobs.hold([record]):
+                raise BlobNotFound(f"the copy on {name} was damaged, and {failures[digest]}")
             log.warning(
                 "the copy of blob %s on this node was damaged or missing, and was replaced", digest[:12]
             )
-        return pb.VerifyBlobResponse(was_intact=was_intact)
+        yield pb.VerifyBlobResponse(was_intact=was_intact)
+
+    @served
+    @_reporting(pb.HoldResponse())
+    async def Hold(self, request: pb.HoldRequest, context: Context) -> AsyncGenerator[pb.HoldResponse, None]:
+        """Verify or fetch a group of blobs; see blobs.proto."""
+        _check_group(request.blobs)
+        failures: dict[str, str] = {}
+        for group in in_groups(BlobRecord(decode_ref(one.blob), tuple(one.holders)) for one in request.blobs):
+            failures |= await self._member.blobs.hold(group)
+        yield pb.HoldResponse(failures=failures)
+
+    @served
+    async def DropCopies(self, request: pb.DropCopiesRequest, context: Context) -> pb.DropCopiesResponse:
+        """Take the calling member off the holders of blobs; see blobs.proto."""
+        _check_group(request.digests)
+        name = self._member.members.name_of(proved_caller().store_id)
+        await self._execute(DropCopies(name, tuple(map(check_digest, request.digests))), context)
+        return pb.DropCopiesResponse()
+
+    async def drop(self, digests: Sequence[str]) -> None:
+        """See ``raftd.blobs.cluster.Drop``."""
+        # Not ``on_leader``: during a ``Hold``, that would pass on the node that has asked as the caller.
+        if (leader := self._member.forwarder.leader()) is None:
+            await self._execute(DropCopies(self._member.local.name, tuple(digests)), own_call())
+            return
+        request = pb.DropCopiesRequest(digests=digests).SerializeToString()
+        try:
+            await self._member.caller.unary(leader, DROP_COPIES, request, DEFAULT_DEADLINE_S)
+        except CallFailed as failed:
+            raise failed.error() from None
+
+
+def _check_group(blobs: Sized) -> None:
+    if len(blobs) > GROUP_COUNT:
+        raise InvalidRequest(f"a group has at most {GROUP_COUNT} blobs, not {len(blobs)}")
 
 
 def _removed_count(reply: Reply) -> int:
@@ -347,50 +452,28 @@ def _with_header(first: pb.PutRequest | None) -> pb.PutRequest:
     return first
 
 
-async def _pieces(requests: AsyncIterator[pb.Copies], context: Context) -> AsyncIterator[Piece]:
-    """Yield what another node sends. After the first frame of a large blob, it waits until that was accepted."""
-    first = decode_piece(await anext(requests, pb.Copies()))
+async def _pieces(first: Piece, others: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Piece]:
+    """Yield what another node sends."""
     yield first
-    if not is_whole(first):
-        await context.send_initial_metadata(((ACCEPTED_KEY, "1"),))
-        async for request in requests:
+    if others is not None:
+        async for request in others:
             yield decode_piece(request)
 
 
-async def _frames(
-    first: pb.PutRequest, requests: AsyncIterator[pb.PutRequest], context: Context
-) -> AsyncIterator[bytes]:
-    """Yield the bytes of a put.
-
-    If the first message has no data, the client waits until this generator has started before it sends any. So check
-    the put before you start this generator: a client that is already sending data would not get the reason of a
-    refusal.
-    """
-    _check_frame(first)
-    if first.data:
-        yield first.data
-    else:
-        await context.send_initial_metadata(((ACCEPTED_KEY, "1"),))
+async def _frames(first: pb.PutRequest, requests: AsyncIterator[pb.PutRequest]) -> AsyncIterator[bytes]:
+    """Yield the bytes of a put."""
+    if data := _frame_of(first):
+        yield data
     async for request in requests:
         if request.HasField("header"):
             raise InvalidRequest("only the first message of a put may have a header")
-        _check_frame(request)
-        yield request.data
+        yield _frame_of(request)
 
 
-def _check_frame(request: pb.PutRequest) -> None:
-    if len(request.data) > FRAME_BYTES:
+def _frame_of(request: pb.PutRequest) -> bytes:
+    data = request.data  # each access makes a copy
+    if len(data) > MAX_FRAME_BYTES:
         raise PayloadTooLarge(
-            f"a frame of {len(request.data)} bytes is over the limit of {FRAME_BYTES}",
-            try_="send smaller frames",
+            f"a frame of {len(data)} bytes is over the limit of {MAX_FRAME_BYTES}", try_="send smaller frames"
         )
-
-
-async def _drain(requests: AsyncIterator[object]) -> None:
-    try:
-        async with asyncio.timeout(DRAIN_S):
-            for _ in range(DRAIN_FRAMES):
-                if await anext(requests, None) is None:
-                    return
-    except TimeoutError:
-        return
+    return data

@@ -152,7 +152,7 @@ class Forwarder:
             await self._leader_changed(pause)
 
     async def stream_from_leader(
-        self, method: str, request: Message, purpose: Purpose, timeout_s: float
+        self, method: str, request: Message, purpose: Purpose
     ) -> AsyncGenerator[bytes, None]:
         """Forward a call that is answered by a stream. It is tried only once.
 
@@ -164,7 +164,7 @@ class Forwarder:
         leader = self.leader()
         if leader is None:
             raise no_leader()
-        stream = self._caller.stream(leader, method, request.SerializeToString(), purpose, timeout_s)
+        stream = self._caller.stream(leader, method, request.SerializeToString(), purpose, None)
         async with aclosing(stream) as responses:
             async for response in responses:
                 yield response

@@ -68,6 +68,7 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Admin/AddMember": _OPERATORS,
     "Admin/PromoteMember": _OPERATORS,
     "Admin/RemoveMember": _OPERATORS,
+    "Admin/CheckDeparture": _OPERATORS,
     "Admin/TransferLeadership": _OPERATORS,
     "Admin/TakeSnapshot": _OPERATORS,
     "Admin/Backup": _OPERATORS,
@@ -89,6 +90,10 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Scheduler/StoreLogs": _NODES,
     "Blobs/PutCopies": _NODES,
     "Blobs/GetCopies": _NODES,
+    "Blobs/RenewCopies": _NODES,
+    # Keep enough copies of blobs.
+    "Blobs/Hold": _MEMBERS,
+    "Blobs/DropCopies": _MEMBERS,
     # Replicate the log.
     "Consensus/Stream": _MEMBERS,
     "Consensus/InstallSnapshot": _MEMBERS,

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any, TypeAlias
 
 from raftd.blobs.cluster import Blobs
-from raftd.blobs.packs import SMALL_BYTES
+from raftd.blobs.ref import SMALL_BYTES
 from raftd.codec.api import encode_end, encode_refusal
 from raftd.codec.mirror import parse_id
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable

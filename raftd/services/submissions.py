@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from raftd.base.cron import dates_after
-from raftd.blobs.packs import SMALL_BYTES
+from raftd.blobs.ref import SMALL_BYTES
 from raftd.codec.api import (
     decode_graph,
     decode_retry,

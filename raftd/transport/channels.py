@@ -37,8 +37,6 @@ USER_KEY = "raftd-user"
 NODE_KEY = "raftd-node"
 """With this key, a client asks a member to pass ``NodeInfo`` on to the node with this name."""
 
-ACCEPTED_KEY = "raftd-accepted"
-"""If this key is in the initial metadata of a blob's upload, the receiver has accepted the call."""
 
 Metadata = tuple[tuple[str, str], ...]
 

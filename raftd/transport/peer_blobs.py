@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import aclosing
 from typing import TypeAlias
 
 import grpc
 
+from raftd.base.stalls import note_progress
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.transport.caller import CONNECT_TIMEOUT_S, Caller, CallFailed, Purpose, call_failed
-from raftd.transport.channels import ACCEPTED_KEY, RemoteNode
+from raftd.transport.channels import RemoteNode
+from raftd.transport.stream import upload
 
 PUT_COPIES = "/raftd.v1.Blobs/PutCopies"
 STAT = "/raftd.v1.Blobs/Stat"
 RECORD = "/raftd.v1.Blobs/Record"
-
-PutCall: TypeAlias = "grpc.aio.StreamUnaryCall[pb.Copies, pb.PutCopiesResponse]"
+GET_COPIES = "/raftd.v1.Blobs/GetCopies"
+RENEW_COPIES = "/raftd.v1.Blobs/RenewCopies"
+HOLD = "/raftd.v1.Blobs/Hold"
 
 Piece: TypeAlias = Mapping[BlobRef, bytes]
-"""The content of one message: many small blobs, or the next frame of a large one."""
+"""The content of one message: some small blobs, or the next frame of a large one."""
 
 
 def encode_ref(ref: BlobRef) -> scheduler_pb2.BlobRef:
@@ -32,19 +34,22 @@ def encode_ref(ref: BlobRef) -> scheduler_pb2.BlobRef:
     return scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
 
 
-def encode_piece(piece: Piece) -> pb.Copies:
+def decode_ref(message: scheduler_pb2.BlobRef) -> BlobRef:
+    """Return the reference in a message."""
+    return BlobRef(message.digest, message.size_bytes)
+
+
+def encode_piece(piece: Piece, *, has_more: bool = False) -> pb.Copies:
     """Return the message for a piece."""
-    return pb.Copies(copies=[pb.Copy(blob=encode_ref(ref), data=data) for ref, data in piece.items()])
+    message = pb.Copies(has_more=has_more)
+    for ref, data in piece.items():
+        message.copies.add(blob=encode_ref(ref), data=data)
+    return message
 
 
 def decode_piece(message: pb.Copies) -> Piece:
     """Return the piece in a message."""
-    return {BlobRef(copy.blob.digest, copy.blob.size_bytes): copy.data for copy in message.copies}
-
-
-def is_whole(piece: Piece) -> bool:
-    """Return whether a piece is a whole group, so that no further message follows."""
-    return all(len(data) == ref.size_bytes for ref, data in piece.items())
+    return {decode_ref(copy.blob): copy.data for copy in message.copies}
 
 
 class GrpcPeerBlobs:
@@ -61,70 +66,75 @@ class GrpcPeerBlobs:
         self._caller = caller
         self._remote = remote
 
-    async def push(self, node: str, pieces: AsyncIterator[Piece]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
         """Send a group to a node. Return when that node has verified it and has it on disk."""
         remote = self._known(node)
         channel = await self._caller.connect(remote, Purpose.BLOBS, CONNECT_TIMEOUT_S)
         first = await anext(pieces)
         try:
-            if is_whole(first):
+            if all(ref in first and len(first[ref]) == ref.size_bytes for ref in refs):
                 # For the other node this is a stream that ends after its first message. It takes half the CPU time of
                 # a stream that is written step by step.
                 ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(PUT_COPIES)
                 await ask(encode_piece(first).SerializeToString(), metadata=self._caller.metadata(remote))
+                await anext(pieces, None)  # the sender counts a piece when the next one is requested
             else:
-                await self._stream(channel, remote, first, pieces)
+                call = BlobsStub(channel).PutCopies(metadata=self._caller.metadata(remote))
+                others = (encode_piece(piece) async for piece in pieces)
+                await upload(call, encode_piece(first, has_more=True), others, note_progress)
         except grpc.aio.AioRpcError as error:
-            raise _failure(node, error) from None
+            raise _failure(node, call_failed(error)) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"{node} was lost before it had the blobs") from None
 
-    async def _stream(
-        self, channel: grpc.aio.Channel, remote: RemoteNode, first: Piece, others: AsyncIterator[Piece]
-    ) -> None:
-        call: PutCall = BlobsStub(channel).PutCopies(metadata=self._caller.metadata(remote))
-        try:
-            # A write fails if the other node has already answered, or if the connection has broken.
-            with suppress(asyncio.InvalidStateError, grpc.aio.InternalError):
-                await call.write(encode_piece(first))
-                # If the node refused the blob during a further write, gRPC would not report the reason.
-                if (await call.initial_metadata()).get(ACCEPTED_KEY) is not None:
-                    async for piece in others:
-                        await call.write(encode_piece(piece))
-                    await call.done_writing()
-            await call
-        finally:
-            call.cancel()
-
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
         """Yield those blobs of a group that a node has."""
-        remote = self._known(node)
-        channel = await self._caller.connect(remote, Purpose.BLOBS, CONNECT_TIMEOUT_S)
-        request = pb.GetCopiesRequest(digests=digests)
+        request = pb.GetCopiesRequest(digests=digests).SerializeToString()
+        async with aclosing(self._answers(node, GET_COPIES, request)) as answers:
+            async for answer in answers:
+                yield decode_piece(pb.Copies.FromString(answer))
+
+    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+        """Let a member verify or fetch a group of blobs. Return by digest why that has failed."""
+        request = pb.HoldRequest(
+            blobs=[pb.HeldBlob(blob=encode_ref(one.ref), holders=one.holders) for one in group]
+        )
+        failures: dict[str, str] = {}
+        async for answer in self._answers(node, HOLD, request.SerializeToString()):
+            failures.update(pb.HoldResponse.FromString(answer).failures)
+        return failures
+
+    async def _answers(self, node: str, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
         try:
-            call = BlobsStub(channel).GetCopies(request, metadata=self._caller.metadata(remote))
+            async with aclosing(
+                self._caller.stream(self._known(node), method, request, Purpose.BLOBS, None)
+            ) as answers:
+                async for answer in answers:
+                    note_progress()
+                    yield answer
+        except CallFailed as failed:
+            raise _failure(node, failed) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"the connection to {node} was closed") from None
-        try:
-            async for response in call:
-                yield decode_piece(response)
-        except grpc.aio.AioRpcError as error:
-            raise _failure(node, error) from None
-        finally:
-            call.cancel()
+
+    async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
+        """Let a member keep its copies for another while. Raises ``BlobNotFound`` if it lacks one."""
+        request = pb.RenewCopiesRequest(blobs=map(encode_ref, refs))
+        await self._ask(node, RENEW_COPIES, request.SerializeToString(), timeout_s)
 
     async def record(self, node: str, digest: str, timeout_s: float) -> BlobRecord:
         """Ask a node for the size and the holders of a blob. Raises ``BlobNotFound`` if the leader does not know it."""
         answer = await self._ask(node, STAT, pb.StatBlobRequest(digest=digest).SerializeToString(), timeout_s)
         found = pb.StatBlobResponse.FromString(answer)
-        return BlobRecord(BlobRef(found.blob.digest, found.blob.size_bytes), tuple(found.holders))
+        return BlobRecord(decode_ref(found.blob), tuple(found.holders))
 
     async def enter(
         self, node: str, ref: BlobRef, holders: Sequence[str], task_id: int, timeout_s: float
-    ) -> None:
-        """Let a node record in the log which nodes hold a blob, or which task will store it. Idempotent."""
+    ) -> Sequence[str]:
+        """Let a node record which nodes hold a blob, or which task will store it. Return the next voters."""
         request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders, task_id=task_id)
-        await self._ask(node, RECORD, request.SerializeToString(), timeout_s)
+        answer = await self._ask(node, RECORD, request.SerializeToString(), timeout_s)
+        return tuple(pb.RecordBlobResponse.FromString(answer).next_voters)
 
     async def _ask(self, node: str, method: str, request: bytes, timeout_s: float) -> bytes:
         try:
@@ -139,9 +149,9 @@ class GrpcPeerBlobs:
         return remote
 
 
-def _failure(node: str, error: grpc.aio.AioRpcError) -> RaftdError:
+def _failure(node: str, failed: CallFailed) -> RaftdError:
     """Return the typed error. Add the node's name if the connection was lost: gRPC's text does not contain the name."""
-    meant = call_failed(error).error()
+    meant = failed.error()
     if isinstance(meant, PeerUnreachable) and node not in meant.message:
         return PeerUnreachable(f"{node} was lost: {meant.message}")
     return meant

@@ -11,7 +11,7 @@ acts on this reason, but gRPC for Python loses it if a write fails at the same t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Generic, TypeVar, cast
 
@@ -95,6 +95,47 @@ class Stream(Generic[Request, Response]):
             if message is not grpc.aio.EOF:
                 return cast("Response", message)
         raise await self._end.status()
+
+
+async def upload(
+    call: grpc.aio.StreamStreamCall[Request, Any],
+    first: Request,
+    others: AsyncIterator[Request] | None,
+    on_answer: Callable[[], None],
+) -> None:
+    """Send a blob, and read the node's reports of progress meanwhile. Raises ``AioRpcError`` unless the status is OK.
+
+    Args:
+        others: the messages to send after an answer with ``accepted``. The node may not need them.
+    """
+    stream, accepted = Stream(call), asyncio.Event()
+
+    async def read() -> None:
+        while True:
+            if (await stream.read()).accepted:
+                accepted.set()
+            on_answer()
+
+    async def write() -> None:
+        await stream.write(first)
+        if others is not None:
+            await accepted.wait()
+            async for message in others:
+                await stream.write(message)
+        with suppress(grpc.aio.InternalError):  # the call has ended, and ``read`` gets the reason
+            await call.done_writing()
+
+    tasks = asyncio.create_task(read()), asyncio.create_task(write())
+    try:
+        await asyncio.gather(*tasks)
+    except AioRpcError as status:
+        if status.code() is not grpc.StatusCode.OK:
+            raise
+    finally:
+        call.cancel()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 @contextmanager

@@ -208,7 +208,7 @@ async def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_pa
         async def frames() -> AsyncIterator[blobs_pb2.PutRequest]:
             yield blobs_pb2.PutRequest(header=header, data=content)
 
-        put = await BlobsStub(channel).Put(frames(), timeout=20)
+        *_, put = [answer async for answer in BlobsStub(channel).Put(frames(), timeout=20)]
         path = await worker.blobs.fetch(put.blob.digest)
         assert path.read_bytes() == content
         made = tmp_path / "made"

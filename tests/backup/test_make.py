@@ -8,8 +8,7 @@ import pytest
 
 from raftd.backup import archive
 from raftd.backup.archive import check_backup, read_backup
-from raftd.blobs.packs import SMALL_BYTES
-from raftd.blobs.ref import ref_of
+from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import BlobNotFound, DiskFull
 from raftd.scheduler.rules.submission import refuse_new

@@ -18,8 +18,8 @@ from raftd.backup.archive import check_backup
 from raftd.backup.recover import Recovery, recover
 from raftd.base.filesystem import DamagedFileSystem, RealFileSystem, RealReadableFile
 from raftd.blobs.disk import DiskBlobs
-from raftd.blobs.packs import SMALL_BYTES, Packs
-from raftd.blobs.ref import ref_of
+from raftd.blobs.packs import Packs
+from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.codec.entries import decode_batch, decode_genesis, encode_batch, encode_conf_change
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, Rejected, StorageError, WrongIdentity

@@ -9,8 +9,7 @@ import pytest
 
 from raftd.app import founding
 from raftd.backup.archive import Restoration, checksum_of
-from raftd.blobs.packs import SMALL_BYTES
-from raftd.blobs.ref import ContentMismatch
+from raftd.blobs.ref import SMALL_BYTES, ContentMismatch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
 from raftd.node.snapshotting import InitialState, load_initial_state

@@ -7,6 +7,7 @@ import errno
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
+    Awaitable,
     Callable,
     Collection,
     Iterable,
@@ -24,8 +25,11 @@ from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs
 from raftd.blobs.ref import ref_of
+from raftd.blobs.round import Limits
 from raftd.errors import PeerUnreachable, RaftdError
-from raftd.scheduler.state.commands import Command, RecordBlob
+from raftd.scheduler.reads import copies
+from raftd.scheduler.state.commands import Command, DropCopies, RecordBlob
+from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
@@ -70,6 +74,7 @@ class FakeNetwork:
     """The blob stores of all nodes, and the faults between them."""
 
     def __init__(self, path: Path, names: Iterable[str], *, clock_ms: Callable[[], int] = lambda: 0) -> None:
+        self._path = path
         self.full: set[str] = set()
         """Nodes whose disk is full."""
         self.nodes = {
@@ -84,6 +89,8 @@ class FakeNetwork:
         """Nodes that neither answer nor close a connection."""
         self.lying: set[str] = set()
         """Nodes that send wrong bytes."""
+        self.before_piece: Callable[[str], Awaitable[object]] = lambda _: asyncio.sleep(0)
+        """Is awaited before each piece that is pushed to the node with this name, or pulled from it."""
         self.pushes: list[str] = []
         self.pulls: list[str] = []
         self.pull_gate = asyncio.Event()
@@ -96,10 +103,20 @@ class FakeNetwork:
         if self._is_full(name):
             raise OSError(errno.ENOSPC, "no space")
 
-    def blobs(self, name: str, directory: FakeDirectory, **options: Any) -> Blobs:
-        """Return the blobs of the cluster as this node sees them. The options are those of ``Blobs``."""
-        options = {"hedge_s": 60, "stall_s": 60, **options}
-        return Blobs(name, self.nodes[name], FakePeers(self), directory, directory.enter, **options)
+    def blobs(
+        self, name: str, directory: FakeDirectory, *, is_worker: bool = False, **limits: float
+    ) -> Blobs:
+        """Return the blobs of the cluster as this node sees them. The further arguments are those of ``Limits``."""
+        patient = Limits(**{"hedge_s": 60, "stall_s": 60, "timeout_s": 60, "renew_s": 60, **limits})
+        drop = None if is_worker else partial(directory.drop, name)
+        return Blobs(
+            name, self.nodes[name], FakePeers(self, directory), directory, directory.enter, drop, patient
+        )
+
+    def damage(self, name: str, data: bytes) -> None:
+        """Flip a bit in one node's copy of a blob."""
+        for path in filter(Path.is_file, (self._path / name).rglob("*")):
+            path.write_bytes(path.read_bytes().replace(data, bytes([data[0] ^ 1]) + data[1:]))
 
     def holders(self, data: bytes) -> set[str]:
         """Return the nodes that really have a replica, which the cache does not delete."""
@@ -110,23 +127,38 @@ class FakeNetwork:
 class FakePeers:
     """The ``PeerBlobs`` of any node."""
 
-    def __init__(self, network: FakeNetwork) -> None:
+    def __init__(self, network: FakeNetwork, directory: FakeDirectory) -> None:
         self._network = network
+        self._directory = directory
 
-    async def push(self, node: str, pieces: AsyncIterator[Piece]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
         self._network.pushes.append(node)
         await self._reach(node)
         other = self._network.nodes[node]
-        await other.write(await other.receive_group(pieces))
+        await other.write(await other.receive_group(self._delayed(node, pieces)))
 
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
         self._network.pulls.append(node)
         await self._network.pull_gate.wait()
         await self._reach(node)
         other, lies = self._network.nodes[node], node in self._network.lying
-        async with aclosing(other.send(await other.load(digests))) as pieces:
+        async with aclosing(other.send(await other.load(digests), "")) as pieces:
             async for piece in pieces:
+                await self._network.before_piece(node)
                 yield {ref: bytes(len(data)) if lies else data for ref, data in piece.items()}
+
+    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+        await self._reach(node)
+        return await self._network.blobs(node, self._directory).hold(group)
+
+    async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
+        await self._reach(node)
+        await self._network.nodes[node].renew(refs)
+
+    async def _delayed(self, node: str, pieces: AsyncIterator[Piece]) -> AsyncIterator[Piece]:
+        async for piece in pieces:
+            await self._network.before_piece(node)
+            yield piece
 
     async def _reach(self, node: str) -> None:
         if node in self._network.cut:
@@ -148,7 +180,7 @@ class FakeDirectory:
         self.older: dict[str, BlobRecord | None] = {}
         self.down: set[str] = set()
         self.entry_count = 0
-        self._voters = tuple(voters)
+        self.elect(*voters)
 
     async def propose(self, commands: Sequence[Command], **_: object) -> tuple[Reply, ...]:
         self.entry_count += 1
@@ -156,6 +188,9 @@ class FakeDirectory:
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         await self.propose([RecordBlob(ref, tuple(holders), task_id)])
+
+    async def drop(self, name: str, digests: Sequence[str]) -> None:
+        await self.propose([DropCopies(name, tuple(digests))])
 
     def note(self, ref: BlobRef, *holders: str) -> None:
         """Record that exactly these nodes have a blob."""
@@ -169,12 +204,24 @@ class FakeDirectory:
         self.older.clear()
         return self.record(digest)
 
-    def voters(self) -> tuple[str, ...]:
-        return self._voters
+    def voters(self) -> list[str]:
+        return copies.staying_voters(self.world.state)
 
-    def elect(self, *voters: str) -> None:
-        """Set the voters."""
-        self._voters = voters
+    def next_voters(self) -> list[str]:
+        return copies.next_voters(self.world.state)
+
+    def members(self) -> list[str]:
+        return [member.name for member in self.world.state.members]
+
+    def elect(self, *voters: str, **successors: str) -> None:
+        """Set the voters, and the learners that will replace some: ``n4="n1"``. The store id of n4 is 4."""
+        self.world.state.members = (
+            *(MemberRecord(name, int(name[1:]), name, Standing.VOTER) for name in voters),
+            *(
+                MemberRecord(name, int(name[1:]), name, Standing.LEARNER, True, int(old[1:]))
+                for name, old in successors.items()
+            ),
+        )
 
     def is_up(self, node: str) -> bool:
         return node not in self.down
@@ -191,6 +238,7 @@ class FakeMember:
         self.local = SimpleNamespace(name=name)
         self.blobs = network.blobs(name, directory)
         self.state: State = directory.world.state
+        self.cluster_clock = SimpleNamespace(now_ms=lambda: directory.world.now_ms)
         self.node = self
         self.leads = leads
         self.propose = directory.propose

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftd.blobs import disk
-from raftd.blobs.disk import CHECKED_BYTES, EVICTION_GRACE_MS, BlobStat, DiskBlobs, Upload, sync_fd
+from raftd.blobs.disk import EVICTION_GRACE_MS, SPARE_BYTES, BlobStat, DiskBlobs, Upload, sync_fd
 from raftd.blobs.ref import FRAME_BYTES, BadDigest, BlobCorrupt, ContentMismatch, ref_of
 from raftd.errors import (
     BlobNotFound,
@@ -114,11 +114,35 @@ def test_a_blob_over_the_size_limit_is_refused(tmp_path: Path) -> None:
     assert files(tmp_path) == set()
 
 
-def test_a_large_blob_is_refused_before_it_fills_the_disk(tmp_path: Path) -> None:
-    blobs = store(tmp_path, free_bytes=lambda path: CHECKED_BYTES)
-    blobs.begin(size_bytes=CHECKED_BYTES).abort()
-    with pytest.raises(DiskFull, match="there is no space for a blob of 1048577 bytes"):
-        blobs.begin(size_bytes=CHECKED_BYTES + 1)
+def test_uploads_leave_a_reserve_for_the_log_and_push_out_cached_copies(tmp_path: Path) -> None:
+    def free_bytes(_: Path) -> int:
+        return SPARE_BYTES + 1_000_000 - sum((tmp_path / name).stat().st_size for name in files(tmp_path))
+
+    DiskBlobs(tmp_path).put(bytes(500_000), pinned=False)
+    blobs = DiskBlobs(tmp_path, free_bytes=free_bytes)
+    with pytest.raises(DiskFull):
+        blobs.begin(size_bytes=1_000_001)
+    first, second = blobs.begin(size_bytes=1_000_000), blobs.begin()
+    first.write(bytes(1_000_000))
+    with pytest.raises(DiskFull):
+        second.write(b"x")
+    first.commit(pinned=True)
+    second.abort()
+    blobs.put(b"the environment of a task", pinned=False)
+
+
+def test_a_path_stays_valid_if_its_blob_is_pinned_or_stored_again(tmp_path: Path) -> None:
+    blobs = DiskBlobs(tmp_path)
+    digest = blobs.put(b"input", pinned=False).digest
+    path = blobs.path(digest)
+    blobs.pin(digest)
+    assert path.read_bytes() == b"input"
+    blobs.unpin(digest)
+    assert files(tmp_path) == {f"cache/{digest}"}
+    blobs.put(b"input")
+    assert path.read_bytes() == b"input"
+    blobs.delete(digest)
+    assert not files(tmp_path)
 
 
 def test_unfinished_uploads_are_removed_at_startup(tmp_path: Path) -> None:

@@ -9,7 +9,8 @@ from contextlib import suppress
 
 import pytest
 
-from raftd.blobs.packs import SECTOR_BYTES, SPARE_BYTES, Packs
+from raftd.blobs.disk import SPARE_BYTES
+from raftd.blobs.packs import SECTOR_BYTES, Packs
 from raftd.blobs.ref import ref_of
 from raftd.errors import DiskFull, RaftdError, StorageError
 from tests.sim.disk import Choose, SimulatedCrash, SimulatedDisk

@@ -10,9 +10,9 @@ import pytest
 
 from raftd.base.filesystem import RealFile
 from raftd.blobs.local import GROUP_BYTES
-from raftd.blobs.packs import SMALL_BYTES
-from raftd.blobs.ref import NotEnoughReplicas, ref_of
+from raftd.blobs.ref import SMALL_BYTES, NotEnoughReplicas, ref_of
 from raftd.errors import DiskFull
+from raftd.scheduler.state.commands import SetDeparting
 from tests.blobs.fakes import FakeDirectory, FakeNetwork
 from tests.support import eventually
 
@@ -136,7 +136,7 @@ async def test_a_large_group_is_split(tmp_path: Path) -> None:
 @any_size
 @pytest.mark.steady_time
 async def test_a_node_that_does_not_answer_is_replaced_and_avoided(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path, hedge_s=0.2)
+    scene = Scene(tmp_path, hedge_s=0.2, stall_s=0.2)
     scene.network.paused = {"n2", "n3"}
     for number in range(10):
         assert await scene.store(data + bytes(number)) == ("n1", "n4", "n5")
@@ -183,16 +183,33 @@ async def test_without_a_majority_the_error_names_each_failure(tmp_path: Path, d
 async def test_a_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> None:
     scene = Scene(tmp_path, timeout_s=0.1)
     scene.network.paused = {"n2", "n3", "n4"}
-    with pytest.raises(NotEnoughReplicas, match="no answer within"):
+    with pytest.raises(NotEnoughReplicas, match="no progress for"):
         await scene.store(data)
     assert len(asyncio.all_tasks()) == 1, "only this test may still run"
 
 
-async def test_a_larger_blob_gets_more_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # At this speed, even four bytes need a long time.
-    monkeypatch.setattr("raftd.blobs.cluster.SLOWEST_BYTES_PER_S", 1e-3)
-    scene = Scene(tmp_path, timeout_s=0)
-    assert len(await scene.store(b"data")) == 3
+@any_size
+async def test_a_store_does_not_need_the_next_voters(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    scene.directory.elect("n1", "n2", "n3", n6="n1")
+    await scene.directory.propose([SetDeparting("n1", True)])
+    scene.network.cut = {"n3", "n6"}
+    assert await scene.store(data) == ("n1", "n2")
+
+
+@any_size
+async def test_an_upload_is_skipped_only_if_a_majority_has_verified_the_blob(
+    tmp_path: Path, data: bytes
+) -> None:
+    scene, ref = Scene(tmp_path), ref_of(data)
+    assert await scene.blobs["n1"].store_known(ref) == ()
+    holders = await scene.store(data)
+    scene.network.damage(holders[0], data)
+    assert await scene.blobs["n1"].store_known(ref) == holders
+    assert await scene.network.nodes[holders[0]].is_intact(ref.digest)
+    for name in holders:
+        scene.network.damage(name, data)
+    assert await scene.blobs["n1"].store_known(ref) == ()
 
 
 async def test_a_damaged_file_does_not_count(tmp_path: Path) -> None:

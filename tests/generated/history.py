@@ -76,9 +76,9 @@ LEFT_OUT = {
     "Scheduler": ("Logs", "ConfirmOutput", "Signal", "StoreLogs", "DeclareWaiting"),
     "Admin": (
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RenewKey",
-        "UpdateKeys", "Join",
+        "UpdateKeys", "Join", "CheckDeparture",
     ),
-    "Blobs": ("Get", "GetCopies", "Verify"),
+    "Blobs": ("Get", "GetCopies", "Verify", "Hold", "RenewCopies"),
 }  # fmt: skip
 """Calls that need other nodes, or files. All others are made, unless they take a stream of requests."""
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.packs import SMALL_BYTES
-from raftd.blobs.ref import ref_of
-from raftd.errors import DeadlinePassed, InvalidChange
-from raftd.leader.blob_upkeep import Upkeep, replicas_for
+from raftd.blobs.ref import SMALL_BYTES, ref_of
+from raftd.leader.blob_upkeep import Upkeep
+from raftd.scheduler.reads.copies import Shortage, shortage
+from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import BlobRef, TaskSpec
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 from tests.scheduler.world import submission
@@ -30,15 +30,15 @@ class Scene:
 
     padding_bytes = 0
 
-    def __init__(self, path: Path, lost_after_s: float) -> None:
+    def __init__(self, path: Path, lost_after_ms: int) -> None:
         self.network = FakeNetwork(path, NAMES)
         self.directory = FakeDirectory(NAMES)
         self.member = FakeMember("n1", self.network, self.directory, leads=True)
         self.upkeep = Upkeep(
             self.member.as_member(),
             check_s=1e-9,
-            check_all_s=3600,
-            lost_after_s=lost_after_s,
+            again_s=1e6,
+            lost_after_ms=lost_after_ms,
         )
 
     async def put(self, data: bytes, *holders: str) -> BlobRef:
@@ -69,8 +69,8 @@ def _size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @asynccontextmanager
-async def running_upkeep(path: Path, *, lost_after_s: float = 3600) -> AsyncIterator[Scene]:
-    scene = Scene(path, lost_after_s)
+async def running_upkeep(path: Path, *, lost_after_ms: int = 3_600_000) -> AsyncIterator[Scene]:
+    scene = Scene(path, lost_after_ms)
     running = asyncio.create_task(scene.upkeep.run())
     try:
         yield scene
@@ -78,10 +78,6 @@ async def running_upkeep(path: Path, *, lost_after_s: float = 3600) -> AsyncIter
         running.cancel()
         with suppress(asyncio.CancelledError):
             await running
-
-
-def test_replicas_survive_the_loss_of_a_minority() -> None:
-    assert [replicas_for(voters) for voters in range(1, 8)] == [1, 1, 2, 2, 3, 3, 4]
 
 
 async def test_a_larger_cluster_gets_more_replicas(tmp_path: Path) -> None:
@@ -93,10 +89,12 @@ async def test_a_larger_cluster_gets_more_replicas(tmp_path: Path) -> None:
 
 
 async def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path, lost_after_s=0) as scene:
+    async with running_upkeep(tmp_path, lost_after_ms=0) as scene:
         ref = await scene.put(b"tile", "n3", "n4", "n5")
         scene.directory.down = {"n4", "n5"}
-        await eventually(lambda: len(scene.holders(ref) - {"n4", "n5"}) == 2, 10, "another beside n3")
+        await scene.directory.propose([NodeLost(name, 1) for name in ("n4", "n5")])
+        await eventually(lambda: len(scene.holders(ref) - {"n4", "n5"}) == 3, 60, "a majority of all five")
+        assert scene.holders(ref) == set(NAMES), "the copies of n4 and n5 stay recorded"
 
 
 async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
@@ -110,92 +108,30 @@ async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
         await eventually(lambda: len(scene.holders(ref)) == 3, 20, "three of it")
 
 
-async def test_the_blobs_of_a_leaving_member_are_copied_first(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.member.leads = False
-        only = await scene.put(b"only there", "n2")
-        enough = await scene.put(b"on enough others", "n2", "n3", "n4")
-        await scene.upkeep.copy_data_elsewhere("n2", 20)
-        assert len(scene.holders(only) - {"n2"}) == replicas_for(4)
-        assert scene.holders(enough) == {"n2", "n3", "n4"}
-
-
-async def test_a_blob_that_the_leaving_member_gets_meanwhile_is_copied_too(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.member.leads = False
-        await scene.put(b"early", "n2")
-        scene.network.pull_gate.clear()
-        copying = asyncio.create_task(scene.upkeep.copy_data_elsewhere("n2", 20))
-        await eventually(lambda: scene.network.pulls, 10, "the copy begins")
-        late = await scene.put(b"late", "n2")
-        scene.network.pull_gate.set()
-        await copying
-        assert scene.holders(late) - {"n2"}
-
-
-async def test_many_small_blobs_share_the_calls_and_the_entry(tmp_path: Path) -> None:
+async def test_many_small_blobs_share_the_calls_and_the_entries(tmp_path: Path) -> None:
     async with running_upkeep(tmp_path) as scene:
         scene.member.leads, scene.padding_bytes = False, 0
-        refs = [await scene.put(b"%d" % number, "n2") for number in range(20)]
-        await scene.upkeep.copy_data_elsewhere("n2", 20)
-        assert all(len(scene.holders(ref)) == 3 for ref in refs)
-        assert (len(scene.network.pulls), len(scene.network.pushes), scene.directory.entry_count) == (1, 1, 1)
+        refs = [await scene.put(b"%d" % number, "n2", "n3") for number in range(20)]
+        scene.member.leads = True
+        await eventually(lambda: all(len(scene.holders(ref)) == 3 for ref in refs), 60, "three of each")
+        assert (len(scene.network.pulls), len(scene.network.pushes), scene.directory.entry_count) == (1, 0, 1)
 
 
-async def test_new_copies_are_recorded_even_if_they_are_too_few(tmp_path: Path) -> None:
+async def test_too_few_copies_are_recorded_and_reported_and_delay_no_other_repair(tmp_path: Path) -> None:
     async with running_upkeep(tmp_path) as scene:
-        scene.member.leads = False
+        scene.network.cut = {"n3", "n4", "n5"}
         ref = await scene.put(b"tile", "n2")
-        scene.network.full = {"n3", "n4", "n5"}
-        await scene.upkeep.copy_data_elsewhere("n2", 20)
-        assert scene.holders(ref) == {"n1", "n2"}
+        await eventually(lambda: scene.holders(ref) == {"n1", "n2"}, 60, "a second copy")
+        other = await scene.put(b"other", "n2", "n3")
+        await eventually(lambda: len(scene.holders(other)) == 3, 60, "a third copy")
+        assert shortage(scene.member.state, 0) == Shortage(too_few_count=1, lost_count=0)
 
 
-async def test_the_blobs_of_a_leaving_leader_are_copied_first(tmp_path: Path) -> None:
+async def test_a_lost_blob_is_found_in_the_cache_of_another_member(tmp_path: Path) -> None:
     async with running_upkeep(tmp_path) as scene:
-        scene.member.leads = False
-        ref = await scene.put(b"tile", "n1")
-        await scene.upkeep.copy_data_elsewhere("n1", 20)
-        assert len(scene.holders(ref) - {"n1"}) == replicas_for(4)
-
-
-async def test_a_member_with_the_only_copy_cannot_leave(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.member.leads = False
-        await scene.put(b"only there", "n2")
-        scene.network.cut = {"n2"}
-        with pytest.raises(InvalidChange, match=r"only n2 has blob .* cannot be copied"):
-            await scene.upkeep.copy_data_elsewhere("n2", 20)
-
-
-async def test_a_node_that_is_down_can_leave_if_others_have_its_blobs(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.member.leads = False
-        scene.directory.elect("n1", "n2", "n3")
-        ref = await scene.put(b"tile", "n2", "n3")
-        scene.network.cut = {"n1", "n2"}
-        scene.directory.down = {"n2"}
-        await scene.upkeep.copy_data_elsewhere("n2", 20)
-        assert scene.holders(ref) - {"n2"}
-
-
-async def test_a_copy_on_a_voter_that_is_down_does_not_count_when_a_member_leaves(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.member.leads = False
-        scene.directory.elect("n1", "n2", "n3")
-        ref = await scene.put(b"tile", "n2", "n3")
-        scene.network.cut = scene.directory.down = {"n3"}
-        await scene.upkeep.copy_data_elsewhere("n2", 20)
-        assert "n1" in scene.holders(ref)
-
-
-async def test_a_timeout_reports_how_many_blobs_were_copied(tmp_path: Path) -> None:
-    async with running_upkeep(tmp_path) as scene:
-        scene.member.leads = False
-        await scene.put(b"only there", "n2")
-        scene.network.pull_gate.clear()
-        with pytest.raises(DeadlinePassed, match="0 blobs were copied"):
-            await scene.upkeep.copy_data_elsewhere("n2", 0.05)
+        ref = scene.network.nodes["n4"].disk.put(b"tile" + bytes(scene.padding_bytes), pinned=False)
+        scene.directory.note(ref)
+        await eventually(lambda: len(scene.holders(ref)) == 3, 60, "three copies")
 
 
 async def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Path) -> None:

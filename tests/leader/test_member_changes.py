@@ -11,7 +11,7 @@ from typing import cast
 import pytest
 
 from raftd.leader import member_changes
-from raftd.leader.blob_upkeep import Upkeep
+from raftd.leader.departures import Departures
 from raftd.leader.member_changes import MemberChanges
 from raftd.node.member import Member
 from raftd.node.member_views import Members
@@ -70,7 +70,7 @@ async def promoted_after(*answers: Status) -> int:
     state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
     node = ToldNode(*answers)
     member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
-    membership = MemberChanges(cast("Member", member), cast("Upkeep", NothingToCopy()))
+    membership = MemberChanges(cast("Member", member), cast("Departures", NothingToCopy()))
     assert await membership.promote("n4", timeout=30) == 99
     (change,) = node.changes
     assert (change.kind, change.store_id) == (MembershipChangeKind.ADD_VOTER, 4)
@@ -105,6 +105,7 @@ async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
     monkeypatch.setattr(member_changes, "COPY_AGAIN_S", 0)
     state = State()
     state.members = (
+        MemberRecord("n1", 1, "h:1", Standing.VOTER),
         MemberRecord("n2", 2, "h:2", Standing.VOTER),
         MemberRecord("n4", 4, "h:4", Standing.LEARNER, promote=True, replaces=2),
     )
@@ -112,7 +113,7 @@ async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
     monkeypatch.setattr(node, "status", lambda: status(50, LEARNER))
     upkeep.with_only_copy.add("n2")
     member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
-    promoting = asyncio.create_task(MemberChanges(cast("Member", member), cast("Upkeep", upkeep)).run())
+    promoting = asyncio.create_task(MemberChanges(cast("Member", member), cast("Departures", upkeep)).run())
     await eventually(lambda: node.changes or upkeep.refused_count > 1, 10, "two tries")
     assert not node.changes
     upkeep.with_only_copy.clear()

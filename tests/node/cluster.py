@@ -22,7 +22,7 @@ from raftd.codec.digest import StateDigest
 from raftd.codec.entries import encode_genesis
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import InvalidChange, PeerUnreachable
-from raftd.leader.blob_upkeep import Upkeep
+from raftd.leader.departures import Checked, Departures
 from raftd.leader.leadership import Leadership
 from raftd.leader.member_changes import MemberChanges
 from raftd.node.applier import Applier
@@ -156,17 +156,18 @@ class WireCalls:
 
 
 class NothingToCopy:
-    """The ``Upkeep`` of a cluster whose nodes share their blobs, except for the members in ``with_only_copy``."""
+    """The ``Departures`` of a cluster whose nodes share their blobs, except for the members in ``with_only_copy``."""
 
     def __init__(self) -> None:
         self.with_only_copy: set[str] = set()
         self.refused_count = 0
 
-    async def copy_data_elsewhere(self, name: str, timeout: float | None) -> None:
+    async def check(self, name: str, successor: str, wait_s: float | None) -> Checked:
         """Return or refuse at once."""
         if name in self.with_only_copy:
             self.refused_count += 1
             raise InvalidChange(f"only {name} has a blob")
+        return Checked(True, 0)
 
 
 class PatientFailover(DiskFailover):
@@ -263,7 +264,7 @@ class Member:
             cast("SnapshotFiles", files), wire.streams, self.applier, self.node, snapshot_config
         )
         self.upkeep = NothingToCopy()
-        self.membership = MemberChanges(self.parts, cast("Upkeep", self.upkeep))
+        self.membership = MemberChanges(self.parts, cast("Departures", self.upkeep))
         self._promoting: asyncio.Task[None] | None = None
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.packs import SMALL_BYTES
-from raftd.blobs.ref import ref_of
+from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.node.blob_cleanup import IDLE_MS, INTERVAL_S, Cleanup
+from raftd.scheduler.reads.copies import Shortage, shortage
 from raftd.scheduler.state.replicated import State
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 
@@ -22,7 +22,7 @@ any_size = pytest.mark.parametrize("data", [b"some bytes", LARGE], ids=["small",
 
 
 class Scene:
-    """Two nodes, of which n1 is the leader. They delete a copy at the second check that finds it unneeded."""
+    """Two nodes, of which n1 is the leader. They delete a small copy at the second check that finds it unneeded."""
 
     def __init__(self, path: Path, idle_ms: int = 0, grace_s: float = 0) -> None:
         self.now_ms = 0
@@ -33,7 +33,13 @@ class Scene:
         }
         self.during_barrier: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
         self._cleanups = {
-            name: Cleanup(member.as_member(), self._barrier, grace_s=grace_s, idle_ms=idle_ms)
+            name: Cleanup(
+                member.as_member(),
+                self._barrier,
+                grace_s=grace_s,
+                unrecorded_ms=idle_ms // 2,
+                idle_ms=idle_ms,
+            )
             for name, member in self.members.items()
         }
 
@@ -57,6 +63,8 @@ class Scene:
     async def clean(self, name: str, times: int = 2) -> None:
         for _ in range(times):
             await self._cleanups[name].clean()
+            await self._cleanups[name].delete_files()
+            await self._cleanups[name].restore_missing()
 
 
 @any_size
@@ -88,29 +96,33 @@ async def test_a_replica_that_the_directory_does_not_count_is_deleted(tmp_path: 
 
 @any_size
 async def test_a_new_copy_is_kept_until_the_directory_can_list_it(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path, grace_s=3600)
+    scene = Scene(tmp_path, idle_ms=IDLE_MS, grace_s=3600)
     await hold(scene.network.nodes["n2"], data)
     await scene.clean("n2", 3)
     assert scene.network.holders(data) == {"n2"}
 
 
 @any_size
-async def test_the_grace_begins_again_when_a_blob_is_stored_again(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path)
-    for _ in range(3):
-        scene.now_ms += 1
-        await hold(scene.network.nodes["n2"], data)
+async def test_the_grace_begins_again_when_a_blob_is_stored_again_or_renewed(
+    tmp_path: Path, data: bytes
+) -> None:
+    scene = Scene(tmp_path, idle_ms=2)
+    for number in range(4):
+        local = scene.network.nodes["n2"]
+        await (hold(local, data) if number < 2 else local.renew([ref_of(data)]))
         await scene.clean("n2", 1)
         assert scene.network.holders(data) == {"n2"}
+        scene.now_ms += 1
     await scene.clean("n2")
     assert not scene.network.holders(data)
 
 
-async def test_a_file_is_kept_longer_but_a_check_for_damage_is_no_use(tmp_path: Path) -> None:
+async def test_a_recorded_file_is_kept_longer_but_a_check_for_damage_is_no_use(tmp_path: Path) -> None:
     """A node with little data checks each copy more often than once in the time for which it keeps unused ones."""
     scene = Scene(tmp_path, idle_ms=IDLE_MS)
     await hold(scene.network.nodes["n2"], LARGE)
-    for _ in range(IDLE_MS // INTERVAL_MS + 2):
+    scene.directory.note(ref_of(LARGE), "n1")
+    for _ in range(IDLE_MS // INTERVAL_MS + 1):
         assert scene.network.holders(LARGE) == {"n2"}
         await scene.clean("n2", 1)
         scene.now_ms += INTERVAL_MS
@@ -164,3 +176,19 @@ async def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) ->
     await scene.clean("n1", 1)
     assert len(scene.network.nodes["n1"].packs.read(ref_of(data).digest for data in blobs)) == len(blobs)
     assert scene.network.pulls == ["n2"]
+
+
+@any_size
+async def test_members_that_cannot_get_a_copy_back_leave_the_record_and_go_on(
+    tmp_path: Path, data: bytes
+) -> None:
+    scene, other = Scene(tmp_path), b"other" + bytes(SMALL_BYTES)
+    for one in (data, other):
+        await scene.put(one)
+        scene.network.damage("n1", one)
+    scene.network.damage("n2", data)
+    await scene.clean("n1", 1)
+    assert scene.network.holders(other) == {"n1", "n2"}
+    assert shortage(scene.directory.world.state, 0) == Shortage(too_few_count=1, lost_count=0)
+    await scene.clean("n2", 1)
+    assert shortage(scene.directory.world.state, 0) == Shortage(too_few_count=0, lost_count=1)

@@ -29,6 +29,7 @@ from raftd.scheduler.state.commands import (
     ChangeKeys,
     Command,
     CompareStates,
+    DropCopies,
     Expire,
     Fire,
     ForgetNode,
@@ -46,6 +47,7 @@ from raftd.scheduler.state.commands import (
     RecordBackup,
     RecordBlob,
     RegisterNode,
+    SetDeparting,
     SetEligibility,
     SetLabels,
     SetPriority,
@@ -574,6 +576,9 @@ class Historian:
     def _record(self, state: State) -> Command:
         digest = self._random.choice(("ab" * 32, "cd" * 32, "", "xy" * 32))
         holders = self._random.choice(((), ("n1", "n3"), ("nobody",)))
+        if self._random.random() < 0.2:
+            name = self._name(state)
+            return self._random.choice((DropCopies(name, (digest,)), SetDeparting(name, bool(holders))))
         ref = BlobRef(digest, self._random.choice((7, 8, _U64)))
         running = [task_id for node in state.nodes.values() for task_id in node.occupants]
         return RecordBlob(ref, holders, self._random.choice((0, 1, *running)), self._random.random() < 0.2)

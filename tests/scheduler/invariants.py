@@ -471,6 +471,11 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
     users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)
     _require(kept.blob_users == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_users)
+    holders = sorted((key, names) for names, keys in kept.blobs_by_holders.items() for key in keys)
+    recorded = sorted((key, record.holders) for key, record in state.blobs.items())
+    _require(
+        holders == recorded and all(kept.blobs_by_holders.values()), "IndexesDerived", "holders: {}", holders
+    )
     _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
     _require(kept.limits == fresh.limits, "IndexesDerived", "limits: {}", kept.limits)
     _require(kept.limits_of == fresh.limits_of, "IndexesDerived", "limits of owners: {}", kept.limits_of)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -16,9 +16,11 @@ import pytest
 
 from raftd import errors
 from raftd.base.digests import digest_of
+from raftd.base.pace import MAX_FRAME_BYTES
 from raftd.blobs.cluster import Blobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.ref import FRAME_BYTES
+from raftd.blobs.round import Limits
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
@@ -32,12 +34,13 @@ from raftd.services.serving_member import ServingMember
 from raftd.transport.caller import Caller
 from raftd.transport.channels import LocalNode, RemoteNode, call_metadata
 from raftd.transport.peer_blobs import GrpcPeerBlobs
+from raftd.transport.stream import Stream
 from tests.blobs.fakes import hold, local_blobs
 from tests.services.hosts import Host, channel_of, channel_to, failure_of, make_host, serving
 from tests.support import eventually
 
 Code = grpc.StatusCode
-DATA = bytes(range(256)) * 2_500  # needs three messages
+DATA = bytes(range(256)) * 2_500  # needs several messages
 DIGEST = digest_of(DATA)
 NAMES = ("n1", "n2", "n3")
 
@@ -91,6 +94,8 @@ class Log:
     def voters(self) -> Sequence[str]:
         return NAMES
 
+    next_voters = members = voters
+
     def is_up(self, node: str) -> bool:
         return True
 
@@ -111,8 +116,9 @@ class BlobNode:
 
     async def push(self, node: str, *digests: str) -> None:
         """Send a group of blobs to another node."""
-        async with aclosing(self.blobs.send(await self.blobs.load(digests))) as pieces:
-            await self.peers.push(node, pieces)
+        group = await self.blobs.load(digests)
+        async with aclosing(self.blobs.send(group, node)) as pieces:
+            await self.peers.push(node, [blob.ref for blob in group], pieces)
 
     def files(self) -> list[str]:
         """Return all files on its disk."""
@@ -134,7 +140,9 @@ def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> Blob
         )
         member = SimpleNamespace(local=local, node=log, state=State(), forwarder=forwarder)
         service = BlobsService(cast("ServingMember", member))
-        member.blobs = Blobs(local.name, local_blobs(store), peers, log, service.enter, hedge_s=60)
+        member.blobs = Blobs(
+            local.name, local_blobs(store), peers, log, service.enter, service.drop, Limits(60, 60, 60, 60)
+        )
         parts.append((member.blobs, peers))
         return service
 
@@ -159,28 +167,43 @@ def requests(
     *,
     digest: str = "",
     size_bytes: int | None = None,
-    replicas: int = 0,
     frame_bytes: int = FRAME_BYTES,
 ) -> list[pb.PutRequest]:
     if size_bytes is None:
         size_bytes = 0 if digest else len(data)
-    header = pb.PutHeader(digest=digest, size_bytes=size_bytes, replicas=replicas)
+    header = pb.PutHeader(digest=digest, size_bytes=size_bytes)
     frames = [data[start : start + frame_bytes] for start in range(0, len(data), frame_bytes)]
     return [pb.PutRequest(header=header), *(pb.PutRequest(data=frame) for frame in frames)]
 
 
 async def put(node: BlobNode, messages: Iterable[pb.PutRequest]) -> pb.PutResponse:
     async with channel_to(node.host.address) as channel:
-        return await BlobsStub(channel).Put(iter(messages), timeout=30)
+        call = Stream(BlobsStub(channel).Put(timeout=60))
+
+        async def write() -> None:
+            with suppress(grpc.aio.AioRpcError):  # ``read`` gets the same status
+                for message in messages:
+                    await call.write(message)
+                await call.call.done_writing()
+
+        writing = asyncio.create_task(write())
+        try:
+            while not (answer := await call.read()).HasField("blob"):
+                continue
+            return answer
+        finally:
+            await asyncio.gather(writing, return_exceptions=True)
 
 
-async def get(node: BlobNode, digest: str = DIGEST) -> tuple[int, bytes, int]:
-    """Read a blob. Return the size that the node announced, the bytes, and the number of messages."""
+async def get(node: BlobNode, digest: str = DIGEST) -> tuple[int, bytes]:
+    """Read a blob. Return the size that the node announced, and the bytes."""
     async with channel_to(node.host.address) as channel:
         request = pb.GetBlobRequest(digest=digest)
         responses = [response async for response in BlobsStub(channel).Get(request, timeout=30)]
-    assert all(len(response.data) <= FRAME_BYTES for response in responses)
-    return responses[0].size_bytes, b"".join(response.data for response in responses), len(responses)
+    assert all(len(response.data) <= MAX_FRAME_BYTES for response in responses)
+    return sum(response.size_bytes for response in responses), b"".join(
+        response.data for response in responses
+    )
 
 
 async def stat(node: BlobNode, digest: str = DIGEST) -> pb.StatBlobResponse:
@@ -243,20 +266,20 @@ async def test_any_node_returns_a_blob(tmp_path: Path) -> None:
             told = await stat(node)
             assert tuple(told.holders) == tuple(answer.holders)
             assert told.local == (node.host.local.name in answer.holders)
-            assert await get(node) == (len(DATA), DATA, 3)
+            assert await get(node) == (len(DATA), DATA)
 
 
 @pytest.mark.parametrize("size", [0, 1, FRAME_BYTES, FRAME_BYTES + 1])
 async def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) -> None:
     async with three(tmp_path) as (n1, _, n3):
         data = b"x" * size
-        answer = await put(n1, requests(data, digest=digest_of(data), replicas=1))
-        assert (answer.blob.size_bytes, list(answer.holders)) == (size, ["n1"])
-        announced, data, _ = await get(n3, answer.blob.digest)
+        answer = await put(n1, requests(data, digest=digest_of(data)))
+        assert (answer.blob.size_bytes, len(answer.holders)) == (size, 2)
+        announced, data = await get(n3, answer.blob.digest)
         assert (announced, len(data)) == (size, size)
 
 
-@pytest.mark.parametrize("group", [[DATA], [b"", b"small", bytes(FRAME_BYTES)]], ids=["large", "small"])
+@pytest.mark.parametrize("group", [[DATA], [b"small", bytes(FRAME_BYTES), b""]], ids=["large", "small"])
 async def test_copies_travel_between_nodes_without_a_change_of_the_directory(
     tmp_path: Path, group: list[bytes]
 ) -> None:
@@ -268,6 +291,26 @@ async def test_copies_travel_between_nodes_without_a_change_of_the_directory(
         records = [BlobRecord(ref, ("n2",)) for ref in refs]
         opened = await n3.cluster.open_group(records)
         assert [b"".join([frame async for frame in frames]) for frames in opened] == group
+
+
+async def test_a_large_copy_is_sent_again_only_if_it_is_damaged(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, n2, _):
+        await hold(n1.blobs, DATA)
+        await n1.push("n2", DIGEST)
+        path = n2.path / "pinned" / DIGEST
+        inode = path.stat().st_ino
+        await n1.push("n2", DIGEST)
+        assert path.stat().st_ino == inode
+        path.write_bytes(b"rot")
+        await n1.push("n2", DIGEST)
+        assert path.read_bytes() == DATA
+
+
+async def test_small_blobs_without_an_end_do_not_fill_the_memory(tmp_path: Path) -> None:
+    async with three(tmp_path) as (n1, _, _):
+        refs = [await hold(n1.blobs, bytes(FRAME_BYTES - number)) for number in range(12)]
+        with pytest.raises(errors.InvalidRequest):
+            await n1.push("n2", *(ref.digest for ref in refs))
 
 
 async def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path: Path) -> None:
@@ -286,8 +329,7 @@ async def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path:
         (requests(size_bytes=len(DATA) + 1), Code.INVALID_ARGUMENT, "invalid_request"),
         (requests(size_bytes=len(DATA) - 1), Code.INVALID_ARGUMENT, "invalid_request"),
         (requests(size_bytes=1 << 50), Code.INVALID_ARGUMENT, "payload_too_large"),
-        (requests(frame_bytes=FRAME_BYTES + 1), Code.INVALID_ARGUMENT, "payload_too_large"),
-        (requests(replicas=4), Code.INVALID_ARGUMENT, "invalid_arguments"),
+        (requests(DATA * 4, frame_bytes=MAX_FRAME_BYTES + 1), Code.INVALID_ARGUMENT, "payload_too_large"),
         (requests()[1:], Code.INVALID_ARGUMENT, "invalid_request"),
         (requests() + requests(), Code.INVALID_ARGUMENT, "invalid_request"),
         ([], Code.INVALID_ARGUMENT, "invalid_request"),
@@ -300,7 +342,6 @@ async def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path:
         "long",
         "huge",
         "frame",
-        "replicas",
         "headless",
         "twice",
         "empty",
@@ -335,9 +376,6 @@ async def test_without_a_majority_a_put_is_not_acknowledged(tmp_path: Path) -> N
         code, trailing = await failure_of(put(n1, requests()))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
         assert not n1.log.committed
-        assert list((await put(n1, requests(replicas=1))).holders) == ["n1"], (
-            "a request can ask for fewer copies"
-        )
 
 
 async def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) -> None:
@@ -347,7 +385,7 @@ async def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) ->
         holders = (await put(n1, requests())).holders
         other = n3 if "n2" in holders else n2
         assert other.log.record(DIGEST) is None
-        assert await get(other) == (len(DATA), DATA, 3)
+        assert await get(other) == (len(DATA), DATA)
         assert tuple((await stat(other)).holders) == tuple(holders)
         assert not (await stat(other)).local
 
@@ -385,13 +423,13 @@ async def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
 
 async def test_a_client_can_keep_a_blob_but_cannot_name_holders(tmp_path: Path) -> None:
     async with three(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
-        stored, record = await put(n1, requests(replicas=1)), BlobsStub(channel).Record
+        stored, record = await put(n1, requests()), BlobsStub(channel).Record
         for request in (
             pb.RecordBlobRequest(blob=stored.blob, holders=["n3"]),
             pb.RecordBlobRequest(blob=stored.blob, task_id=1),
         ):
             assert (await failure_of(record(request)))[0] == Code.INVALID_ARGUMENT
-        assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).holders) == ["n1"]
+        assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).holders) == list(stored.holders)
 
 
 async def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> None:
@@ -399,7 +437,7 @@ async def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> Non
         answer = await put(nodes[0], requests())
         victim = next(node for node in nodes[1:] if node.host.local.name in answer.holders)
         (victim.path / "pinned" / DIGEST).write_bytes(DATA[:-1] + b"?")
-        assert await get(victim) == (len(DATA), DATA, 3)
+        assert await get(victim) == (len(DATA), DATA)
 
 
 async def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:

@@ -238,5 +238,5 @@ async def test_a_cut_ends_streams_of_peers_in_both_directions(tmp_path: Path) ->
         host.scheduler.hold.set()
         assert (await failure_of(watch.read()))[1]["raftd-error"] == "peer_unreachable"
         await put.write(blobs_pb2.PutRequest())
-        assert (await failure_of(put))[1]["raftd-error"] == "peer_unreachable"
+        assert (await failure_of(put.read()))[1]["raftd-error"] == "peer_unreachable"
         assert host.blobs.frame_count == 1

@@ -26,7 +26,7 @@ def main(words: list[str]) -> int:
     )
     parser.add_argument(
         "--seeds",
-        metavar="A:B",
+        metavar="A:B[:STEP]",
         type=_seeds,
         help="run the seeds A to B-1; without B, run until --for-s has passed",
     )
@@ -39,16 +39,17 @@ def main(words: list[str]) -> int:
         return _one(options.seed, trace=options.trace)
     if options.seeds is None or (options.seeds[1] is None and options.for_s is None):
         parser.error("choose the seeds: --seeds A:B, --seeds A: --for-s S, or --seed N")
-    first, end = options.seeds
-    seeds: Iterable[int] = count(first) if end is None else range(first, end)
+    first, end, step = options.seeds
+    seeds: Iterable[int] = count(first, step) if end is None else range(first, end, step)
     return _many(seeds, options.jobs, options.for_s)
 
 
-def _seeds(text: str) -> tuple[int, int | None]:
-    first, colon, end = text.partition(":")
+def _seeds(text: str) -> tuple[int, int | None, int]:
+    first, colon, rest = text.partition(":")
+    end, _, step = rest.partition(":")
     if not colon:
         raise argparse.ArgumentTypeError("expected A:B")
-    return int(first), int(end) if end else None
+    return int(first), int(end) if end else None, int(step or 1)
 
 
 def _one(seed: int, *, trace: bool) -> int:

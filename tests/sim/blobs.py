@@ -1,4 +1,4 @@
-"""The real blob stores of a node, with their replication and cleanup, and the invariant that they keep.
+"""The real blob stores of a node, with their replication and cleanup. ``copies`` has their invariants.
 
 Small blobs are on a simulated disk of their own, and large ones in a temporary directory. All times are a tenth of the
 real ones or less, so that blobs are deleted while a run still has faults.
@@ -6,37 +6,39 @@ real ones or less, so that blobs are deleted while a run still has faults.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from raftd.base.digests import digest_of
 from raftd.blobs.cluster import Blobs
-from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
-from raftd.blobs.packs import SMALL_BYTES, Packs
+from raftd.blobs.packs import Packs, Place
+from raftd.blobs.ref import SMALL_BYTES
+from raftd.blobs.round import Limits
 from raftd.errors import NoLeader, Unavailable
 from raftd.leader.blob_upkeep import Upkeep
+from raftd.leader.departures import Departures
 from raftd.node.blob_cleanup import Cleanup
 from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
 from raftd.node.member import Member
-from raftd.scheduler.state.commands import Command, ForgetBlobs, RecordBlob
-from raftd.scheduler.state.indexes import blob_key
+from raftd.scheduler.state.commands import Command, DropCopies, ForgetBlobs, RecordBlob
 from raftd.scheduler.state.model import BlobRecord, BlobRef
-from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Recorded, Reply
 from tests.sim.disk import SimulatedDisk
 from tests.sim.network import Host
 
 if TYPE_CHECKING:
     from tests.sim.machine import SimulatedNode
-    from tests.sim.world import SimulatedWorld
 
 T = TypeVar("T")
 
-STORE_TIMEOUT_S = 1.0
+LIMITS = Limits(hedge_s=0.2, stall_s=0.4, timeout_s=1.0, renew_s=0.4)
 GRACE_S = 3.0
-INTERVAL_S = 1.0
+INTERVAL_S = 30 / 16  # its parts are exact floats; with rounding errors, simulated time would stand still
 
 
 class BlobDisk:
@@ -44,6 +46,7 @@ class BlobDisk:
 
     Attributes:
         local: the blobs as the last process of the node has opened them.
+        is_lost: whether the disk is lost for good.
     """
 
     def __init__(self, path: Path, clock_ms: Callable[[], int]) -> None:
@@ -52,17 +55,51 @@ class BlobDisk:
         self._packs = SimulatedDisk()
         self._packs.mkdir("/blobs")
         self._packs.fsync_dir("/")
-        self.local: LocalBlobs
+        self.is_lost = False
+        self.local = self.open()
 
     def open(self) -> LocalBlobs:
         """Open the blobs for a new process."""
-        files = DiskBlobs(self._path, sync=lambda _: None, clock_ms=self._clock_ms)
+        files = DiskBlobs(
+            self._path,
+            sync=lambda _: None,
+            clock_ms=self._clock_ms,
+            free_bytes=lambda _: self._packs.available_bytes("/blobs"),
+        )
         self.local = LocalBlobs(files, Packs(self._packs, "/blobs/packs"))
         return self.local
 
     def power_off(self) -> None:
         """Lose everything that was not synced."""
         self._packs.power_off(lambda _: False, lambda _: 0)
+
+    def set_full(self, is_full: bool) -> None:
+        """Leave room only for the log, or for everything."""
+        self._packs.free_bytes = SPARE_BYTES if is_full else None
+
+    def damage(self, digest: str) -> None:
+        """Flip a bit in this disk's copy of a blob."""
+        if (place := self.local.packs.place(digest)) is not None:
+            self._packs.flip_bit(_pack_path(place), 8 * place.offset)
+        if path := self._file(digest):
+            data = path.read_bytes()
+            path.write_bytes(bytes([data[0] ^ 1]) + data[1:])
+
+    def is_intact(self, digest: str) -> bool:
+        """Return whether this disk has the bytes of a blob. The node does not learn the answer."""
+        found = [path.read_bytes()] if (path := self._file(digest)) else []
+        if (place := self.local.packs.place(digest)) is not None:
+            found.append(self._packs.read(_pack_path(place))[place.offset : place.offset + place.size_bytes])
+        return not self.is_lost and digest in map(digest_of, found)
+
+    def _file(self, digest: str) -> Path | None:
+        return next(
+            filter(Path.exists, (self._path / folder / digest for folder in ("pinned", "cache"))), None
+        )
+
+
+def _pack_path(place: Place) -> str:
+    return f"/blobs/packs/{place.pack:010}.pack"
 
 
 class NodeBlobs:
@@ -76,15 +113,21 @@ class NodeBlobs:
         self._host = host
         self.local = host.machine.blob_disk.open()
         directory = AppliedDirectory(host.state_machine, host.members, host.node)
-        self.cluster = Blobs(
-            host.name, self.local, self, directory, self._enter, hedge_s=0.2, timeout_s=STORE_TIMEOUT_S
-        )
+        self.cluster = Blobs(host.name, self.local, self, directory, self._enter, self._drop, LIMITS)
 
-    def duties(self, member: Member) -> tuple[Upkeep, Cleanup]:
+    def duties(self, member: Member) -> tuple[Upkeep, Departures, Cleanup]:
         idle_ms = round(1000 * GRACE_S)
         return (
-            Upkeep(member, check_all_s=6.0, lost_after_s=10.0),
-            Cleanup(member, self._write_barrier, interval_s=INTERVAL_S, grace_s=GRACE_S, idle_ms=idle_ms),
+            Upkeep(member, again_s=6.0, lost_after_ms=10_000),
+            Departures(member, check_s=0.25, abandoned_s=3.0),
+            Cleanup(
+                member,
+                self._write_barrier,
+                interval_s=INTERVAL_S,
+                grace_s=GRACE_S,
+                unrecorded_ms=idle_ms,
+                idle_ms=2 * idle_ms,
+            ),
         )
 
     # Methods for the slots.
@@ -106,6 +149,9 @@ class NodeBlobs:
         if holders and not reply.holders:
             raise Unavailable("the holders have left the cluster")
 
+    async def _drop(self, digests: Sequence[str]) -> None:
+        await self._propose(DropCopies(self._host.name, tuple(digests)))
+
     async def _write_barrier(self) -> None:
         await self._propose(ForgetBlobs(()))
         await self._host.node.read_barrier(timeout=ASK_TIMEOUT_S)
@@ -120,7 +166,7 @@ class NodeBlobs:
 
     # Methods of ``raftd.blobs.cluster.PeerBlobs``. All pieces travel in one message.
 
-    async def push(self, node: str, pieces: AsyncIterator[Piece]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
         sent = [piece async for piece in pieces]
         await self._call(node, lambda other: other.blobs._receive(sent))
 
@@ -136,8 +182,18 @@ class NodeBlobs:
             yield piece
 
     async def _send(self, digests: Sequence[str]) -> list[Piece]:
-        async with aclosing(self.local.send(await self.local.load(digests))) as pieces:
+        async with aclosing(self.local.send(await self.local.load(digests), "")) as pieces:
             return [piece async for piece in pieces]
+
+    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+        return await self._call(node, lambda other: other.blobs.cluster.hold(group))
+
+    async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._call(node, lambda other: other.blobs.local.renew(refs))
+        except TimeoutError:
+            raise Unavailable("no answer") from None
 
     async def _call(self, node: str, work: Callable[[SimulatedNode], Awaitable[T]]) -> T:
         if node == self._host.name:
@@ -153,44 +209,3 @@ class NodeBlobs:
 def content_of(path: bytes) -> bytes:
     """Return the bytes of a simulated file. If its name begins with "large", it is not a small blob."""
     return path + bytes(SMALL_BYTES if path.startswith(b"large") else 0)
-
-
-class BlobsKept:
-    """The invariant BlobsKept: what a task refers to has a record with holders, and each holder has its copy.
-
-    It is checked when an entry is applied for the first time, and after each change of a blob store.
-    """
-
-    def __init__(self, world: SimulatedWorld) -> None:
-        self._world = world
-        self._records: list[BlobRecord] = []
-        self._copy_count = 0
-
-    def applied(self, state: State) -> None:
-        """Check the state after the newest entry."""
-        self._records = list(state.blobs.values())
-        lost = state.indexes.blob_users.keys() - {
-            blob_key(one.ref.digest) for one in self._records if one.holders
-        }
-        for node in state.nodes.values() if lost else ():
-            for task_id in (*node.occupants, *(one for queue in node.reserved for one in queue)):
-                # An attempt names a blob before it stores it.
-                lost -= {blob_key(digest) for digest in state.tasks[task_id].stored}
-        if lost:
-            self._world.checks.fail(
-                "BlobsKept", f"a task refers to blob {min(lost):064x}, and no node has it"
-            )
-        self.check_copies()
-
-    def check_copies(self) -> None:
-        """Check the disks of all holders."""
-        for record in self._records:
-            for name in record.holders:
-                if self._world.by_name(name).blob_disk.local.stat(record.ref.digest) is None:
-                    self._world.checks.fail(
-                        "BlobsKept", f"{name} has deleted its copy of blob {record.ref.digest}"
-                    )
-        count = sum(host.blobs.local.total()[0] for host in self._world.hosts)
-        if count < self._copy_count and len(self._world.hosts) == len(self._world.machines):
-            self._world.trace.count("blob deleted")
-        self._copy_count = count

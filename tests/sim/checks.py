@@ -408,7 +408,7 @@ class Checks:
                 "TimeElapses",
                 f"the cluster time advanced by {host.state.cluster_time_ms - START_MS} ms in {passed_ms:.0f} ms",
             )
-        host.world.blobs_kept.applied(host.state)
+        host.world.copies.applied(host.state)
         try:
             self.ledger.applied(entry, replies, effects, host.state)
             state_invariants.never_overbooked(host.state, effects)

@@ -42,13 +42,16 @@ class Faults:
             "cut": self._cut,
             "cut from leader": self._cut_from_leader,
             "damage": self._damage,
+            "damaged blob": self._damage_blob,
             "disk full": lambda: self._refuse({"write": errno.ENOSPC, "create": errno.ENOSPC}),
             "fsync": lambda: self._refuse({"sync": errno.EIO, "fsync_dir": errno.EIO}),
             "isolate leader": self._isolate_leader,
             "kill": lambda: self._kill(power=False),
             "long cut": self._long_cut,
+            "lost disk": self._lose_disk,
             "members": lambda: self._begin(world.operator.change_members),
             "no room": self._no_room,
+            "no room for blobs": self._no_room_for_blobs,
             "pause": self._pause,
             "power": lambda: self._kill(power=True),
             "replay": lambda: world.network.replay(self._random.choice((1, 10, 30))),
@@ -100,6 +103,7 @@ class Faults:
             machine.on_next_write = None
             machine.set_disk_errno({})
             machine.disk.free_bytes = None
+            machine.blob_disk.set_full(False)
             machine.supervisor.late_s = 0
             if machine.host is not None and machine.host.process.paused:
                 machine.host.process.resume()
@@ -244,6 +248,36 @@ class Faults:
             machine.disk.free_bytes = None
 
         self._world.later(self._random.choice((0.5, 2.0, 6.0)), make_room)
+
+    def _no_room_for_blobs(self) -> None:
+        disk = self._machine().blob_disk
+        disk.set_full(True)
+        self._world.later(self._random.choice((0.1, 0.3, 2.0)), lambda: disk.set_full(False))
+
+    def _damage_blob(self) -> None:
+        """Flip a bit in one copy of a blob, or sometimes in all of them."""
+        world, random = self._world, self._random
+        if not (records := [record for record in world.copies.records if record.holders]):
+            return
+        record = random.choice(records)
+        for name in record.holders if random.random() < 0.15 else [random.choice(record.holders)]:
+            disk = world.by_name(name).blob_disk
+            if disk.is_intact(record.ref.digest):
+                disk.damage(record.ref.digest)
+                world.copies.destroyed(name, record.ref.digest)
+                world.trace.count("blob damaged")
+
+    def _lose_disk(self) -> None:
+        """Take a machine away for good, if the cluster is certain to keep its majority."""
+        world, machine = self._world, self._victim()
+        if self._random.random() < 0.7 or not world.operator.can_lose(machine.name):
+            return
+        local = machine.blob_disk.local
+        for digest, _ in (*local.disk.idle(0), *local.packs.places()):
+            world.copies.destroyed(machine.name, digest)
+        machine.kill(power=True)
+        machine.gone = machine.blob_disk.is_lost = True
+        world.trace.count("disk lost")
 
     def _damage(self) -> None:
         """Damage the log of a node that is down: flip a bit, or lose its end.

@@ -308,8 +308,8 @@ class SimulatedNode:
             chunk_bytes=plan.chunk_bytes,
         )
         self.comparison = Comparison(self.member)
-        self.upkeep, self.cleanup = self.blobs.duties(self.member)
-        self.membership = MemberChanges(self.member, self.upkeep)
+        self.upkeep, self.departures, self.cleanup = self.blobs.duties(self.member)
+        self.membership = MemberChanges(self.member, self.departures)
         self.own_membership = OwnMembership(self.member, self.directory, self._set_peers)
         self.leadership = Leadership(self.member)
         self.sessions = self.leadership.sessions
@@ -368,6 +368,7 @@ class SimulatedNode:
         self.process.start(self._attach)
         self.process.start(self.own_membership.run)
         self.process.start(self.membership.run)
+        self.process.start(self.departures.run)
         self.process.start(self.comparison.run)
         self.process.start(self.comparison.propose)
         if self.world.plan.blobs:

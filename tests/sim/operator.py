@@ -10,7 +10,7 @@ from random import Random
 from typing import TYPE_CHECKING, cast
 
 from raftd.errors import RaftdError
-from raftd.scheduler.state.members import MemberRecord
+from raftd.scheduler.state.members import MemberRecord, Standing
 from tests.sim.network import Host
 
 if TYPE_CHECKING:
@@ -32,6 +32,8 @@ class Operator:
         self._busy = False
         self._waiting: list[Machine] = []
         """Machines that run but are not members yet."""
+        self._being_removed: set[str] = set()
+        """Members whose removal was requested."""
 
     async def change_members(self) -> None:
         """Add, replace or remove a member, unless the last change is still in progress."""
@@ -48,6 +50,15 @@ class Operator:
         to = self._random.choice(("", *(member.name for member in self._members())))
         if await self._ask(lambda host: host.membership.transfer(to, timeout=CHANGE_S)):
             self._world.trace.count("leadership transferred")
+
+    def can_lose(self, name: str) -> bool:
+        """Return whether this is a voter without which the cluster keeps its majority, whatever is under way."""
+        machines = [machine for machine in self._world.machines if not machine.retired]
+        views = {host.state.members for host in self._world.hosts}
+        voters = {member.name for member in self._members() if member.standing is Standing.VOTER}
+        is_settled = len(views) == 1 and all(machine.up for machine in machines)
+        is_joint = any(member.standing is Standing.LEAVING for member in self._members())
+        return is_settled and not is_joint and name in voters and len(voters - self._being_removed) >= 3
 
     def snapshot(self) -> None:
         """Have a node take a snapshot."""
@@ -69,7 +80,9 @@ class Operator:
         voters = [member for member in members if member.voter]
         what = random.choice(("add", "add", "replace", "remove", "promote"))
         if what == "remove" and len(voters) > 1:
-            await self._remove(random.choice(members))
+            # Without a healthy voter, a cluster that has lost a disk might have no majority.
+            lost = [member for member in members if self._world.by_name(member.name).gone]
+            await self._remove(random.choice(lost or members))
         elif what == "promote":
             learners = [member.name for member in members if not member.voter]
             if learners:
@@ -92,6 +105,7 @@ class Operator:
             return
         machine = self._waiting[0]
         machine.start()
+        world.copies.should_leave(replaces)
         learner = self._random.random() < 0.2
         added = await self._ask(
             lambda host: host.membership.add(
@@ -108,6 +122,8 @@ class Operator:
             self._waiting.remove(machine)
 
     async def _remove(self, member: MemberRecord) -> None:
+        self._world.copies.should_leave(member.name)
+        self._being_removed.add(member.name)
         led = any(host.node.leads and host.store_id == member.store_id for host in self._world.hosts)
         if await self._ask(lambda host: host.membership.remove(member.name, timeout=CHANGE_S)):
             self._world.trace.count("leader removed" if led else "member removed")

@@ -50,6 +50,9 @@ FAULTS = (
 """All kinds of faults that a seed can draw. It draws only some of them, because many kinds at once hide bugs that need
 only a few. The kinds "long cut" and "cut from leader" occur only in runs that concentrate on them."""
 
+FAULTS_OF_COPIES = ("damaged blob", "lost disk", "members", "no room for blobs")
+"""The faults of runs with the focus "lost copies"."""
+
 FOCUSES = (
     "",
     "",
@@ -154,9 +157,10 @@ def plan_of(seed: int, focus: str | None = None) -> Plan:
     """Return the plan of a seed.
 
     Args:
-        focus: one of ``FOCUSES``; drawn from the seed if it is not given.
+        focus: one of ``FOCUSES``, or "lost copies"; drawn from the seed if it is not given.
     """
-    drawn = Random(f"{seed}/leaning").choice(FOCUSES)
+    # One more item in ``FOCUSES`` would change the plans of the seeds that tests name because they once failed.
+    drawn = "lost copies" if seed % 8 == 1 else Random(f"{seed}/leaning").choice(FOCUSES)
     return _focused(_drawn(seed), drawn if focus is None else focus)
 
 
@@ -223,8 +227,16 @@ def _focused(plan: Plan, focus: str) -> Plan:
             )
         case "late reports":
             return _with_late_reports(plan, little)
+        case "lost copies":
+            return _with_lost_copies(plan, little)
         case _:
             return plan
+
+
+def _with_lost_copies(plan: Plan, little: tuple[str, ...]) -> Plan:
+    """Change the members while copies of blobs are destroyed."""
+    faults = tuple(sorted({*FAULTS_OF_COPIES, *little} - {"damage"}))
+    return replace(plan, faults=faults, fault_s=14.0, every_s=0.25, clients=1, longest_ms=300, blobs=0.8)
 
 
 def _with_late_reports(plan: Plan, little: tuple[str, ...]) -> Plan:

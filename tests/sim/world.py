@@ -16,10 +16,10 @@ from tempfile import TemporaryDirectory
 
 from raftd.scheduler.state.model import TaskState
 from tests.scheduler import invariants as state_invariants
-from tests.sim.blobs import BlobsKept
 from tests.sim.books import Broken
 from tests.sim.checks import Checks, Violation
 from tests.sim.clients import Client
+from tests.sim.copies import Copies
 from tests.sim.executor import Running
 from tests.sim.faults import Faults
 from tests.sim.loop import NO_PROCESS, Livelock, Process, SimulatedLoop, sleep
@@ -34,6 +34,7 @@ HEAL_ELECTION_TIMEOUTS = 10
 ANSWERS_S = 180.0
 STUCK_S = 45.0
 """A run fails if no task ends for this long: several times the sum of a lease, a backoff and the longest task."""
+REPAIR_S = 60.0
 BURIAL_S = 1.0
 _LOOK_S = 0.05
 _IN_MEMORY = "/dev/shm"  # the store for large blobs syncs its directories, which would be slow on a disk
@@ -73,7 +74,7 @@ class SimulatedWorld:
         self.checks = Checks(plan, self.trace)
         self.network = Network(self.loop, Random(f"{plan.seed}/network"), self.trace)
         self.running = Running(self._one_at_a_time)
-        self.blobs_kept = BlobsKept(self)
+        self.copies = Copies(self)
         self.files = TemporaryDirectory(
             prefix="raftd-sim-", dir=_IN_MEMORY if os.access(_IN_MEMORY, os.W_OK) else None
         )
@@ -124,7 +125,7 @@ class SimulatedWorld:
         """Run all phases and return the result."""
         checks = self.checks
         self.loop.after_event = checks.after_event
-        self.loop.after_thread = self.blobs_kept.check_copies
+        self.loop.after_thread = self.copies.check_holders
         self.loop.callback_failed = lambda error: checks.fail("NodeKeepsRunning", repr(error), error)
         try:
             self.loop.run_until_complete(self._phases())
@@ -180,6 +181,10 @@ class SimulatedWorld:
         for client in clients:
             client.result()
         await self._drains()
+        if self.plan.blobs:
+            await self._until(
+                self.copies.are_repaired, REPAIR_S, "BlobsRepaired", "enough copies of all blobs"
+            )
         await self._until(self._agreed, 20, "RecoversInTime", "equal nodes")
         for host in self.hosts:
             self.checks.same_state(host)

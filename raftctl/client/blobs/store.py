@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from raftctl.client import errors
-from raftctl.client.blobs.transfer import FRAME_BYTES, STORED_BYTES_PER_S, Transfers
+from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.sender import Sender
 from raftd.base.digests import digest_of, digest_of_file
@@ -42,8 +42,7 @@ class BlobStore:
         Args:
             digest: the BLAKE3 of the bytes, in hex.
             timeout_s: fail after this many seconds without any progress.
-            size_bytes: the size of the blob, if you know it. This call then waits longer for the first byte of a large
-                blob, because a node reads the whole blob before it sends anything.
+            size_bytes: the size of the blob, if you know it. A large blob then comes straight from a node that has it.
 
         Raises:
             BlobNotFound: no node has the blob.
@@ -85,25 +84,19 @@ class BlobStore:
             self._cleaned.add(directory)
             remove_abandoned(directory)
 
-    async def blob_put(self, data: bytes, *, replicas: int = 0) -> BlobRef:
-        """Store bytes in the cluster; return their digest and size.
-
-        Args:
-            data: the bytes.
-            replicas: on how many nodes; 0 means a majority of the voters.
-        """
+    async def blob_put(self, data: bytes) -> BlobRef:
+        """Store bytes on a majority of the voters; return their digest and size. This also repairs a lost blob."""
         ref = BlobRef(digest_of(data), len(data))
-        await self._put(ref, io.BytesIO(data), replicas)
+        await self._transfers.put(ref, io.BytesIO(data), self._timeout_s)
         return ref
 
-    async def blob_put_file(self, path: str | Path, *, name: str = "", replicas: int = 0) -> BlobRef:
+    async def blob_put_file(self, path: str | Path, *, name: str = "") -> BlobRef:
         """Store a file in the cluster; return its digest and size. Its size is not limited by memory.
 
         Args:
             path: the file. It must not change while it is stored.
             name: a name for the blob. The cluster keeps a blob that has a name. It deletes a blob without a name some
                 time after the last task that reads the blob has ended.
-            replicas: on how many nodes; 0 means a majority of the voters.
 
         Raises:
             NameTaken: the name refers to other bytes.
@@ -115,15 +108,10 @@ class BlobStore:
         with await asyncio.to_thread(Path(path).open, "rb") as file:
             digest = await asyncio.to_thread(digest_of_file, file)
             ref = BlobRef(digest, file.tell())
-            await self._put(ref, file, replicas)
+            await self._transfers.put(ref, file, self._timeout_s)
         if name:
             await self.blob_name(digest, name)
         return ref
-
-    async def _put(self, ref: BlobRef, file: BinaryIO, replicas: int) -> None:
-        """Upload a blob. A large one is not sent if the cluster has these bytes already."""
-        if replicas or ref.size_bytes < FRAME_BYTES or not await self._keep(ref):
-            await self._transfers.put(ref, file, replicas, self._timeout_s)
 
     async def _keep(self, ref: BlobRef) -> bool:
         """Restart the time after which the cluster deletes an unused blob. Return False if the blob is not there."""
@@ -192,7 +180,7 @@ class BlobStore:
         """Remove blobs from the cluster; return how many.
 
         Args:
-            blobs: names or digests. A blob whose name is removed is deleted later, when no task refers to it any more.
+            blobs: names or digests. A blob whose name is removed is deleted, too, unless something else needs it.
 
         Raises:
             Rejected: `blobs` contains the digest of a blob that has a name or that a task refers to.
@@ -213,18 +201,31 @@ class BlobStore:
 
         Returns:
             For each node, whether its copy was intact.
+
+        Raises:
+            BlobNotFound: the blob is lost, or a damaged copy cannot be replaced.
+            Unavailable: a holder does not answer. The others have verified their copies.
         """
         stat = await self.blob_stat(blob)
         request = pb.VerifyBlobRequest(digest=stat.blob.digest)
-        limit_s = self._timeout_s + stat.blob.size_bytes / STORED_BYTES_PER_S
-        intact = {}
+        intact: dict[str, bool] = {}
+        failure: errors.RaftdError | None = None
         for holder in stat.holders:
-            address = self._router.nodes.address_of(holder)
-            if address is None:
-                raise errors.NodeNotFound(f"the address of {holder} is not known")
-            intact[holder] = (
-                await self._router.ask(address, lambda s: s.blobs.Verify, request, limit_s)
-            ).was_intact
+            try:
+                if (address := self._router.nodes.address_of(holder)) is None:
+                    raise errors.NodeUnreachable(f"the address of {holder} is not known")
+                async for answer in self._router.download(
+                    address, lambda s: s.blobs.Verify, request, self._timeout_s
+                ):
+                    intact[holder] = answer.was_intact
+            except (errors.BlobNotFound, errors.Unavailable) as error:
+                failure = failure or error
+        if not any(intact.values()) and not (await self.blob_stat(blob)).holders:
+            raise errors.BlobNotFound(
+                f"blob {stat.blob.digest[:12]} is lost: no member has a copy", "store the same file again"
+            )
+        if failure is not None:
+            raise failure
         return intact
 
 

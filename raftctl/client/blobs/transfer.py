@@ -8,26 +8,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from itertools import count
 from math import inf
 from typing import BinaryIO
-
-from grpc import aio
 
 from raftctl.client import errors
 from raftctl.client.models import BlobRef
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
 from raftd.base.digests import Hash
+from raftd.base.pace import MIN_FRAME_BYTES, Pace
 from raftd.pb import blobs_pb2 as pb
+from raftd.transport.stream import upload
 
-FRAME_BYTES = 256 * 1024
-SLOWEST_BYTES_PER_S = 64 * 1024
-"""The lowest speed of a connection. An upload over a slower connection fails, even if it makes progress."""
-BUFFERED_BYTES = 4 * 1024 * 1024
-"""How much of a blob gRPC and the system may buffer. While these bytes are sent, the client sees no progress."""
-STORED_BYTES_PER_S = 4 * 1024 * 1024
-"""The lowest speed at which a node checks and replicates a blob. While it does this, the client sees no progress."""
+DIRECT_BYTES = 256 * 1024
+"""For a larger blob, it is worth asking which nodes have it. Any other node would first fetch and store it."""
+HOLDERS_S = 1.0
+"""How long to wait for the answer to this question."""
+STALL_S = 7.0
+"""How much longer than its timeout an upload waits. If a voter stalls, the node needs this time to ask another."""
 
 
 class Transfers:
@@ -41,6 +42,7 @@ class Transfers:
     def __init__(self, router: Router, on_moved: Callable[[], None]) -> None:
         self._router = router
         self._on_moved = on_moved
+        self._paces: defaultdict[str, Pace] = defaultdict(Pace)
 
     async def get(
         self, digest: str, file: BinaryIO, timeout_s: float, size_bytes: int = 0, most_bytes: float = inf
@@ -51,8 +53,7 @@ class Transfers:
             digest: the BLAKE3 of the bytes, in hex.
             file: an empty file. It must be seekable: if a node is lost, the file is written again from the beginning.
             timeout_s: fail after this many seconds without progress.
-            size_bytes: the size, if it is known. Nodes read the whole blob before they send the first byte, so a large
-                one gets more time.
+            size_bytes: the size, if it is known. A large blob is then read from one of its holders.
             most_bytes: give up if a node sends more than this.
 
         Raises:
@@ -60,7 +61,8 @@ class Transfers:
             BlobDamaged: every copy that nodes sent is damaged.
             Unavailable: no node answered in time.
         """
-        tries = Tries(self._router, timeout_s)
+        avoid = await self._without_copy(digest, timeout_s) if size_bytes > DIRECT_BYTES else None
+        tries = Tries(self._router, timeout_s, avoid=avoid)
         request = pb.GetBlobRequest(digest=digest)
         without: set[str] = set()  # the nodes that do not have the blob
         missing: errors.BlobNotFound | None = None
@@ -68,8 +70,9 @@ class Transfers:
         while True:
             try:
                 address = await self._next_member(tries)
-                first_s = tries.left_s + size_bytes / STORED_BYTES_PER_S
-                frames = self._router.download(address, lambda s: s.blobs.Get, request, timeout_s, first_s)
+                frames = self._router.download(
+                    address, lambda s: s.blobs.Get, request, timeout_s, tries.left_s
+                )
                 if await self._write(frames, file, tries, most_bytes) == digest:
                     return
                 name = self._router.nodes.name_of(address)
@@ -90,6 +93,15 @@ class Transfers:
                     raise missing from None
                 await tries.failed(error)
 
+    async def _without_copy(self, digest: str, timeout_s: float) -> dict[str, int]:
+        """Return the addresses of the nodes that are not holders of a blob, for `Tries`."""
+        nodes, request = self._router.nodes, pb.StatBlobRequest(digest=digest)
+        try:
+            found = await self._router.call(lambda s: s.blobs.Stat, request, min(timeout_s, HOLDERS_S))
+        except (errors.Unavailable, errors.BlobNotFound):  # a copy can be read without a leader, too
+            return {}
+        return dict.fromkeys(set(nodes.addresses).difference(map(nodes.address_of, found.holders)), 1)
+
     async def _write(
         self,
         frames: AsyncGenerator[pb.GetBlobResponse, None],
@@ -100,26 +112,27 @@ class Transfers:
         """Replace the contents of the file by what a node sends. Return the digest; nothing if it is too much."""
         file.seek(0)
         file.truncate()
-        hashed = Hash()
+        hashed, report_count = Hash(), 0
         async with contextlib.aclosing(frames):
             async for frame in frames:
-                file.write(frame.data)
+                file.write(data := frame.data)  # each access makes a copy
                 if file.tell() > most_bytes:
                     return ""
-                hashed.update(frame.data)
+                hashed.update(data)
                 self._on_moved()
-                tries.progress(file.tell())
+                report_count += not data
+                tries.progress(file.tell() + report_count)
         return hashed.digest()
 
-    async def put(self, ref: BlobRef, file: BinaryIO, replicas: int, timeout_s: float) -> None:
-        """Store a file; return when it is durable on `replicas` nodes (0: a majority of the voters).
+    async def put(self, ref: BlobRef, file: BinaryIO, timeout_s: float) -> None:
+        """Store a file; return when it is durable on a majority of the voters. If they have it already, send nothing.
 
         Raises:
             PayloadTooLarge: the file is larger than the cluster's limit for one blob.
             Unavailable: not enough nodes have stored the file, and there was no progress for `timeout_s` seconds.
             DiskFull: no node has space for it.
         """
-        header = pb.PutHeader(digest=ref.digest, size_bytes=ref.size_bytes, replicas=replicas)
+        header = pb.PutHeader(digest=ref.digest, size_bytes=ref.size_bytes)
         tries = Tries(self._router, timeout_s)
         full: set[str] = set()  # the nodes that have no space for the blob
         while True:
@@ -135,33 +148,26 @@ class Transfers:
     async def _put_to(
         self, address: str, header: pb.PutHeader, file: BinaryIO, tries: Tries, timeout_s: float
     ) -> None:
-        # The node stops replicating at this deadline, and can then say why there are too few copies.
-        most_s = tries.left_s + header.size_bytes / SLOWEST_BYTES_PER_S
-        call = self._router.stubs(address).blobs.Put(timeout=most_s, metadata=self._router.metadata)
+        call = self._router.stubs(address).blobs.Put(metadata=self._router.metadata)
+        pace, now_s, answers = self._paces[address], asyncio.get_running_loop().time, count()
 
-        def extend(extra_s: float = 0.0) -> None:
-            """Note the progress, and allow `timeout_s` seconds for the next, after the buffers have been sent."""
+        async def frames() -> AsyncIterator[pb.PutRequest]:
+            while data := file.read(pace.frame_bytes(now_s())):
+                yield pb.PutRequest(data=data)
+                pace.sent(len(data), now_s())
+
+        def on_answer() -> None:
             self._on_moved()
-            tries.progress(file.tell())
-            buffered_s = min(file.tell(), BUFFERED_BYTES) / SLOWEST_BYTES_PER_S
-            limit.reschedule(asyncio.get_running_loop().time() + timeout_s + buffered_s + extra_s)
+            tries.progress(file.tell() + next(answers))
+            if not limit.expired():
+                limit.reschedule(now_s() + timeout_s + STALL_S)
 
         file.seek(0)
-        try:
-            with self._router.calling(address):
-                async with asyncio.timeout(tries.left_s) as limit:
-                    # These errors mean that the call has ended. Its result then has the reason.
-                    with contextlib.suppress(asyncio.InvalidStateError, aio.InternalError):
-                        await call.write(pb.PutRequest(header=header))
-                        if (await call.initial_metadata()).get("raftd-accepted") is not None:
-                            while data := file.read(FRAME_BYTES):
-                                extend()
-                                await call.write(pb.PutRequest(data=data))
-                            extend(1.0 + header.size_bytes / STORED_BYTES_PER_S)
-                            await call.done_writing()
-                    await call
-        finally:
-            call.cancel()
+        is_short = header.size_bytes <= MIN_FRAME_BYTES
+        first = pb.PutRequest(header=header, data=file.read(header.size_bytes) if is_short else b"")
+        with self._router.calling(address):
+            async with asyncio.timeout(tries.left_s) as limit:
+                await upload(call, first, None if is_short else frames(), on_answer)
 
     async def _next_member(self, tries: Tries) -> str:
         """Return the address of the next node, which has answered just now. A paused one would use up the timeout.

@@ -11,6 +11,7 @@ import shlex
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -43,6 +44,12 @@ BY_HAND_TIMEOUT_S = 600.0
 """How long to wait for a node that a person starts."""
 
 KeepData = Annotated[bool, typer.Option("--keep-data", help="Keep the files of the removed node.")]
+Force = Annotated[
+    bool,
+    typer.Option(
+        "--force", help="Replace a member and delete its files even if some of its blobs lack copies."
+    ),
+]
 At = Annotated[
     str | None,
     typer.Option(
@@ -73,6 +80,7 @@ async def add(
         typer.Option("--replace", metavar="OLD", help="Remove OLD when the new node becomes a voter."),
     ] = None,
     at: At = None,
+    force: Force = False,
     keep_data: KeepData = False,
 ) -> None:
     """Start a new node and add it to the cluster.
@@ -91,12 +99,16 @@ async def add(
         )
     if learner and replaced is not None:
         raise UsageError("--learner and --replace cannot be combined", "only one of them")
+    if force and replaced is None:
+        raise UsageError("--force needs --replace", "leave out --force")
     words = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
     _check_new_node(asked, name, at, words)
     if worker:
         await _add_worker(asked, client, name or "")
     else:
-        await _add_member(asked, client, name or "", at, replaced, learner=learner, keep_data=keep_data)
+        await _add_member(
+            asked, client, name or "", at, replaced, learner=learner, force=force, keep_data=keep_data
+        )
 
 
 @app.command()
@@ -108,11 +120,13 @@ async def replace(
     ],
     new: Annotated[str | None, typer.Argument(metavar="NEW", help="The name of the new node.")] = None,
     at: At = None,
+    force: Force = False,
     keep_data: KeepData = False,
 ) -> None:
     """Replace a node by a new one.
 
-    The old node may be down. It is removed when the new node is a voter, and other nodes have its blobs.
+    The old node may be down. It is removed when the new node is a voter, and other voters have verified copies of
+    its blobs.
 
     If both have the same name, for example after a new disk, the old one must be down, and is removed first.
 
@@ -123,7 +137,7 @@ async def replace(
       raftctl node replace n2 n7
       raftctl node replace m2 m2
     """
-    await add(asked, client, new, replaced=old, at=at, keep_data=keep_data)
+    await add(asked, client, new, replaced=old, at=at, force=force, keep_data=keep_data)
 
 
 @app.command()
@@ -195,16 +209,18 @@ async def remove(
                 await _lock_out(asked, client, wait, name)
             if is_dead or not force:
                 await membership.remove_worker(client, wait, name, is_dead=is_dead)
-        kept = await launcher.remove(name, keep_data=keep_data) if launcher and local else None
+        lacking = 0 if is_worker or force else await membership.count_lacking_blobs(client, wait, name)
+        kept = await launcher.remove(name, keep_data=keep_data or lacking > 0) if launcher and local else None
     value = {
         "cluster": client.cluster,
         "removed": [name],
         "data_dir": kept and str(kept),
+        "lacking_blobs": lacking,
         "voters": _voters(members),
     }
     by_hand = "" if local or is_worker else "; stop it now, and never start it again"
     output.emit(asked, value, [name], lambda: f"removed {name}{by_hand}; {_voters_text(members)}")
-    _note_kept_files(asked, name, kept)
+    _note_kept_files(asked, name, kept, lacking)
     _note_even_voters(asked, members)
     _note_old_secrets(asked, "" if is_worker else name)
     if force:
@@ -250,6 +266,7 @@ async def _add_member(
     replaced: str | None,
     *,
     learner: bool,
+    force: bool,
     keep_data: bool,
 ) -> None:
     """Add a voter or a learner. Without a `name`, the launcher chooses one."""
@@ -267,10 +284,15 @@ async def _add_member(
         if not at:
             await membership.check_member(client, members, name)
     words = (f"node replace {old or name} {name}" if old or keeps_name else f"node add {name}").strip()
-    words += " --learner" * learner + " --keep-data" * keep_data + (f" --at {at}" if at else "")
+    words += (
+        " --learner" * learner
+        + " --force" * force
+        + " --keep-data" * keep_data
+        + (f" --at {at}" if at else "")
+    )
     address = at or f"{name}:{DEFAULT_PORT}"
     if keeps_name:
-        members = await _free_name(asked, client, words, name, address, keep_data=keep_data)
+        members = await _free_name(asked, client, words, name, address, force=force, keep_data=keep_data)
     if not local_nodes and not members.member(name):
         file = _write_join_file(asked, name, address, members)
         if not await membership.answer_of(client, address):
@@ -282,9 +304,14 @@ async def _add_member(
     async with _starting(asked, words, name, old=old) as (launcher, wait, node):
         name, address = (node.name, node.address) if node else (name, address)
         added = await membership.add_member(
-            client, wait, name, address, learner=learner, old=old, is_own=node is not None
+            client, wait, name, address, learner=learner, old=old, force=force, is_own=node is not None
         )
-        kept = await launcher.remove(old, keep_data=keep_data) if launcher and old in local_nodes else None
+        lacking = await membership.count_lacking_blobs(client, wait, old, name) if old and not force else 0
+        kept = (
+            await launcher.remove(old, keep_data=keep_data or lacking > 0)
+            if launcher and old in local_nodes
+            else None
+        )
     role, took_s = "learner" if learner else "voter", time.monotonic() - began_s
     value = {
         "cluster": client.cluster,
@@ -295,13 +322,14 @@ async def _add_member(
         "index": added.index,
         "replaced": name if keeps_name else old or None,
         "data_dir": kept and str(kept),
+        "lacking_blobs": lacking,
         "voters": _voters(added.members),
         "elapsed_ms": round(took_s * 1000),
     }
     instead = f" in place of {old}" if old else ""
     text = f"added {name}{instead} as a {role} in {took_s:.1f} s; {_voters_text(added.members)}"
     output.emit(asked, value, [name], lambda: text)
-    _note_kept_files(asked, old, kept)
+    _note_kept_files(asked, old, kept, lacking)
     _note_old_secrets(asked, old)
     if not learner:
         _note_even_voters(asked, added.members)
@@ -316,7 +344,14 @@ def _former_address(members: Membership, name: str) -> str | None:
 
 
 async def _free_name(
-    asked: Invocation, client: AsyncClient, words: str, name: str, address: str, *, keep_data: bool
+    asked: Invocation,
+    client: AsyncClient,
+    words: str,
+    name: str,
+    address: str,
+    *,
+    force: bool,
+    keep_data: bool,
 ) -> Membership:
     """Remove the member `name`, so that a new store can have its name. Return the members afterwards.
 
@@ -342,7 +377,16 @@ async def _free_name(
         _write_join_file(asked, name, address, members, is_again=True)
     with _changing(asked, words, BY_HAND_TIMEOUT_S) as (launcher, wait):
         wake = find_endpoints(asked.cluster, asked.address).wake
-        members = await membership.remove_member(client, wait, name, wake=wake)
+        if force:  # a cluster without a quorum could not add the new node
+            answering, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_ANSWER_S)
+            membership.check_quorum_without(name, members, answering, wake)
+        members = await membership.remove_member(client, wait, name, force=force, wake=wake)
+        if launcher and not force and (lacking := await membership.count_lacking_blobs(client, wait, name)):
+            raise CliError(
+                f"{name} is removed, but its files are kept: {lacking} of its blobs have too few copies elsewhere",
+                f"raftctl doctor, then repeat the command; to delete the files: {_command(asked, words)} --force",
+                ExitCode.REJECTED,
+            )
         if launcher:
             await launcher.empty(name)
         await membership.wait_until_forgotten(client, wait, name)
@@ -455,13 +499,14 @@ def _changing(
         timeout_s: the default of ``--timeout``.
     """
     again = _command(asked, words)
+    wait = partial(Wait, asked.timeout_s(timeout_s), is_default=asked.given_timeout_s is None)
     try:
         if asked.address is None:
             with launching(asked, timeout_s, again=again) as launcher:
-                yield launcher, Wait(asked.timeout_s(timeout_s), launcher.progress)
+                yield launcher, wait(launcher.progress)
         else:
             with output.progress(asked) as progress:
-                yield None, Wait(asked.timeout_s(timeout_s), progress)
+                yield None, wait(progress)
     except (errors.WaitTimedOut, errors.OutcomeUnknown) as error:
         error.try_ = again
         raise
@@ -502,6 +547,12 @@ def _note_even_voters(asked: Invocation, members: Membership) -> None:
         output.say(asked, f"note: {survive}, like a cluster of {size - 1}; use an odd number")
 
 
-def _note_kept_files(asked: Invocation, name: str, kept: Path | None) -> None:
+def _note_kept_files(asked: Invocation, name: str, kept: Path | None, lacking_count: int) -> None:
+    if lacking_count:
+        output.say(
+            asked,
+            f"note: {lacking_count} of the blobs of {name} have too few copies elsewhere; keep its files until "
+            f"{_command(asked, 'doctor')} finds no such blobs",
+        )
     if kept is not None:
         output.say(asked, f"note: the files of {name} are still in {kept}; never start a node on them again")

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, RecordBlob, RemoveBlobName
+from raftd.scheduler.state.commands import DropCopies, ForgetBlobs, NameBlob, RecordBlob, RemoveBlobName
 from raftd.scheduler.state.file_names import without_index
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.members import FIRST_EPOCH
@@ -22,6 +22,8 @@ from raftd.scheduler.state.replies import Affected, Named, Recorded, Refused, Re
 MAX_BLOB_BYTES = 1 << 50
 MAX_NAME_CHARS = 255
 MAX_NAMES = 1_000_000
+
+STORE_AGAIN = "store the same file again with raftctl blob put, or run the task that returned it again"
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
@@ -56,6 +58,8 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
         state.add_stored(task, ref.digest)
     if known is None and (command.is_copy or not command.holders):
         return Recorded(ref.digest, ()) if command.is_copy or command.task_id else _unknown(ref.digest)
+    if not (command.holders or command.task_id) and is_lost(state, ref.digest):
+        return _lost(ref.digest)
     # A copy must not change `BlobRecord.is_payload`. `record_holders` keeps the old value if it gets True.
     return Recorded(ref.digest, record_holders(state, ref, command.holders, is_payload=command.is_copy))
 
@@ -63,7 +67,7 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
 def record_holders(
     state: State, ref: BlobRef, holders: tuple[str, ...], *, is_payload: bool = False
 ) -> tuple[str, ...]:
-    """Record that these nodes have a blob. Unknown names and temporary workers are ignored.
+    """Record that these nodes have a blob. Unknown names, removed members and temporary workers are ignored.
 
     Args:
         is_payload: see ``BlobRecord``.
@@ -75,11 +79,36 @@ def record_holders(
     ref = known.ref if known else ref
     names = {*(known.holders if known else ()), *holders}
     members = {member.name for member in state.members}
-    lasting = {name for name in names if name in state.nodes and not state.nodes[name].temporary}
+    others = filter(None, map(state.nodes.get, names - members))
+    lasting = {
+        node.name for node in others if not node.temporary and node.store_id not in state.removed_stores
+    }
     kept = tuple(sorted(lasting | (names & members)))
     is_payload = is_payload and (known is None or known.is_payload)
-    state.put_blob(BlobRecord(ref, kept, state.cluster_time_ms, is_payload))
+    state.put_blob(
+        BlobRecord(ref, kept, state.cluster_time_ms, is_payload, known.last_removed if known else "")
+    )
     return kept
+
+
+def drop_copies(ctx: ApplyContext, command: DropCopies) -> Reply:
+    """Take a member off the holders of blobs, and reply of how many. A record without holders stays."""
+    count = 0
+    for digest in command.digests:
+        if (record := find_blob(ctx.state, digest)) is not None and command.name in record.holders:
+            ctx.state.put_blob(_without(record, command.name))
+            count += 1
+    return Affected(count, None)
+
+
+def _without(record: BlobRecord, name: str) -> BlobRecord:
+    return replace(record, holders=tuple([holder for holder in record.holders if holder != name]))
+
+
+def is_lost(state: State, digest: str) -> bool:
+    """Return whether a blob has a record, but no copy. Storing the same bytes again repairs this."""
+    record = state.blob(digest)
+    return record is not None and not record.holders
 
 
 def is_not_in_backup(state: State, digest: str) -> bool:
@@ -114,7 +143,7 @@ def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
         if record is None or blob_key(digest) in state.indexes.blob_users:
             continue
         if command.at_once or is_unused(state, record, ctx.now_ms):
-            state.blobs.remove(blob_key(digest))
+            state.forget_blob(blob_key(digest))
             count += 1
     return Affected(count, None)
 
@@ -130,6 +159,8 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
     record = find_blob(state, command.digest)
     if record is None:
         return _unknown(command.digest)
+    if not record.holders:
+        return _lost(command.digest)
     known = state.blob_names.get(name)
     if known is not None and known.digest != command.digest:
         return Refused(
@@ -157,8 +188,10 @@ def refuse_files(state: State, files: Sequence[tuple[str, str]]) -> Refused | No
     if len(files) > MAX_FILES:
         return Refused("invalid_request", f"the task has {len(files)} files, the limit is {MAX_FILES}")
     for name, digest in files:
-        if find_blob(state, digest) is None:
-            return _unknown(digest, f" for the input file {without_index(name)[:MAX_NAME_CHARS]!r}")
+        if (record := find_blob(state, digest)) is None or not record.holders:
+            return (_lost if record else _unknown)(
+                digest, f" for the input file {without_index(name)[:MAX_NAME_CHARS]!r}"
+            )
     return None
 
 
@@ -170,12 +203,14 @@ def _unknown(digest: str, purpose: str = "") -> Refused:
     )
 
 
-def forget_holder(state: State, name: str) -> None:
-    """Record that a node no longer has any blob. Otherwise, a new node with the same name would seem to have them.
+def _lost(digest: str, purpose: str = "") -> Refused:
+    return Refused(
+        "blob_not_found", f"blob {digest[:12]}{purpose} is lost: no member has a copy", STORE_AGAIN
+    )
 
-    This is slow, because it reads the records of all blobs. But it happens only if an operator removes a node, or if a
-    new worker takes the place of a lost one.
-    """
-    for key, record in [(key, record) for key, record in state.blobs.items() if name in record.holders]:
-        kept = tuple([holder for holder in record.holders if holder != name])
-        state.blobs.put(key, replace(record, holders=kept))
+
+def forget_holder(state: State, name: str) -> None:
+    """Record that a node no longer has any blob. Otherwise, a new node with the same name would seem to have them."""
+    groups = state.indexes.blobs_by_holders
+    for key in [key for holders, keys in groups.items() if name in holders for key in keys]:
+        state.put_blob(replace(_without(state.blobs[key], name), last_removed=name))

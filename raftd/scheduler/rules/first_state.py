@@ -58,10 +58,10 @@ def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[st
     members = tuple(sorted(member.name for member in genesis.members))
     for key, record in list(state.blobs.items()):
         if record.ref.digest in stored_blobs:
-            state.blobs.put(key, replace(record, holders=members))
+            state.put_blob(replace(record, holders=members, last_removed=""))
         else:
             # With a record, clients would not send the blob again, and new tasks that need it would be accepted.
-            state.blobs.remove(key)
+            state.forget_blob(key)
 
 
 def _forget(ctx: ApplyContext, node: Node) -> None:

@@ -15,14 +15,20 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftd.scheduler.rules.attempts import occupy, occupy_new, vacate, write_slots
-from raftd.scheduler.rules.blob_records import forget_blobs, name_blob, record_blob, remove_blob_name
+from raftd.scheduler.rules.blob_records import (
+    drop_copies,
+    forget_blobs,
+    name_blob,
+    record_blob,
+    remove_blob_name,
+)
 from raftd.scheduler.rules.cancellation import cancel, enforce_max_failures, expire, mark_stopping
 from raftd.scheduler.rules.creation import create_next
 from raftd.scheduler.rules.dependencies import start_next, update_dependents
 from raftd.scheduler.rules.first_state import begin_again
 from raftd.scheduler.rules.invitations import invite, uninvite
 from raftd.scheduler.rules.keys import change_keys
-from raftd.scheduler.rules.member_rules import add_founding_members, change_members
+from raftd.scheduler.rules.member_rules import add_founding_members, change_members, set_departing
 from raftd.scheduler.rules.nodes import (
     declare_dead,
     forget_node,
@@ -43,6 +49,7 @@ from raftd.scheduler.state.commands import (
     ChangeKeys,
     CompareStates,
     DeclareDead,
+    DropCopies,
     Expire,
     Fire,
     ForgetBlobs,
@@ -60,6 +67,7 @@ from raftd.scheduler.state.commands import (
     RegisterNode,
     RemoveBlobName,
     Retry,
+    SetDeparting,
     SetEligibility,
     SetLabels,
     SetPriority,
@@ -109,6 +117,8 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     SetLabels: set_labels,
     SetSettings: set_settings,
     RecordBlob: record_blob,
+    DropCopies: drop_copies,
+    SetDeparting: set_departing,
     ForgetBlobs: forget_blobs,
     NameBlob: name_blob,
     RemoveBlobName: remove_blob_name,

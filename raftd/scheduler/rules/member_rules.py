@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.blob_records import forget_holder
 from raftd.scheduler.rules.nodes import MAX_NAME_CHARS, MAX_TEXT_CHARS, MAX_U64, drop_node
-from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
+from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind, SetDeparting
 from raftd.scheduler.state.members import Genesis, MemberRecord, Standing
 from raftd.scheduler.state.model import Eligibility, Health, NodeRole
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import MembersChanged, NodeChange, Refused
+from raftd.scheduler.state.replies import Affected, MembersChanged, NodeChange, Refused, Reply
 
 
 def add_founding_members(ctx: ApplyContext, genesis: Genesis) -> None:
@@ -92,10 +92,11 @@ def _apply_changes(
 
 def _retire(ctx: ApplyContext, member: MemberRecord) -> None:
     """Stop placing tasks on the node of a removed member. Its attempts may continue until its lease ends."""
+    forget_holder(ctx.state, member.name)
     node = ctx.state.node_of(member.store_id)
     if node is None:
-        forget_holder(ctx.state, member.name)
-    elif node.health is Health.LOST:
+        return
+    if node.health is Health.LOST:
         drop_node(ctx, node)
         ctx.node_changed(NodeChange.REMOVED, node)
     else:
@@ -108,6 +109,16 @@ def _update_role(ctx: ApplyContext, member: MemberRecord) -> None:
     node = ctx.state.node_of(member.store_id)
     if node is not None and node.role is not member.role:
         ctx.change_node(NodeChange.UPDATED, replace(node, role=member.role))
+
+
+def set_departing(ctx: ApplyContext, command: SetDeparting) -> Reply:
+    """Mark a member whose removal the leader prepares, or remove the mark. Reply whether there is such a member."""
+    state = ctx.state
+    state.members = tuple(
+        replace(one, departing=command.departing) if one.name == command.name else one
+        for one in state.members
+    )
+    return Affected(sum(one.name == command.name for one in state.members), None)
 
 
 def check_change(state: State, changes: Sequence[MembershipChange]) -> Refused | None:

@@ -127,7 +127,10 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     if command.stopped:
         return _node_stopped(ctx, node)
     kept = {task_id for task_id in node.occupants if state.tasks[task_id].attempts[-1].token in command.kept}
-    slots = NodeSlots(replace(node, health=Health.UNREACHABLE if kept else Health.LOST))
+    down_at_ms = ctx.now_ms if node.health is Health.UP else node.down_at_ms
+    slots = NodeSlots(
+        replace(node, health=Health.UNREACHABLE if kept else Health.LOST, down_at_ms=down_at_ms)
+    )
     slots.end_others(kept, ctx.now_ms)
     left = slots.to_record(ctx.index)
     if node.temporary and not kept:
@@ -143,7 +146,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
 
 def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
     """End the incarnation of a worker that has ended in good order. Keep its record only if it can come back."""
-    slots = NodeSlots(replace(node, health=Health.LOST, stopped=True))
+    slots = NodeSlots(replace(node, health=Health.LOST, stopped=True, down_at_ms=ctx.now_ms))
     slots.end_others(set(), ctx.now_ms)
     left = slots.to_record(ctx.index)
     ctx.change_node(NodeChange.STOPPED, left)
@@ -175,7 +178,7 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
 def drop_node(ctx: ApplyContext, node: Node) -> None:
     """Delete the record of a lost node, so that its name can be used again."""
     ctx.state.forget_node(node)
-    if not node.temporary:  # it is never a holder, and thousands of these may end
+    if not any(member.name == node.name for member in ctx.state.members):
         forget_holder(ctx.state, node.name)
 
 

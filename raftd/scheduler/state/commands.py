@@ -380,6 +380,20 @@ class RecordBlob(Record, tag=8):
     is_copy: bool = False
 
 
+class DropCopies(Record, tag=36):
+    """Take a member off the holders of blobs: it has lost its copies, and no other member could send it new ones."""
+
+    name: str
+    digests: tuple[str, ...]
+
+
+class SetDeparting(Record, tag=37):
+    """Set ``MemberRecord.departing``. Do nothing if there is no such member."""
+
+    name: str
+    departing: bool
+
+
 class ForgetBlobs(Record, tag=19):
     """Delete blobs, except those to which a task or a name refers.
 
@@ -523,6 +537,8 @@ Command: TypeAlias = (
     | SetLabels
     | SetSettings
     | RecordBlob
+    | DropCopies
+    | SetDeparting
     | ForgetBlobs
     | NameBlob
     | RemoveBlobName

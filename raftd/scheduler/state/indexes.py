@@ -148,6 +148,7 @@ class Indexes:
         forgettable: temporary workers that were lost, sorted by (``Node.forget_at_ms``, name).
         clients: for each client, its tasks that have not ended and must be cancelled when the client is gone.
         blob_users: for each blob (``blob_key``), how many tasks, jobs and names refer to it, if there are any.
+        blobs_by_holders: the keys of all blobs, by their holders. There are only a few different sets of holders.
         inputs: the total size of the inputs of all tasks that have not ended.
         occupied: the slots and the thousandths of GPUs of the running tasks, for each owner who has any.
         limits: the named limits of the tasks that have not ended.
@@ -159,6 +160,7 @@ class Indexes:
         "_ageing_ms",
         "_counts",
         "blob_users",
+        "blobs_by_holders",
         "classes",
         "clients",
         "delayed",
@@ -204,6 +206,7 @@ class Indexes:
         self.unready: OrderedKeys[tuple[int, str]] = OrderedKeys()
         self.forgettable: OrderedKeys[tuple[int, str]] = OrderedKeys()
         self.blob_users: dict[int, int] = {}
+        self.blobs_by_holders: dict[tuple[str, ...], set[int]] = {}
         self.inputs = InputSizes()
         self.clients: dict[str, set[int]] = {}
         self.limits: dict[str, Limit] = {}
@@ -351,6 +354,12 @@ class Indexes:
                 own[name] = count
         if own:
             self.limits_of[task.spec.owner] = own
+
+    def remove_holders(self, key: int, holders: tuple[str, ...]) -> None:
+        """Record that a blob does not have exactly these holders any more."""
+        self.blobs_by_holders[holders].remove(key)
+        if not self.blobs_by_holders[holders]:
+            del self.blobs_by_holders[holders]
 
     def use_blob(self, key: int, count: int = 1) -> None:
         """Record that more tasks or names refer to a blob."""

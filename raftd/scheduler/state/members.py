@@ -42,6 +42,7 @@ class MemberRecord(Record):
         promote: whether this learner becomes a voter when it has caught up.
         replaces: id of the member that is removed when this store becomes a voter; 0 for none.
         by: who has added it, or who removes it if it is leaving (``commands.Cancel``).
+        departing: whether the leader prepares its removal (``raftd.leader.departures``).
     """
 
     name: str
@@ -51,6 +52,7 @@ class MemberRecord(Record):
     promote: bool = False
     replaces: int = 0
     by: str = ""
+    departing: bool = False
 
     @property
     def voter(self) -> bool:

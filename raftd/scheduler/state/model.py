@@ -720,6 +720,7 @@ class Node(Record):
         ends_at_ms: when the worker ends by itself; 0 means never.
         stopped: it has ended in good order. Its health is ``LOST`` then, because it has no lease.
         forget_at_ms: when the record of a temporary worker that was lost is deleted; 0 for all other nodes.
+        down_at_ms: if it is not up: when it was lost or became unreachable.
     """
 
     name: str
@@ -746,6 +747,7 @@ class Node(Record):
     ends_at_ms: int = 0
     stopped: bool = False
     forget_at_ms: int = 0
+    down_at_ms: int = 0
 
     @property
     def health_word(self) -> str:
@@ -825,16 +827,18 @@ class BlobRecord(Record):
     """Which nodes have a blob, and when it was last used.
 
     Attributes:
-        holders: the names of the nodes that have stored this blob durably, sorted.
+        holders: the names of the nodes that have stored this blob durably, sorted. Without any, it is *lost*.
         used_at_ms: when it was last stored, or when the last task or name stopped referring to it.
         is_payload: it is only the payload of tasks, and no client knows it. So this record is deleted as soon as no
             task needs the blob.
+        last_removed: the last holder that was removed from the cluster. Its directory may still have a copy.
     """
 
     ref: BlobRef
     holders: tuple[str, ...]
     used_at_ms: int = 0
     is_payload: bool = False
+    last_removed: str = ""
 
 
 class BlobName(Record):

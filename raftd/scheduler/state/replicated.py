@@ -379,7 +379,16 @@ class State:
 
     def put_blob(self, record: BlobRecord) -> None:
         """Add the record of a blob, or replace it."""
-        self.blobs.put(blob_key(record.ref.digest), record)
+        key = blob_key(record.ref.digest)
+        if (old := self.blobs.get(key)) is not None:
+            self.indexes.remove_holders(key, old.holders)
+        self.blobs.put(key, record)
+        self.indexes.blobs_by_holders.setdefault(record.holders, set()).add(key)
+
+    def forget_blob(self, key: int) -> None:
+        """Delete the record of a blob."""
+        self.indexes.remove_holders(key, self.blobs[key].holders)
+        self.blobs.remove(key)
 
     def put_blob_name(self, record: BlobName) -> None:
         """Add a name for a blob, or replace its record."""
@@ -397,7 +406,7 @@ class State:
             if key in self.indexes.blob_users or (record := self.blobs.get(key)) is None:
                 continue
             if record.is_payload:
-                self.blobs.remove(key)
+                self.forget_blob(key)
             else:
                 self.blobs.put(key, replace(record, used_at_ms=self.cluster_time_ms))
 

@@ -19,7 +19,6 @@ import pytest
 
 from raftctl.client import errors, pickling
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.transfer import FRAME_BYTES
 from raftctl.client.calls import connection
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import driver as calls_module
@@ -28,6 +27,7 @@ from raftctl.client.calls.requests import message_of, new_request_id
 from raftctl.client.models import Submission
 from raftctl.client.program.surroundings import ProgramSurroundings
 from raftctl.client.sync_client import Client
+from raftd.blobs.ref import FRAME_BYTES
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE

@@ -15,12 +15,12 @@ import pytest
 import raftd.errors
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.transfer import FRAME_BYTES
 from raftctl.client.calls import requests
 from raftctl.client.models import Accepted, Submission
 from raftctl.client.routing import diagnosis, limits
 from raftctl.client.routing.failures import more_useful
 from raftctl.discovery.endpoints import NO_FILES, Endpoints
+from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors import HANDLER_FAILED, ExitCode
 from raftd.pb.admin_pb2 import Cut
 from raftd.security import encryption

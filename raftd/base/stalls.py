@@ -1,0 +1,103 @@
+"""Tells slow work from stalled work. No limit on a transfer depends on its size or on its total time.
+
+Code that has received, verified or synced some bytes calls ``note_progress``. A context variable carries this to the
+``Watched`` work of which that code is a part, also from a thread, and to all work that waits for it. Between nodes, an
+empty message carries it (``with_reports``).
+
+For example, a client stores a blob through n1, which sends it to n2. While n2 syncs the file, it reports to n1. So n1
+starts no further copy, and reports to the client, which goes on waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Coroutine
+from contextlib import aclosing
+from contextvars import ContextVar, copy_context
+from typing import Any, Generic, TypeVar
+
+T = TypeVar("T")
+
+REPORT_S = 0.25
+"""How often a node tells a caller about progress."""
+
+_current: ContextVar[Watched[Any] | None] = ContextVar("watched", default=None)
+
+
+def note_progress() -> None:
+    """Note that the current work has moved on. Any thread may call this."""
+    if (watched := _current.get()) is not None:
+        watched.note()
+
+
+class Watched(Generic[T]):
+    """Runs work in a task, and knows when it has last made progress."""
+
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.moved_at_s = self._loop.time()
+        self._waiting: list[Watched[Any]] = []
+        self.share()
+        context = copy_context()
+        context.run(_current.set, self)
+        self.task = self._loop.create_task(work, context=context)
+
+    def share(self) -> None:
+        """Let the progress of this work count for the current work, too."""
+        if (waiting := _current.get()) is not None:
+            self._waiting.append(waiting)
+
+    def note(self) -> None:
+        """Note progress."""
+        self.moved_at_s = self._loop.time()
+        for waiting in self._waiting:
+            waiting.note()
+
+    @property
+    def idle_s(self) -> float:
+        """The time since the last progress, or since the start."""
+        return self._loop.time() - self.moved_at_s
+
+    async def wait(self, limit_s: float) -> bool:
+        """Wait for at most this long. Return whether the work has ended."""
+        await asyncio.wait([self.task], timeout=limit_s)
+        return self.task.done()
+
+    async def stop(self) -> None:
+        """Cancel the work if it has not ended, and wait until it has cleaned up. Its result is not needed."""
+        self.task.cancel()
+        await asyncio.gather(self.task, return_exceptions=True)
+
+
+async def unless_stalled(work: Coroutine[Any, Any, T], limit_s: float) -> T:
+    """Return the result of some work. Raises ``TimeoutError`` if it makes no progress for ``limit_s`` seconds."""
+    watched = Watched(work)
+    try:
+        while not await watched.wait(limit_s / 4):
+            if watched.idle_s >= limit_s:
+                raise TimeoutError
+        return watched.task.result()
+    finally:
+        await watched.stop()
+
+
+async def with_reports(answers: AsyncGenerator[T, None], report: T) -> AsyncGenerator[T, None]:
+    """Yield the answers to a call. While the next one takes long but makes progress, yield ``report``."""
+
+    async def next_answer() -> T | None:
+        return await anext(answers, None)
+
+    async with aclosing(answers):
+        while True:
+            step = Watched(next_answer())
+            reported_s = step.moved_at_s
+            try:
+                while not await step.wait(REPORT_S):
+                    if step.moved_at_s != reported_s:
+                        reported_s = step.moved_at_s
+                        yield report
+            finally:
+                await step.stop()
+            if (answer := step.task.result()) is None:
+                return
+            yield answer
