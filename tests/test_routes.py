@@ -99,7 +99,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
         "operator_labels drain_deadline_ms reserved out_of_memory_at_ms waiting added_slots ended_at_ms "
-        "invitation dismissal temporary ends_at_ms stopped forget_at_ms": STORED,
+        "invitation dismissal temporary ends_at_ms stopped forget_at_ms down_at_ms": STORED,
     },
     model.Settings: {
         "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
@@ -111,11 +111,11 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "request_id digest first_task_id count job_id expires_at_ms has_age revived_count": STORED,
         "number": "",
     },
-    model.BlobRecord: {"ref holders used_at_ms is_payload": STORED},
+    model.BlobRecord: {"ref holders used_at_ms is_payload last_removed": STORED},
     model.BlobName: {"name digest removed": STORED},
     model.Invitation: {"name role token_digest ends_ms withdrawn": STORED},
     model.Keys: {"trusted new removed_count": STORED},
-    members.MemberRecord: {"name store_id address standing promote replaces by": STORED},
+    members.MemberRecord: {"name store_id address standing promote replaces by departing": STORED},
     members.Genesis: {"cluster_id epoch members": f"log {STORED}"},
     members.Member: {"name store_id address voter": f"log {STORED}"},
 }
@@ -130,7 +130,7 @@ MOVED: dict[type[Struct], str] = {
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
     "changed_index uncreated returned usage retrying repaired reused",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
-    "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms",
+    "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms down_at_ms",
 }
 
 # Small values that are tested only as parts of the records in `ROUTES`.

@@ -84,10 +84,11 @@ class Cleanup:
 
     async def run(self) -> None:
         """Clean up until cancelled."""
+        tick_s = self._interval_s / DAMAGE_CHECKS
 
         async def repeat(work: Callable[[], Awaitable[None]], count: int) -> None:
             while True:
-                await asyncio.sleep(until_next_multiple_s(self._interval_s / count))
+                await asyncio.sleep(self._interval_s / count - tick_s + until_next_multiple_s(tick_s))
                 # This fails while there is no leader. The next round tries again.
                 with suppress(RaftdError):
                     await work()

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.cluster import Blobs
-from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs
 from raftd.blobs.ref import ref_of
@@ -55,7 +55,7 @@ class FakeFiles(RealFileSystem):
         self._is_full = is_full
 
     def available_bytes(self, path: str) -> int:
-        return 0 if self._is_full() else super().available_bytes(path)
+        return SPARE_BYTES if self._is_full() else super().available_bytes(path)
 
 
 def local_blobs(path: Path, is_full: Callable[[], bool] = lambda: False, **options: Any) -> LocalBlobs:

@@ -116,10 +116,14 @@ def test_a_blob_over_the_size_limit_is_refused(tmp_path: Path) -> None:
 
 def test_uploads_leave_a_reserve_for_the_log_and_push_out_cached_copies(tmp_path: Path) -> None:
     def free_bytes(_: Path) -> int:
-        return SPARE_BYTES + 1_000_000 - sum((tmp_path / name).stat().st_size for name in files(tmp_path))
+        return (
+            SPARE_BYTES
+            + 1_000_000
+            - sum((tmp_path / "blobs" / name).stat().st_size for name in files(tmp_path))
+        )
 
-    DiskBlobs(tmp_path).put(bytes(500_000), pinned=False)
-    blobs = DiskBlobs(tmp_path, free_bytes=free_bytes)
+    store(tmp_path).put(bytes(500_000), pinned=False)
+    blobs = store(tmp_path, free_bytes=free_bytes)
     with pytest.raises(DiskFull):
         blobs.begin(size_bytes=1_000_001)
     first, second = blobs.begin(size_bytes=1_000_000), blobs.begin()
@@ -132,7 +136,7 @@ def test_uploads_leave_a_reserve_for_the_log_and_push_out_cached_copies(tmp_path
 
 
 def test_a_path_stays_valid_if_its_blob_is_pinned_or_stored_again(tmp_path: Path) -> None:
-    blobs = DiskBlobs(tmp_path)
+    blobs = store(tmp_path)
     digest = blobs.put(b"input", pinned=False).digest
     path = blobs.path(digest)
     blobs.pin(digest)

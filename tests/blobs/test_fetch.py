@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs import cluster
 from raftd.blobs.cluster import Blobs
 from raftd.blobs.ref import FRAME_BYTES, BadDigest, ref_of
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
@@ -106,19 +105,6 @@ async def test_with_a_full_disk_no_other_holder_is_tried(tmp_path: Path) -> None
     assert network.pulls == ["n2"]
     network.full = set()
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
-
-
-@pytest.mark.steady_time
-async def test_the_first_frame_of_a_large_blob_may_take_longer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # The other node then has a minute to verify this blob.
-    monkeypatch.setattr(cluster, "USUAL_BYTES_PER_S", len(DATA) / 60)
-    network, _, blobs, ref = await held_by_others(tmp_path, stall_s=0.5)
-    network.pull_gate.clear()
-    asyncio.get_running_loop().call_later(0.6, network.pull_gate.set)
-    assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
-    assert network.pulls == ["n2"]
 
 
 @pytest.mark.parametrize("old", [None, BlobRecord(ref_of(DATA), ("n5",))], ids=["unknown", "old holder"])

@@ -6,6 +6,7 @@ import errno
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from raftd.blobs.disk import SPARE_BYTES
 from raftd.blobs.packs import SECTOR_BYTES, Packs
 from raftd.blobs.ref import ref_of
 from raftd.errors import DiskFull, RaftdError, StorageError
+from tests.blobs.fakes import FakeFiles
 from tests.sim.disk import Choose, SimulatedCrash, SimulatedDisk
 from tests.support import EFFORT
 
@@ -294,3 +296,16 @@ def test_one_write_and_one_fsync_store_many_blobs() -> None:
     before = len(disk.trace)
     put(packs, *[b"%d" % number for number in range(100)])
     assert [what for what, _ in disk.trace[before:]] == ["write", "sync"]
+
+
+def test_a_full_disk_can_still_free_the_space_of_deleted_blobs(tmp_path: Path) -> None:
+    is_full = False
+    packs = Packs(FakeFiles(lambda: is_full), str(tmp_path / "packs"))
+    kept, deleted = b"kept", bytes(10_000)
+    packs.put({ref_of(data).digest: data for data in (kept, deleted)})
+    is_full = True
+    packs.forget([one for one in packs.places() if one[0] == ref_of(deleted).digest])
+    packs.reclaim()
+    packs.close()
+    assert list(packs.read([ref_of(kept).digest]).values()) == [kept]
+    assert sum(path.stat().st_size for path in (tmp_path / "packs").iterdir()) < len(deleted)

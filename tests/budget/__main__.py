@@ -38,6 +38,8 @@ def main() -> str | None:
         print(f"{WORKS[name][1]:<27}", *large, f"{change:+9.1%} {cost.messages:9.2f} {cost.fsyncs:9.2f}")
         for line in figures.changes(cost, before.get(name), options.top):
             print(line)
+    for name, count in ({} if options.works else figures.count_hashes()).items():
+        print(f"each byte of a large {name} is hashed {count:g} times")
     if options.save:
         figures.write_budget(costs)
     return None

@@ -51,6 +51,16 @@ class NotCounted(Exception):
 
 def count(works: Collection[str] = WORKS, code: str = str(ROOT)) -> dict[str, Cost]:
     """Count these works. ``code`` is the directory of a checkout, or a git revision."""
+    lines = _run_works([f"{name}={WORKS[name][0]}" for name in works], code)
+    return {name: msgspec.json.decode(line, type=Cost) for name, line in zip(works, lines, strict=True)}
+
+
+def count_hashes() -> dict[str, float]:
+    """Return how often each byte of a large input and of a large result is hashed."""
+    return msgspec.json.decode(_run_works(["hashes=3000000"], str(ROOT))[0], type=dict[str, float])
+
+
+def _run_works(counts: list[str], code: str) -> list[bytes]:
     with TemporaryDirectory(prefix="budget-") as home:
         try:
             packages = packages_of(code, Path(home, "code"))
@@ -59,9 +69,7 @@ def count(works: Collection[str] = WORKS, code: str = str(ROOT)) -> dict[str, Co
         # Each task carries the environment of its submitter, so it must be the same everywhere.
         env = {f"VARIABLE_{number}": "a usual value" for number in range(30)}
         env |= {"HOME": home, "PATH": home, "PYTHONPATH": f"{packages}:{ROOT}", "PYTHONHASHSEED": "0"}
-        counts = [f"{name}={WORKS[name][0]}" for name in works]
-        lines = _run([sys.executable, "-m", "tests.budget.works", *counts], env, home).splitlines()
-    return {name: msgspec.json.decode(line, type=Cost) for name, line in zip(works, lines, strict=True)}
+        return _run([sys.executable, "-m", "tests.budget.works", *counts], env, home).splitlines()
 
 
 def _run(command: list[str], env: dict[str, str] | None = None, cwd: str | None = None) -> bytes:

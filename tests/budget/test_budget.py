@@ -18,6 +18,11 @@ def test_no_work_exceeds_its_budget() -> None:
         pytest.fail(report, pytrace=False)
 
 
+def test_large_blobs_are_hashed_neither_more_nor_less_often() -> None:
+    """More costs time, and less means that a check is gone."""
+    assert figures.count_hashes() == {"input": 7, "result": 8}
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_nodes_keep_nothing_for_each_task_once_their_limits_are_reached(tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from blake3 import blake3
+
 from raftctl import Client, RaftExecutor, Submission
 from raftctl.client.models import ArrayRange
 from raftctl.client.program import modules
@@ -129,6 +131,30 @@ class Works:
             "fsyncs": (self._fsyncs() - fsyncs) / count,
         }
 
+    def hashes(self, size_bytes: int) -> dict[str, float]:
+        """Return how often each byte of a large blob is hashed, between the client and the slot of a holder."""
+        from raftd.base import digests  # not at the top: the other works also run with older versions
+
+        sizes: list[int] = []
+
+        class Counted:
+            def __init__(self, data: bytes = b"") -> None:
+                self._hash = blake3()
+                self.hexdigest = self._hash.hexdigest
+                self.update(data)
+
+            def update(self, data: bytes) -> None:
+                sizes.append(len(data))
+                self._hash.update(data)
+
+        one_thread.replace(digests, blake3=Counted)
+        blobs, run = self._servers[0].member.blobs, self._loop.run_until_complete
+        run(blobs.fetch(self._client.blob_put(b"i" * size_bytes).digest))
+        input_bytes = sum(sizes)
+        result = run(self._servers[1].member.blobs.put(b"r" * size_bytes, 1))
+        self._client.blob_get(result.digest, size_bytes=size_bytes)
+        return {"input": input_bytes / size_bytes, "result": (sum(sizes) - input_bytes) / size_bytes}
+
     async def _until_all_have_applied(self) -> None:
         """Followers may learn only from the next heartbeat that the last entry is committed."""
         while len({server.member.state.applied_index for server in self._servers}) > 1:  # noqa:ASYNC110  # simulated
@@ -153,7 +179,8 @@ def main() -> None:
         if not os.fork():
             Path(name).mkdir()
             os.chdir(name)
-            print(json.dumps(Works().count(name, int(count))), flush=True)
+            found = Works().hashes(int(count)) if name == "hashes" else Works().count(name, int(count))
+            print(json.dumps(found), flush=True)
             os._exit(0)  # the replaced parts cannot stop
         if os.wait()[1]:
             sys.exit(f"the work {name} has failed")

@@ -28,6 +28,7 @@ from raftd.scheduler.state.commands import (
     Command,
     CompareStates,
     DeclareDead,
+    DropCopies,
     Expire,
     Fire,
     ForgetBlobs,
@@ -49,6 +50,7 @@ from raftd.scheduler.state.commands import (
     RegisterNode,
     RemoveBlobName,
     Retry,
+    SetDeparting,
     SetEligibility,
     SetLabels,
     SetPriority,
@@ -173,6 +175,8 @@ COMMANDS: list[Command] = [
         SPEC,
         variants=(Variant("b", b"\x00", 5, ("1",), b"x"), Variant("c", b"", 0, (), b"", REF)),
     ),
+    DropCopies("n1", ("ab" * 32,)),
+    SetDeparting("n1", True),
 ]
 
 

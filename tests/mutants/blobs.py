@@ -6,6 +6,8 @@ from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
 CLEANUP = "raftd/node/blob_cleanup.py"
 CLUSTER = "raftd/blobs/cluster.py"
+DEPARTURES = "raftd/leader/departures.py"
+ROUND = "raftd/blobs/round.py"
 WHERE = (SIMULATOR, TESTS)
 
 MUTANTS = (
@@ -35,15 +37,63 @@ MUTANTS = (
     Mutant(
         "store blobs on half of the voters",
         "a blob is acknowledged when a majority of the voters has it",
-        (Edit(CLUSTER, "len(voters) // 2 + 1", "(len(voters) + 1) // 2"),),
+        (Edit("raftd/scheduler/reads/copies.py", "len(voters) // 2 + 1", "(len(voters) + 1) // 2"),),
         checks=(TESTS,),
         tests=("tests/blobs/test_store.py",),
     ),
     Mutant(
         "promote a learner before the blobs are copied",
         "a member is replaced only when others have its blobs",
-        (Edit("raftd/leader/member_changes.py", "await self._save_data(member.replaces, None)", "pass"),),
+        (
+            Edit(
+                "raftd/leader/member_changes.py",
+                "await self._save_data(member.replaces, member.name, None)",
+                "pass",
+            ),
+        ),
         checks=(TESTS,),
         tests=("tests/leader/test_member_changes.py",),
+    ),
+    Mutant(
+        "believe recorded holders when a member leaves",
+        "a copy counts only if it was verified during the change",
+        (Edit(DEPARTURES, "one.ref.digest: one.holders async", "one.ref.digest: () async"),),
+        checks=(TESTS,),
+        tests=("tests/leader/test_departures.py",),
+    ),
+    Mutant(
+        "let a living member leave with one copy elsewhere",
+        "a majority of the next voters has each blob of a member that leaves",
+        (Edit(DEPARTURES, "1 if name in silent else majority_of(voters)", "1"),),
+        checks=(TESTS,),
+        tests=("tests/leader/test_departures.py",),
+    ),
+    Mutant(
+        "count copies on a voter that has just died",
+        "only voters that answer count when a member leaves",
+        (Edit(DEPARTURES, "[one for one in voters if one not in silent]", "voters"),),
+        checks=(TESTS,),
+        tests=("tests/leader/test_departures.py",),
+    ),
+    Mutant(
+        "stay the holder of a lost copy",
+        "a blob without copies is reported as lost",
+        (Edit(CLUSTER, "await self._drop(lost)", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/node/test_blob_cleanup.py",),
+    ),
+    Mutant(
+        "delete the first copy of a slow store",
+        "no copy is deleted while its blob is being stored",
+        (Edit(ROUND, "await self._renew(name)", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/blobs/test_slow.py",),
+    ),
+    Mutant(
+        "let large blobs fill the disk",
+        "blobs leave a reserve for the log",
+        (Edit("raftd/blobs/disk.py", "self._check_space(len(frame))", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/blobs/test_disk.py",),
     ),
 )

@@ -237,7 +237,7 @@ def test_a_worker_records_only_real_copies_for_its_own_attempts(liar: Liar) -> N
     for blob, holders, task_id, reason in (
         (NOWHERE, ["n1"], own, "n1 does not have"),
         (copied, ["n1", "n2"], own, "n2 does not have"),
-        (copied, ["w1"], own, "w1 does not have"),
+        (copied, ["w1"], own, "no other node w1"),
         (pb.BlobRef(digest=copied.digest, size_bytes=7), ["n1"], own, "n1 does not have"),
         (copied, [], 1, "does not run"),
         (copied, ["n1"], 0, "does not run"),

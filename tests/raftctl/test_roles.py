@@ -42,8 +42,10 @@ SUBMITTER = VIEWER | calls(
     Blobs="Put Record Name",
 )
 OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")
-OF_NODES = calls(Scheduler="Attach StoreLogs", Admin="Join", Blobs="PutCopies GetCopies")
-OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")} | calls(Admin="UpdateKeys")
+OF_NODES = calls(Scheduler="Attach StoreLogs", Admin="Join", Blobs="PutCopies GetCopies RenewCopies")
+OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")} | calls(
+    Admin="UpdateKeys", Blobs="Hold DropCopies"
+)
 OPERATOR = set(CALLS) - OF_ATTEMPTS - OF_NODES - OF_MEMBERS
 EXPECTED = {
     "a stranger": set(),

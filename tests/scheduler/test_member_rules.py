@@ -169,9 +169,9 @@ def test_a_new_node_with_a_reused_name_holds_no_blobs() -> None:
     world = members.world
     record(world, ("n1", "n2"))
     members.change(removal(2), voters=FOUNDERS - {2})
-    assert holders(world) == ("n1", "n2"), "every existing node can be asked"
-    world.lose("n2")
     assert holders(world) == ("n1",)
+    record(world, ("n1", "n2"))
+    assert holders(world) == ("n1",), "a late record does not bring it back"
 
 
 def test_a_removed_member_that_never_registered_holds_no_blobs() -> None:

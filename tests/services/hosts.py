@@ -204,10 +204,10 @@ class FakeBlobs(empty_answers("Blobs", BlobsServicer)):  # type: ignore[misc]  #
 
     async def Put(
         self, request_iterator: AsyncIterator[blobs_pb2.PutRequest], context: Context
-    ) -> blobs_pb2.PutResponse:
+    ) -> AsyncIterator[blobs_pb2.PutResponse]:
         async for _ in request_iterator:
             self.frame_count += 1
-        return blobs_pb2.PutResponse()
+        yield blobs_pb2.PutResponse()
 
 
 @dataclass

@@ -178,8 +178,7 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
 def drop_node(ctx: ApplyContext, node: Node) -> None:
     """Delete the record of a lost node, so that its name can be used again."""
     ctx.state.forget_node(node)
-    if not any(member.name == node.name for member in ctx.state.members):
-        forget_holder(ctx.state, node.name)
+    forget_holder(ctx.state, node.name)
 
 
 def dismiss(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:

@@ -48,10 +48,11 @@ REPEATED = {
     **dict.fromkeys(
         (
             *("KeepAlive", "Put", "PutCopies", "Record", "StoreLogs", "Verify", "DeclareWaiting", "Attach"),
-            "ConfirmOutput",
+            *("ConfirmOutput", "DropCopies"),
         ),
         "it reports a fact: that a program runs, where data is stored, or what a client has",
     ),
+    **dict.fromkeys(("Hold", "RenewCopies", "CheckDeparture"), "it only verifies, keeps and adds copies"),
     "Join": "a worker that joins again gets the same answer",
     "RecordBackup": "a repetition only shows the event twice",
     "UpdateKeys": "a node never goes back to an earlier step",

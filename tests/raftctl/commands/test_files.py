@@ -203,6 +203,7 @@ def test_a_small_standard_input_needs_no_disk(
     with (here / "small").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
         assert shell("submit", "noop", "--stdin", "-").err == ""
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**9))  # the node asks it, too
     assert payload(cluster, "t1") == b"s" * INLINE_BYTES
 
 
