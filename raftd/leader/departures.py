@@ -133,12 +133,16 @@ class _Check:
     async def _run(self) -> None:
         tried: set[str] = set()
         failed: set[str] = set()
+        was_silent: set[str] = set()
         while True:
             last = self._repair
             await self._find_lacking()
             if not self._lacking:
                 return
             digests = {record.ref.digest for record in self._lacking}
+            if was_silent - self._repair.silent.keys():  # an operator has just started a member
+                tried, failed = set(), set()
+            was_silent = set(self._repair.silent)
             if hopeless := sorted(digests & failed):
                 if self._is_member():
                     raise self._refusal(hopeless, last)

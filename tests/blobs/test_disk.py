@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftd.blobs import disk
-from raftd.blobs.disk import EVICTION_GRACE_MS, SPARE_BYTES, BlobStat, DiskBlobs, Upload, sync_fd
+from raftd.blobs.disk import EVICTION_GRACE_MS, FREE_SPACE, SPARE_BYTES, BlobStat, DiskBlobs, Upload, sync_fd
 from raftd.blobs.ref import FRAME_BYTES, BadDigest, BlobCorrupt, ContentMismatch, ref_of
 from raftd.errors import (
     BlobNotFound,
@@ -307,8 +307,8 @@ def test_a_deleted_blob_is_removed_from_the_disk(tmp_path: Path) -> None:
     ("code", "kind", "hint"),
     [
         (errno.EIO, StorageError, ""),
-        (errno.ENOSPC, DiskFull, "delete files on this node's disk to free space"),
-        (errno.EDQUOT, DiskFull, "delete files on this node's disk to free space"),
+        (errno.ENOSPC, DiskFull, FREE_SPACE),
+        (errno.EDQUOT, DiskFull, FREE_SPACE),
         (errno.EMFILE, Unavailable, "wait until connections or files have been closed, and repeat this"),
     ],
 )

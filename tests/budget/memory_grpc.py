@@ -102,6 +102,9 @@ class _Context(_End):
     def auth_context(self) -> dict[str, list[bytes]]:
         return self._call.channel.shown
 
+    def peer(self) -> str:
+        return "memory"
+
     def time_remaining(self) -> float | None:
         return self._call.timeout_s
 

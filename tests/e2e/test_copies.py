@@ -80,6 +80,7 @@ def test_no_member_leaves_with_the_only_good_copy(cluster: ClusterFactory, patie
     digest, old = only_good_copy()
     assert digest[:12] in made.run("node", "replace", old, "n4", code=6).stderr
     made.run("node", "start", old, code=None)  # it may be removed before it is ready
+    wait_until(lambda: len(copies_of(made, digest)) > 1, 60, "a second copy")
     made.run("node", "replace", old, "n4")
     assert len(copies_of(made, digest).keys() - {old}) >= 2
 
@@ -134,7 +135,8 @@ def test_a_full_disk_keeps_room_for_the_log_and_a_removed_blob_frees_it(tmp_path
         def free_bytes() -> int:
             return int(run("df -B1 --output=avail disk").split()[-1])
 
-        assert (before := free_bytes()) > 60_000_000
+        before = free_bytes()
+        assert before > 60_000_000
         run(f"{raftctl} blob remove b1")
         wait_until(lambda: free_bytes() > before + 19_000_000, 100, "free space")
         run(put)
