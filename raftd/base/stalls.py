@@ -11,8 +11,8 @@ starts no further copy, and reports to the client, which goes on waiting.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Coroutine
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from contextlib import aclosing, contextmanager
 from contextvars import ContextVar, copy_context
 from typing import Any, Generic, TypeVar
 
@@ -67,6 +67,29 @@ class Watched(Generic[T]):
         """Cancel the work if it has not ended, and wait until it has cleaned up. Its result is not needed."""
         self.task.cancel()
         await asyncio.gather(self.task, return_exceptions=True)
+
+
+class SharedProgress:
+    """Lets the progress of one transfer count for all others on the same connection.
+
+    They wait for each other: at 2 Mbit/s, the first frame of a new one can wait 10 seconds in the buffer of the socket.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: list[Watched[Any] | None] = []
+
+    @contextmanager
+    def joined(self) -> Iterator[Callable[[], None]]:
+        """Let the current work take part within the block. Yield the function that notes progress for all."""
+        self._waiting.append(current := _current.get())
+        try:
+            yield self._note
+        finally:
+            self._waiting.remove(current)
+
+    def _note(self) -> None:
+        for waiting in filter(None, self._waiting):
+            waiting.note()
 
 
 async def unless_stalled(work: Coroutine[Any, Any, T], limit_s: float) -> T:

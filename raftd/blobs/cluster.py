@@ -459,26 +459,25 @@ class Blobs:
         return blobs, {ref: _not_copied(ref, failures) for ref, failures in missing.items()}
 
     async def _pull_from(self, name: str, group: Sequence[BlobRecord], limit_s: float) -> list[Blob]:
-        async with aclosing(self._unstalled(name, group, limit_s)) as pieces:
-            return await self.local.receive_group(pieces, pinned=self._name in group[0].holders)
+        """Raises ``PeerUnreachable`` if the other node stops sending, and ``BlobNotFound``."""
 
-    async def _unstalled(
-        self, name: str, group: Sequence[BlobRecord], limit_s: float
-    ) -> AsyncGenerator[Piece, None]:
-        """Yield what another node sends. Raises ``PeerUnreachable`` if it stops sending, and ``BlobNotFound``."""
-        async with aclosing(self._peers.pull(name, [record.ref.digest for record in group])) as pieces:
-            while True:
-                try:
-                    async with asyncio.timeout(limit_s):
-                        piece = await anext(pieces)
-                except StopAsyncIteration:
-                    return
-                except TimeoutError:
-                    raise PeerUnreachable(f"{name} sent nothing for {limit_s:.3g} s") from None
-                except RaftdError as error:
-                    # If the disk of that node has failed, for example, another holder can still send the blobs.
-                    raise (PeerUnreachable if error.retryable else BlobNotFound)(error.message) from error
-                yield piece
+        async def pulled() -> AsyncGenerator[Piece, None]:
+            try:
+                async with aclosing(self._peers.pull(name, [one.ref.digest for one in group])) as pieces:
+                    async for piece in pieces:
+                        yield piece
+            except RaftdError as error:
+                # If the disk of that node has failed, for example, another holder can still send the blobs.
+                raise (PeerUnreachable if error.retryable else BlobNotFound)(error.message) from error
+
+        async def receive() -> list[Blob]:
+            async with aclosing(pulled()) as pieces:
+                return await self.local.receive_group(pieces, pinned=self._name in group[0].holders)
+
+        try:
+            return await unless_stalled(receive(), limit_s)
+        except TimeoutError:
+            raise PeerUnreachable(f"{name} sent nothing for {limit_s:.3g} s") from None
 
     # --- keeping one blob on this node ----------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from raftd.executor.memory import OomMonitor
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.slot_states import Attempt
-from raftd.executor.stalls import StallWatch
+from raftd.executor.stall_watch import StallWatch
 from raftd.executor.supervisor import Cause
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.streams import STDERR, STDOUT, AttemptOutput, OutputStore, last_line, last_lines

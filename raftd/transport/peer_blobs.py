@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import TypeAlias
 
 import grpc
 
-from raftd.base.stalls import note_progress
+from raftd.base.stalls import SharedProgress, note_progress
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
@@ -65,9 +66,18 @@ class GrpcPeerBlobs:
     def __init__(self, caller: Caller, remote: Callable[[str], RemoteNode | None]) -> None:
         self._caller = caller
         self._remote = remote
+        self._pushes: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)
+        self._pulls: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)
 
     async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
         """Send a group to a node. Return when that node has verified it and has it on disk."""
+        with self._pushes[node].joined() as note:
+            await self._push(node, refs, pieces, note)
+            note()
+
+    async def _push(
+        self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece], note: Callable[[], None]
+    ) -> None:
         remote = self._known(node)
         channel = await self._caller.connect(remote, Purpose.BLOBS, CONNECT_TIMEOUT_S)
         first = await anext(pieces)
@@ -81,7 +91,7 @@ class GrpcPeerBlobs:
             else:
                 call = BlobsStub(channel).PutCopies(metadata=self._caller.metadata(remote))
                 others = (encode_piece(piece) async for piece in pieces)
-                await upload(call, encode_piece(first, has_more=True), others, note_progress)
+                await upload(call, encode_piece(first, has_more=True), others, note)
         except grpc.aio.AioRpcError as error:
             raise _failure(node, call_failed(error)) from None
         except grpc.aio.UsageError:
@@ -91,8 +101,10 @@ class GrpcPeerBlobs:
         """Yield those blobs of a group that a node has."""
         request = pb.GetCopiesRequest(digests=digests).SerializeToString()
         async with aclosing(self._answers(node, GET_COPIES, request)) as answers:
-            async for answer in answers:
-                yield decode_piece(pb.Copies.FromString(answer))
+            with self._pulls[node].joined() as note:
+                async for answer in answers:
+                    note()
+                    yield decode_piece(pb.Copies.FromString(answer))
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Let a member verify or fetch a group of blobs. Return by digest why that has failed."""
@@ -101,6 +113,7 @@ class GrpcPeerBlobs:
         )
         failures: dict[str, str] = {}
         async for answer in self._answers(node, HOLD, request.SerializeToString()):
+            note_progress()
             failures.update(pb.HoldResponse.FromString(answer).failures)
         return failures
 
@@ -110,7 +123,6 @@ class GrpcPeerBlobs:
                 self._caller.stream(self._known(node), method, request, Purpose.BLOBS, None)
             ) as answers:
                 async for answer in answers:
-                    note_progress()
                     yield answer
         except CallFailed as failed:
             raise _failure(node, failed) from None

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftd.base.pace import MAX_FRAME_BYTES, MIN_FRAME_BYTES, Pace
-from raftd.base.stalls import note_progress, with_reports
+from raftd.base.stalls import SharedProgress, note_progress, unless_stalled, with_reports
 from raftd.blobs.cluster import LIMITS
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import PeerUnreachable
@@ -117,6 +117,21 @@ async def test_a_caller_gets_reports_only_while_there_is_progress(scene: Scene) 
         yield "done"
 
     assert [answer async for answer in with_reports(answers(), "")] == ["", "", "", "done"]
+
+
+@simulated
+async def test_a_transfer_that_waits_for_others_on_its_connection_has_not_stalled(scene: Scene) -> None:
+    connection = SharedProgress()
+
+    async def transfer(*frames_s: float) -> None:
+        with connection.joined() as note:
+            for frame_s in frames_s:
+                await sleep(frame_s)
+                note()
+
+    await asyncio.gather(unless_stalled(transfer(14), 5), transfer(4, 4, 4))
+    with pytest.raises(TimeoutError):
+        await unless_stalled(transfer(14), 5)
 
 
 @pytest.mark.parametrize(("bytes_per_s", "frame_bytes"), [(250e3, MIN_FRAME_BYTES), (100e6, MAX_FRAME_BYTES)])

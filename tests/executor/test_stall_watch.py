@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftd.errors import Unavailable
 from raftd.executor.slot_states import Attempt
-from raftd.executor.stalls import StallWatch
+from raftd.executor.stall_watch import StallWatch
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.usage import cpu_ms_of_waiting
 from tests.executor.fakes import Rig, assignment, token
