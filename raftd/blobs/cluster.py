@@ -232,8 +232,9 @@ class Blobs:
         """
         if not all(is_small(blob.ref) for blob in blobs):
             # In a batch, a large blob would delay the small ones, and could not be cancelled.
-            push = partial(self._push, blobs, Counter() if sent_bytes is None else sent_bytes)
-            return await self._on_voters([blob.ref for blob in blobs], push, self._limits.stall_s)
+            return await self._spread(
+                blobs, Counter() if sent_bytes is None else sent_bytes, self._limits.stall_s
+            )
         batch = self._collecting
         if batch is None:
             batch = self._collecting = _Batch()
@@ -252,8 +253,13 @@ class Blobs:
         async with self._turns:
             if self._collecting is batch:
                 self._collecting = None
-            push = partial(self._push, batch.blobs, Counter())
-            return await self._on_voters([blob.ref for blob in batch.blobs], push, self._limits.hedge_s)
+            return await self._spread(batch.blobs, Counter(), self._limits.hedge_s)
+
+    async def _spread(
+        self, blobs: Sequence[Blob], sent_bytes: Counter[str], stall_s: float
+    ) -> tuple[str, ...]:
+        push = partial(self._push, blobs, sent_bytes)
+        return await self._on_voters([blob.ref for blob in blobs], push, sent_bytes, stall_s)
 
     async def store_known(self, ref: BlobRef) -> tuple[str, ...]:
         """Let a majority of the voters hold a blob that the cluster seems to have, so that a client need not send it.
@@ -269,7 +275,7 @@ class Blobs:
                 raise BlobNotFound(failures[ref.digest])
 
         try:
-            return await self._on_voters([ref], hold, self._limits.stall_s, record.holders)
+            return await self._on_voters([ref], hold, Counter(), self._limits.stall_s, record.holders)
         except NotEnoughReplicas:
             return ()
 
@@ -277,6 +283,7 @@ class Blobs:
         self,
         refs: Sequence[BlobRef],
         store: Callable[[str], Awaitable[None]],
+        sent_bytes: Counter[str],
         stall_s: float,
         preferred: Collection[str] = (),
     ) -> tuple[str, ...]:
@@ -284,7 +291,7 @@ class Blobs:
         if sum(map(self._is_likely, next_voters)) < majority_of(next_voters):
             next_voters = voters  # otherwise each store would wait for a node that is down
         waiting = self._in_order(list(dict.fromkeys((*voters, *next_voters))), preferred)
-        transfers = Round(store, partial(self.renew_on, refs=refs), waiting, self._limits)
+        transfers = Round(store, partial(self.renew_on, refs=refs), waiting, sent_bytes, self._limits)
         with self.local.keeping(refs):
             holders = await transfers.run(voters, next_voters, stall_s)
         avoided_until_s = asyncio.get_running_loop().time() + AVOIDED_S

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -42,6 +43,7 @@ class Round:
         store: stores the blobs on the node with this name.
         renew: lets this node keep them for another while. Raises ``BlobNotFound`` if it does not have them.
         waiting: the nodes, in the order in which to try them.
+        sent_bytes: how far each transfer is, as far as ``store`` counts that.
 
     Attributes:
         failures: by name, why a node did not store the blobs.
@@ -54,11 +56,13 @@ class Round:
         store: Callable[[str], Awaitable[None]],
         renew: Callable[[str], Awaitable[None]],
         waiting: Iterable[str],
+        sent_bytes: Counter[str],
         limits: Limits,
     ) -> None:
         self._store = store
         self._renew = renew
         self._waiting = list(waiting)
+        self._sent_bytes = sent_bytes
         self._limits = limits
         self._now_s = asyncio.get_running_loop().time
         self._transfers: dict[str, Watched[None]] = {}
@@ -88,6 +92,7 @@ class Round:
                         break
                 elif self._moving(timeout_s) <= holders:
                     break
+                await self._stop_surplus(holders, self._moving(stall_s), (voters, next_voters))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(stall_s, timeout_s) / 4):
                         await self._changed.wait()
@@ -118,6 +123,18 @@ class Round:
             self._waiting.remove(name)
             self._transfers[name] = Watched(self._store_and_renew(name))
             self._transfers[name].task.add_done_callback(lambda _: self._changed.set())
+
+    async def _stop_surplus(
+        self, holders: set[str], moving: set[str], groups: Iterable[Collection[str]]
+    ) -> None:
+        """If a stalled transfer moves again, stop the one that has sent least. It would only slow down the others."""
+        newest_first = [name for name in reversed(self._transfers) if name in moving - holders]
+        last = min(newest_first, key=lambda name: self._sent_bytes[name], default=None)
+        if last is not None and all(has_majority((holders | moving) - {last}, nodes) for nodes in groups):
+            await self._transfers.pop(last).stop()
+            del self._sent_bytes[last]
+            self._kept_until_s.pop(last, None)
+            self._waiting.insert(0, last)
 
     async def _store_and_renew(self, name: str) -> None:
         # Count from the request, as for a lease: this process may be paused before it reads the answer.

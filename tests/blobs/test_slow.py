@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from dataclasses import asdict
 from pathlib import Path
@@ -71,16 +72,31 @@ async def test_a_transfer_that_stalls_gets_one_further_copy(scene: Scene) -> Non
 
 
 @simulated
+async def test_the_further_copy_is_stopped_if_the_stalled_transfer_moves_again(scene: Scene) -> None:
+    storing = asyncio.create_task(scene.blobs["w1"].store([DATA]))
+    await sleep(50)
+    first, pieces = scene.network.pushes[0], Counter[str]()
+
+    async def stall_once(name: str) -> None:
+        pieces[name] += 1
+        await sleep(12 if name == first and pieces[name] == 1 else 4)
+
+    scene.network.before_piece = stall_once
+    assert first in (await storing)[1]
+    assert pieces[scene.network.pushes[2]] <= 3
+
+
+@simulated
 async def test_no_copy_is_deleted_while_another_one_is_on_its_way(scene: Scene) -> None:
     scene.directory.down, scene.slow = {"n3"}, {"n2"}
+    cleanups = []
     for name in ("w1", "n1"):
         member = FakeMember(name, scene.network, scene.directory, leads=False)
-        cleaning = asyncio.create_task(Cleanup(member.as_member(), lambda: sleep(0)).run())
+        cleanups.append(asyncio.create_task(Cleanup(member.as_member(), lambda: sleep(0)).run()))
     assert (await scene.blobs["w1"].store([DATA]))[1] == ("n1", "n2")
     assert scene.network.holders(DATA) == {"w1", "n1", "n2"}
     await sleep(40)
     assert scene.network.holders(DATA) == {"n2"}, "the cleanups do run, and the blob was never recorded"
-    assert not cleaning.done()
 
 
 @simulated

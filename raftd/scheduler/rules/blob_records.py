@@ -23,7 +23,7 @@ MAX_BLOB_BYTES = 1 << 50
 MAX_NAME_CHARS = 255
 MAX_NAMES = 1_000_000
 
-STORE_AGAIN = "store the same file again with raftctl blob put, or run the task that returned it again"
+STORE_AGAIN = "run the task that returned it again, or store the same file again: raftctl blob put FILE"
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
