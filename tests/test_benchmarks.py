@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from scripts._bench import peers, release, report, rounds, systems
+from scripts._bench import peers, release, report, rounds, systems, work
 
 CALLS = {
     "version": "Ray 1",
@@ -46,10 +46,35 @@ def test_the_tables_show_medians_ranges_and_cpu_time(found: report.Comparison) -
     assert "| Ray | 8,000 (4,000 to 16,000) | 1,000 (500 to 2,000) | - | 2.0 ms (1.0 to 4.0) |" in lines
     assert (
         "| etcd | 1.0 ms (0.5 to 2.0) | 5,000 (2,500 to 10,000) | 9,000 (4,500 to 18,000) | 1.50 s (0.75 to 3.00) |"
-        in lines
+        " - |" in lines
     )
     assert "| a call in a loop of `submit` | Ray | - | - | - | 0.500 | 0.250 | 0.750 |" in lines
     assert "| Versions | Ray 1, etcd 3 |" in lines
+
+
+def test_a_figure_is_divided_by_its_baseline_of_the_same_round() -> None:
+    ours = {
+        "version": "1",
+        "result_ms": 900.0,
+        "in_ms": 800.0,
+        "array": 90.0,
+        "array_sdk": 100.0,
+        "busy": 0.8,
+    }
+    figures: dict[str, list[dict[str, Any]]] = {
+        report.OURS: [{}, ours],
+        "pool": [{"version": "2", "result_ms": took_ms} for took_ms in (1.0, 300.0)],
+        "cp": [{"version": "3", "in_ms": 100.0}] * 2,
+    }
+    text = report.tables(report.Comparison({}, 2, figures))
+    for cells in ("process pool | 3.00 |", "`sync` | 8.00 |", "SDK | 0.90 |", "ideal speed | 0.80 |"):
+        assert cells in text
+
+
+@pytest.mark.parametrize("cost_ms", [0.2, 4.0, 11.0])
+def test_the_cores_are_half_busy_if_a_task_is_as_long_as_its_cost(cost_ms: float) -> None:
+    found_ms = work.half_busy_ms(lambda length_ms: length_ms / (length_ms + cost_ms))
+    assert found_ms == pytest.approx(cost_ms, rel=0.02)
 
 
 def test_only_the_part_between_the_markers_is_replaced(found: report.Comparison, tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ from tests.old_versions import packages_of
 ROOT = Path(__file__).parent.parent.parent
 ROUNDS = 3
 DURATION_S = 1.0
-TIMEOUT_S = 300.0
+TIMEOUT_S = 900.0
 MARK = "RAFT_BENCH"
 """An environment variable that all processes of a measured system inherit. `marked` finds the processes by it."""
 FSYNCS = 200
@@ -61,8 +61,8 @@ _CELERY = Peer(("celery", "redis", "packaging"), ("redis-server", "redis-cli"), 
 PEERS = {
     OURS: Peer(),
     "etcd": Peer(programs=("etcd", "etcdctl"), conda="etcd"),
-    "ray": Peer(("ray",)),
-    "dask": Peer(("distributed",)),
+    "ray": Peer(("ray", "numpy")),
+    "dask": Peer(("distributed", "numpy")),
     "celery": _CELERY,
     "celery-everysec": _CELERY,
     "pool": Peer(),
@@ -70,6 +70,7 @@ PEERS = {
     "hyperqueue": Peer(("hyperqueue",)),
     "parallel": Peer(programs=("parallel",), conda="parallel"),
     "xargs": Peer(),
+    "cp": Peer(),
 }
 
 
@@ -102,22 +103,33 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/bench peers",
         description="Compare the project with other systems on this machine, and write docs/performance.md. "
-        "It takes about eight minutes, and needs PyPI, Linux, etcd, redis-server and GNU parallel (or micromamba to "
+        "It takes about 15 minutes, and needs PyPI, Linux, etcd, redis-server and GNU parallel (or micromamba to "
         "install them).",
     )
     add = parser.add_argument
     add("names", nargs="*", metavar="SYSTEM", help=f"some of {', '.join(PEERS)}; default: all")
-    add("--only", nargs="+", choices=report.FIGURES, default=list(report.FIGURES), help="only these figures")
+    add(
+        "--only",
+        nargs="+",
+        choices=[*report.FIGURES, "baselines"],
+        default=list(report.FIGURES),
+        help="only these figures; baselines stands for all in the table with that name",
+    )
     add("--before", metavar="CODE", help="also measure this checkout or git revision of the project")
     add("--rounds", type=int, default=ROUNDS, metavar="N", help=f"default: {ROUNDS}")
     add("--seconds", type=float, default=DURATION_S, help=f"least time for a figure; default: {DURATION_S:g}")
+    add("--scale", type=float, default=1.0, help="a factor for the size of the files; default: 1")
     add("--environments", type=Path, metavar="DIR", help="keep what is installed in DIR, and use it again")
     asked = parser.parse_args(arguments)
     unknown = [name for name in asked.names if name not in PEERS]
     if unknown:
         parser.error(f"no system is called {unknown[0]}")
-    if asked.rounds < 1 or asked.seconds <= 0:
-        parser.error("--rounds and --seconds must be greater than 0")
+    if min(asked.rounds, asked.seconds, asked.scale) <= 0:
+        parser.error("--rounds, --seconds and --scale must be greater than 0")
+    if "baselines" in asked.only:
+        asked.only = [
+            name for name in report.FIGURES if name in {*asked.only, *report.BASELINES, "array_sdk"}
+        ]
     return asked
 
 
@@ -130,12 +142,12 @@ def main(arguments: Sequence[str]) -> None:
         for name in asked.names or PEERS:
             if figures_of(SYSTEMS[name], asked.only) and (python := environments.prepare(name)):
                 runners[name] = Runner(name, python, environments.path)
-        found = compare(runners, asked.rounds, asked.seconds, asked.only)
+        found = compare(runners, asked.rounds, asked.seconds, asked.only, asked.scale)
     print(report.tables(found), report.ratios(found), sep="\n\n")
     if not found.is_complete:
         sys.exit("docs/performance.md is unchanged: a measurement has failed")
     has_all = runners.keys() >= PEERS.keys() and set(asked.only) == set(report.FIGURES)
-    if has_all and asked.rounds >= ROUNDS and asked.seconds >= DURATION_S:
+    if has_all and asked.rounds >= ROUNDS and asked.seconds >= DURATION_S and asked.scale == 1:
         report.write(found, ROOT / "docs")
         tell("wrote docs/performance.md")
     else:
@@ -207,17 +219,19 @@ class Environments:
 
 
 def compare(
-    runners: dict[str, Runner], rounds: int, duration_s: float, wanted: Sequence[str]
+    runners: dict[str, Runner], rounds: int, duration_s: float, wanted: Sequence[str], scale: float = 1.0
 ) -> report.Comparison:
     """Measure all systems in turn. A round in which a system fails has no figures for it."""
     machine = describe_machine()
+    if scale != 1:
+        machine["Scale"] = f"the files have {scale:g} GB, not 1 GB"
     figures: dict[str, list[dict[str, Any]]] = {name: [] for name in runners}
     for number in range(rounds):
         # Change the direction, so that no system is always first. Neighbours stay close together in time.
         for name in reversed(runners) if number % 2 else runners:
             began_s = time.monotonic()
-            found = measure(runners[name], duration_s, wanted)
-            shown = {key: round(value, 1) for key, value in found.items() if key in wanted}
+            found = measure(runners[name], duration_s, wanted, scale)
+            shown = {key: round(value, 2) for key, value in found.items() if key in wanted}
             tell(
                 f"round {number + 1} of {rounds}, {name}: {time.monotonic() - began_s:.0f} s  {shown or 'FAILED'}"
             )
@@ -225,7 +239,7 @@ def compare(
     return report.Comparison(machine, rounds, figures)
 
 
-def measure(runner: Runner, duration_s: float, wanted: Sequence[str]) -> dict[str, Any]:
+def measure(runner: Runner, duration_s: float, wanted: Sequence[str], scale: float) -> dict[str, Any]:
     """Measure a system once, and end all processes that it leaves. Return its figures; none if it failed."""
     with tempfile.TemporaryDirectory(prefix="bench-") as home, marked() as mark:
         environment = {
@@ -236,7 +250,8 @@ def measure(runner: Runner, duration_s: float, wanted: Sequence[str]) -> dict[st
             "XDG_STATE_HOME": home,
             MARK: mark,
         }
-        command = (str(runner.python), "-m", "scripts._bench.rounds", runner.system, str(duration_s), *wanted)
+        arguments = (runner.system, str(duration_s), str(scale), *wanted)
+        command = (str(runner.python), "-m", "scripts._bench.rounds", *arguments)
         with open(Path(home, "errors"), "w+", encoding="utf-8") as errors:
             try:
                 ran = subprocess.run(

@@ -16,6 +16,9 @@ ROUNDS = 5
 TOLERANCE = 0.8
 """A figure may fall to this share of the expected speed."""
 
+FIGURES = (*report.CALLS, "programs", "commit_ms", "commits_64", "commits_256", "failover_ms")
+"""The figures that are quick to measure."""
+
 EXPECTED = {"batches": 0.15, "call_ms": 0.5, "commit_ms": 0.5, "programs": 0.65, "failover_ms": 0.8}
 """The known losses (docs/performance.md), as speeds relative to `RELEASE`. Empty this when you change `RELEASE`."""
 
@@ -23,9 +26,7 @@ EXPECTED = {"batches": 0.15, "call_ms": 0.5, "commit_ms": 0.5, "programs": 0.65,
 def too_slow(found: report.Comparison) -> list[str]:
     """Return the figures that are too slow in all rounds but one. In a single round, noise can halve any figure."""
     return [
-        key
-        for key in report.FIGURES
-        if found.speedups(report.BEFORE, key)[-2] < TOLERANCE * EXPECTED.get(key, 1.0)
+        key for key in FIGURES if found.speedups(report.BEFORE, key)[-2] < TOLERANCE * EXPECTED.get(key, 1.0)
     ]
 
 
@@ -36,7 +37,7 @@ def release() -> None:
             report.BEFORE: peers.runner_of(RELEASE, Path(temporary)),
             report.OURS: peers.Runner(report.OURS, Path(sys.executable)),
         }
-        found = peers.compare(runners, ROUNDS, peers.DURATION_S, list(report.FIGURES))
+        found = peers.compare(runners, ROUNDS, peers.DURATION_S, FIGURES)
     print(report.ratios(found))
     if not found.is_complete:
         sys.exit("a measurement has failed")

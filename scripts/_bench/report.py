@@ -30,6 +30,7 @@ TITLES = {
     "hyperqueue": "HyperQueue",
     "parallel": "GNU parallel",
     "xargs": "xargs -P 3",
+    "cp": "`cp` and `sync`",
 }
 ROLES = ("leader", "followers", "workers", "system", "client")
 
@@ -84,6 +85,10 @@ def time(*values_ms: float) -> str:
     return _with_range([f"{value / 1000:.2f}" for value in values_ms], " s")
 
 
+def _ratio(*values: float) -> str:
+    return _with_range([f"{value:.2f}" for value in values])
+
+
 def _with_range(shown: Sequence[str], unit: str = "") -> str:
     middle, *ends = shown if len(set(shown)) > 1 else shown[:1]
     return f"{middle}{unit}" + (f" ({' to '.join(ends)})" if ends else "")
@@ -95,32 +100,56 @@ CALLS = {
     "batches": ("Batches chosen by hand, a second", rate),
     "call_ms": ("One call at a time", time),
 }
-PROGRAMS = {"programs": ("Programs a second", rate)}
+SHORT_CALLS = {
+    "busy": ("`map` of calls of 3 ms, share of the cores", _ratio),
+    "half_busy_ms": ("Shortest task that keeps the cores half busy", time),
+}
+VALUES = {
+    "argument_ms": ("An argument of 100 MB", time),
+    "result_ms": ("A result of 100 MB", time),
+    "shared_ms": ("One array of 20 MB for 200 calls", time),
+    "values_ms": ("50 calls that take and return 1 MB", time),
+}
+FILES = {"in_ms": ("`--in` of 1 GB", time), "out_ms": ("`--out` of 1 GB", time)}
+PROGRAMS = {
+    "programs": ("Programs a second", rate),
+    "array": ("`run --array 1-1000 true`, a second", rate),
+    "array_sdk": ("The same with the SDK", rate),
+}
 COMMITS = {
     "commit_ms": ("One client", time),
     "commits_64": ("64 callers, a second", rate),
     "commits_256": ("256 callers, a second", rate),
-    "failover_ms": ("Failover", time),
+    "failover_ms": ("Failover, killed leader", time),
+    "silent_ms": ("Failover, silent leader", time),
 }
-FIGURES = CALLS | PROGRAMS | COMMITS
+TABLES: dict[str, Mapping[str, tuple[str, Callable[..., str]]]] = {
+    "Python calls": CALLS,
+    "Calls of some milliseconds": SHORT_CALLS,
+    "Large values": VALUES,
+    "Files": FILES,
+    "Programs": PROGRAMS,
+    "Commits": COMMITS,
+}
+FIGURES = {key: column for columns in TABLES.values() for key, column in columns.items()}
+
+BASELINES = {
+    **dict.fromkeys(VALUES, "the time of a process pool"),
+    **dict.fromkeys(FILES, "the time of `cp` and `sync`"),
+    "array": "the speed of the SDK",
+    "busy": "the ideal speed",
+}
+"""The figures that are also shown as multiples of a baseline, and the names of the baselines."""
 
 
 def tables(found: Comparison) -> str:
     """Return the part of the document that is generated."""
-    lines = [
-        "### Python calls",
-        "",
-        *_figures(found, CALLS),
-        "",
-        "### Programs",
-        "",
-        *_figures(found, PROGRAMS),
-        "",
-        "### Commits",
-        "",
-        *_figures(found, COMMITS),
-    ]
-    lines += ["", "### CPU time", "", *_cpu(found), "", "### Machine", ""]
+    lines = []
+    for title, columns in TABLES.items():
+        if found.systems(*columns):
+            lines += [f"### {title}", "", *_figures(found, columns), ""]
+    lines += ["### Baselines", "", *_baselines(found), ""]
+    lines += ["### CPU time", "", *_cpu(found), "", "### Machine", ""]
     versions = ", ".join(
         dict.fromkeys(one["version"] for rows in found.figures.values() for one in rows if one)
     )
@@ -131,16 +160,32 @@ def tables(found: Comparison) -> str:
 
 def ratios(found: Comparison) -> str:
     """Return a table that says how many times as fast as each other system this project is."""
+    keys = [key for key in FIGURES if found.systems(key)]
     rows = [
-        [TITLES[system], *(_spread(found.speedups(system, key), _ratio) for key in FIGURES)]
+        [TITLES[system], *(_spread(found.speedups(system, key), _ratio) for key in keys)]
         for system in found.figures
         if system != OURS
     ]
-    return "\n".join(_table(["Speed, relative to", *(f">{key}" for key in FIGURES)], rows))
+    return "\n".join(_table(["Speed, relative to", *(f">{key}" for key in keys)], rows))
 
 
-def _ratio(*values: float) -> str:
-    return _with_range([f"{value:.2f}" for value in values])
+def _baselines(found: Comparison) -> Iterator[str]:
+    """Yield a table with the figures of this project as multiples of their baselines."""
+    systems = [system for system in (BEFORE, OURS) if system in found.figures]
+    rows = [
+        [FIGURES[key][0], baseline, *(_spread(_multiples(found, system, key), _ratio) for system in systems)]
+        for key, baseline in BASELINES.items()
+    ]
+    yield from _table(["Work", "As a multiple of", *(f">{TITLES[system]}" for system in systems)], rows)
+
+
+def _multiples(found: Comparison, system: str, key: str) -> list[float]:
+    """Return for each round a figure, divided by its baseline in the same round."""
+    if key == "busy":
+        return found.values(system, key)
+    other, base = (system, "array_sdk") if key == "array" else ("cp" if key in FILES else "pool", key)
+    rounds = zip(found.figures[system], found.figures.get(other, ()), strict=False)
+    return [ours[key] / theirs[base] for ours, theirs in rounds if key in ours and base in theirs]
 
 
 def _figures(found: Comparison, columns: Mapping[str, tuple[str, Callable[..., str]]]) -> Iterator[str]:
@@ -197,10 +242,12 @@ PANELS = {
     "submit": ("Python calls a second in a loop of submit (more is better)", rate),
     "batches": ("Python calls a second in batches chosen by hand (more is better)", rate),
     "call_ms": ("one Python call at a time (less is better)", time),
+    "argument_ms": ("a Python call with an argument of 100 MB (less is better)", time),
     "programs": ("programs a second, three at a time (more is better)", rate),
     "commits_256": ("commits a second, 256 callers (more is better)", rate),
     "commit_ms": ("one commit at a time (less is better)", time),
     "failover_ms": ("failover: from killing the leader to the next commit (less is better)", time),
+    "silent_ms": ("failover if the leader falls silent, as a lost machine does (less is better)", time),
 }
 WIDTH, LABEL, BAR, ROW, HEAD = 760, 250, 400, 24, 40
 FONT = 'font-family="sans-serif" font-size="13"'

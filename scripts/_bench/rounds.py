@@ -1,6 +1,6 @@
 """One round of ``scripts/bench peers`` for one system, in a process with the Python of that system's environment::
 
-    python -m scripts._bench.rounds SYSTEM SECONDS MEASUREMENT...
+    python -m scripts._bench.rounds SYSTEM SECONDS SCALE MEASUREMENT...
 
 It starts the system on this machine, measures it, stops it, and prints the figures as one line of JSON.
 """
@@ -11,6 +11,7 @@ import asyncio
 import importlib.util
 import json
 import math
+import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable, Collection
@@ -19,8 +20,19 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-from scripts._bench import processes
-from scripts._bench.systems import SYSTEMS, CallSystem, MapSystem, ProgramSystem, StoreSystem, System, square
+from scripts._bench import processes, work
+from scripts._bench.systems import (
+    SYSTEMS,
+    CallSystem,
+    FileSystem,
+    FunctionSystem,
+    MapSystem,
+    ProgramSystem,
+    RaftScheduler,
+    StoreSystem,
+    System,
+    square,
+)
 
 if TYPE_CHECKING:
     from raftctl.commands.bench import timing
@@ -33,6 +45,7 @@ else:  # `raftctl` can be an old version here, and all systems must be timed by 
 
 BATCH_SIZES = (1_000, 10_000)
 KILLS = 3
+ARRAY_COUNT = 1_000
 MOST_GROWTH = 30
 """A burst has at most this many times as many operations as the one before it."""
 LEAST_COUNT = 1_500
@@ -45,14 +58,25 @@ Burst = Callable[[int], Awaitable[None]]
 
 FIGURES: dict[str, type] = {
     "failover_ms": StoreSystem,  # first, because a killed node would have to load what the others have stored
+    "silent_ms": StoreSystem,
     "call_ms": CallSystem,
     "submit": CallSystem,
     "map": MapSystem,
     "batches": MapSystem,
     "programs": ProgramSystem,
+    "busy": FunctionSystem,
+    "half_busy_ms": FunctionSystem,
+    "array_sdk": RaftScheduler,
+    "array": RaftScheduler,
     "commit_ms": StoreSystem,
     "commits_64": StoreSystem,
     "commits_256": StoreSystem,
+    "values_ms": FunctionSystem,  # from here on last, because the disk can stay busy afterwards
+    "shared_ms": FunctionSystem,
+    "argument_ms": FunctionSystem,
+    "result_ms": FunctionSystem,
+    "in_ms": FileSystem,
+    "out_ms": FileSystem,
 }
 """All figures in the order in which they are measured, and which systems have them."""
 
@@ -66,23 +90,44 @@ class Round:
     """Measures a running system.
 
     Args:
-        duration_s: each figure comes from work that has taken at least this long.
+        duration_s: each figure without a fixed size comes from work that has taken at least this long.
+        scale: a factor for the size of the files.
 
     Attributes:
         cpu_ms: for each figure, the CPU time of one operation in the processes of each role, such as ``leader``.
     """
 
-    def __init__(self, system: System, duration_s: float) -> None:
+    def __init__(self, system: System, duration_s: float, scale: float) -> None:
+        self._scale = scale
         self._system = system
         self._duration_s = duration_s
         self.cpu_ms: dict[str, dict[str, float]] = {}
 
     async def figure(self, name: str) -> float:
-        """Return one of the system's `FIGURES`: a time in milliseconds, or operations a second."""
+        """Return one of the system's `FIGURES`: a time in milliseconds, a share, or operations a second."""
         system: Any = self._system
         match name:
-            case "failover_ms":
-                return float(median([await system.kill_leader() for _ in range(KILLS)]))
+            case "failover_ms" | "silent_ms":
+                how = signal.SIGKILL if name == "failover_ms" else signal.SIGSTOP
+                return float(median([await system.fail_leader(how) for _ in range(KILLS)]))
+            case "busy":
+                return work.busy_share(system.map_each, 3 * self._duration_s, 3.0)
+            case "half_busy_ms":
+                return work.half_busy_ms(partial(work.busy_share, system.call_each, self._duration_s / 2))
+            case "array" | "array_sdk":
+                run = system.array_by_command if name == "array" else system.array_by_sdk
+                run(10)  # Python compiles the modules of a new checkout
+                return 1000 * ARRAY_COUNT / work.timed_ms(partial(run, ARRAY_COUNT))
+            case "values_ms" | "shared_ms" | "argument_ms" | "result_ms":
+                return work.values_ms(system, name)
+            case "in_ms" | "out_ms":
+                return work.file_ms(system.send_file if name == "in_ms" else system.fetch_file, self._scale)
+        return await self._with_cpu_time(name)
+
+    async def _with_cpu_time(self, name: str) -> float:
+        """Return a figure that repeats a tiny operation, and store its CPU time."""
+        system: Any = self._system
+        match name:
             case "call_ms":
                 return await self._one_at_a_time_ms(name, partial(_checked(system.submit), 1))
             case "submit":
@@ -150,10 +195,10 @@ def _checked(squares: Callable[[range], list[int]]) -> Burst:
     return burst
 
 
-async def main(name: str, duration_s: str, *wanted: str) -> None:
+async def main(name: str, duration_s: str, scale: str, *wanted: str) -> None:
     """Measure one system and print its figures."""
     system = SYSTEMS[name]()
-    measuring = Round(system, float(duration_s))
+    measuring = Round(system, float(duration_s), float(scale))
     await system.start()
     try:
         found = {one: await measuring.figure(one) for one in figures_of(type(system), wanted)}

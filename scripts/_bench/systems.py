@@ -15,9 +15,11 @@ import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
+from functools import cache
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
 
 from scripts._bench import processes
@@ -81,18 +83,52 @@ class CallSystem(MapSystem):
         """Return `square` of each number. Submit the calls in a loop, and then wait for them."""
 
 
-class ExecutorSystem(CallSystem):
+class FunctionSystem(CallSystem):
+    """A system that can call any function, with any value that can be pickled."""
+
+    @abstractmethod
+    def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
+        """Return the result for each value. Submit the calls in a loop, and then wait for them."""
+
+    @abstractmethod
+    def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
+        """Return the result for each value, with the system's ``map`` and its default settings."""
+
+    def share(self, value: object) -> object:
+        """Return what to pass to many calls that need the same large value, as the system's manual advises."""
+        return value
+
+    def submit(self, numbers: range) -> list[int]:
+        return self.call_each(square, numbers)
+
+
+class ExecutorSystem(FunctionSystem):
     """A system with the interface of ``concurrent.futures``."""
 
     _executor: Executor
 
     def map(self, numbers: range, size: int | None) -> list[int]:
         if size is None:
-            return list(self._executor.map(square, numbers))
+            return self.map_each(square, numbers)
         return list(self._executor.map(square, numbers, chunksize=size))
 
-    def submit(self, numbers: range) -> list[int]:
-        return [future.result() for future in [self._executor.submit(square, one) for one in numbers]]
+    def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
+        return [future.result() for future in [self._executor.submit(function, one) for one in values]]
+
+    def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
+        return list(self._executor.map(function, values))
+
+
+class FileSystem(System):
+    """A system that moves files, and has them on a disk afterwards."""
+
+    @abstractmethod
+    def send_file(self, path: Path) -> int:
+        """Bring a file to a program. Return how many bytes have arrived."""
+
+    @abstractmethod
+    def fetch_file(self, path: Path) -> int:
+        """Fetch a file as the result of a program. Return how many bytes have arrived."""
 
 
 class ProgramSystem(System):
@@ -111,8 +147,8 @@ class StoreSystem(System):
         """Store a `new_value`; return when it is acknowledged."""
 
     @abstractmethod
-    async def kill_leader(self) -> float:
-        """Kill the leader with SIGKILL, and start it again.
+    async def fail_leader(self, how: signal.Signals) -> float:
+        """Send SIGKILL or SIGSTOP to the leader. When another node leads, start it again.
 
         Return how many milliseconds after the signal the next command was acknowledged.
         """
@@ -121,7 +157,16 @@ class StoreSystem(System):
 # --- the systems -----------------------------------------------------------------------------------------------------
 
 
-class RaftScheduler(ExecutorSystem, ProgramSystem, StoreSystem):
+_ARRAY_PROGRAM = """
+import sys, raftctl
+with raftctl.Client() as client:
+    array = raftctl.Submission("shell", ("true",), array=raftctl.ArrayRange(1, int(sys.argv[1])))
+    job = client.wait_job(client.submit(array).job_id)
+sys.exit(job.succeeded != job.total)
+"""
+
+
+class RaftScheduler(ExecutorSystem, FileSystem, ProgramSystem, StoreSystem):
     """This project. The class uses only commands and the SDK, so that it can measure old versions, too."""
 
     async def start(self) -> None:
@@ -159,17 +204,34 @@ class RaftScheduler(ExecutorSystem, ProgramSystem, StoreSystem):
         if job.succeeded != count:
             raise RuntimeError(f"only {job.succeeded} of {count} programs have succeeded")
 
+    def array_by_command(self, count: int) -> None:
+        """Run ``true`` this many times with the command line."""
+        _raftctl("run", "--array", f"1-{count}", "true")
+
+    def array_by_sdk(self, count: int) -> None:
+        """Run ``true`` this many times with the SDK. Start a new Python for it, as the command line does."""
+        subprocess.run((sys.executable, "-c", _ARRAY_PROGRAM, str(count)), check=True)
+
+    def send_file(self, path: Path) -> int:
+        return int(_raftctl("run", "--in", str(path), "wc", "-c", str(path)).split()[0])
+
+    def fetch_file(self, path: Path) -> int:
+        _raftctl("run", "--out", "fetched", "mv", str(path.absolute()), "fetched")
+        return Path("fetched").stat().st_size
+
     async def store(self) -> None:
         # The task never runs: it would start after an hour.
         await self._client.submit(self._sdk.Submission("sleep", (new_value(),), delay_ms=3_600_000))
 
-    async def kill_leader(self) -> float:
+    async def fail_leader(self, how: signal.Signals) -> float:
         await self.store()  # opens the connection
         (leader,) = (await self.processes())["leader"]
         began_s = time.monotonic()
-        os.kill(leader, signal.SIGKILL)
+        os.kill(leader, how)
         await self.store()
         took_ms = 1000 * (time.monotonic() - began_s)
+        if how is signal.SIGSTOP:
+            os.kill(leader, signal.SIGKILL)
         await self._disconnect()
         _raftctl("cluster", "start")
         self._connect()
@@ -178,7 +240,10 @@ class RaftScheduler(ExecutorSystem, ProgramSystem, StoreSystem):
 
 def _raftctl(*words: str) -> bytes:
     return subprocess.run(
-        (sys.executable, "-m", "raftctl", *words), stdout=subprocess.PIPE, check=True
+        (sys.executable, "-m", "raftctl", *words),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        check=True,
     ).stdout
 
 
@@ -240,15 +305,16 @@ class Etcd(StoreSystem):
     async def store(self) -> None:
         await self._client.put(new_value().encode())
 
-    async def kill_leader(self) -> float:
+    async def fail_leader(self, how: signal.Signals) -> float:
         await self._client.close()
         survivor = await EtcdClient.connect(self._ports[self._leader - 1])
         leader = self._members[self._leader]
         began_s = time.monotonic()
-        leader.send_signal(signal.SIGKILL)
+        leader.send_signal(how)
         await _first_acknowledged(survivor)
         took_ms = 1000 * (time.monotonic() - began_s)
         await survivor.close()
+        leader.kill()
         leader.wait()
         self._members[self._leader] = _start_quietly(self._commands[self._leader])
         await self._connect()
@@ -273,7 +339,7 @@ async def _first_acknowledged(client: EtcdClient) -> None:
             await asyncio.sleep(0.01)
 
 
-class Ray(CallSystem):
+class Ray(FunctionSystem):
     """Ray on one machine. Its tasks have no ``map``; its replacement for ``multiprocessing.Pool`` has one."""
 
     async def start(self) -> None:
@@ -286,10 +352,10 @@ class Ray(CallSystem):
             include_dashboard=False,
             log_to_driver=False,
             logging_level="error",
-            object_store_memory=100 * 2**20,
+            object_store_memory=2**30,
             _temp_dir=os.getcwd(),
         )
-        self._ray, self._square = ray, ray.remote(square)
+        self._ray, self._remote = ray, cache(ray.remote)
         self._pool = Pool(WORKERS)
 
     async def stop(self) -> None:
@@ -301,11 +367,18 @@ class Ray(CallSystem):
     def map(self, numbers: range, size: int | None) -> list[int]:
         return list(self._pool.map(square, numbers, size))
 
-    def submit(self, numbers: range) -> list[int]:
-        return list(self._ray.get([self._square.remote(one) for one in numbers]))
+    def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
+        remote = self._remote(function)
+        return list(self._ray.get([remote.remote(one) for one in values]))
+
+    def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
+        return list(self._pool.map(function, values))
+
+    def share(self, value: object) -> object:
+        return self._ray.put(value)
 
 
-class Dask(CallSystem):
+class Dask(FunctionSystem):
     """Dask with a local cluster."""
 
     async def start(self) -> None:
@@ -325,12 +398,18 @@ class Dask(CallSystem):
         from dask import bag  # type: ignore[import-not-found]  # only its own environment has it
 
         if size is None:
-            return list(self._client.gather(self._client.map(square, numbers, pure=False)))
+            return self.map_each(square, numbers)
         # The `batch_size` of `Client.map` still makes a task for each call. A bag makes one for each partition.
         return list(bag.from_sequence(numbers, partition_size=size).map(square).compute())
 
-    def submit(self, numbers: range) -> list[int]:
-        return list(self._client.gather([self._client.submit(square, one, pure=False) for one in numbers]))
+    def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
+        return list(self._client.gather([self._client.submit(function, one, pure=False) for one in values]))
+
+    def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
+        return list(self._client.gather(self._client.map(function, values, pure=False)))
+
+    def share(self, value: object) -> object:
+        return self._client.scatter(value, broadcast=True)
 
 
 class Celery(CallSystem):
@@ -436,10 +515,20 @@ class HyperQueue(ProgramSystem):
     async def run_programs(self, count: int) -> None:
         from hyperqueue import Job
 
-        job = Job()
-        for _ in range(count):
-            job.program(["true"])
-        self._client.wait_for_jobs([self._client.submit(job)])
+        # `wait_for_jobs` reports the end up to a second late. So a last task, which runs only if all others have
+        # succeeded, creates a file.
+        job, sign = Job(), f"{os.getcwd()}/ended-{next(_numbers)}"
+        job.program(["touch", sign], deps=[job.program(["true"]) for _ in range(count)])
+        self._client.submit(job)
+        _wait_for_file(sign)
+
+
+def _wait_for_file(path: str) -> None:
+    deadline_s = time.monotonic() + START_TIMEOUT_S
+    while not os.path.exists(path):
+        if time.monotonic() > deadline_s:
+            raise TimeoutError(f"no task has created {path}")
+        time.sleep(0.005)
 
 
 class Parallel(ProgramSystem):
@@ -468,6 +557,27 @@ class Xargs(Parallel):
     words = ("xargs", "-P", str(WORKERS), "-n", "1", "true")
 
 
+class Copy(FileSystem):
+    """``cp`` and ``sync``: one copy on one disk, without a checksum."""
+
+    async def start(self) -> None:
+        pass
+
+    async def stop(self) -> None:
+        pass
+
+    def version(self) -> str:
+        return _said("cp", "--version").splitlines()[0]
+
+    def send_file(self, path: Path) -> int:
+        copy = Path(f"copy-{next(_numbers)}")
+        subprocess.run(("cp", "--reflink=never", path, copy), check=True)
+        subprocess.run(("sync", copy), check=True)
+        return copy.stat().st_size
+
+    fetch_file = send_file
+
+
 SYSTEMS: dict[str, type[System]] = {
     "raft-scheduler": RaftScheduler,
     "etcd": Etcd,
@@ -480,6 +590,7 @@ SYSTEMS: dict[str, type[System]] = {
     "hyperqueue": HyperQueue,
     "parallel": Parallel,
     "xargs": Xargs,
+    "cp": Copy,
 }
 
 

@@ -1,0 +1,107 @@
+"""The work of ``scripts/bench peers`` that has large values, files, or calls of a known length.
+
+All data is random and new, because a system may skip what it has already. Creating it in the client is not timed.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from scripts._bench.systems import WORKERS, FunctionSystem
+
+MB = 1_000_000
+CORES = min(WORKERS, os.cpu_count() or 1)
+"""How many cores the workers of a system can keep busy."""
+FIRST_MS, LONGEST_MS = 4.0, 256.0
+"""The lengths of calls at which `half_busy_ms` begins, and at which it gives up."""
+
+
+def new_array(size_bytes: int) -> Any:
+    """Return a numpy array that has not existed before. Its random bytes repeat, so that creating it is quick."""
+    import numpy as np  # not all systems have it
+
+    return np.tile(np.frombuffer(os.urandom(MB), np.uint8), size_bytes // MB)
+
+
+def size_of(array: Any) -> int:
+    """Return the length of an array. Ray cannot call a built-in function such as `len`."""
+    return len(array)
+
+
+def inverted(array: Any) -> Any:
+    """Return another array of the same size."""
+    return ~array
+
+
+def spin(length_ms: float) -> None:
+    """Use this much CPU time."""
+    end_s = time.thread_time() + length_ms / 1000
+    while time.thread_time() < end_s:
+        pass
+
+
+def timed_ms(action: Callable[[], object], expected: object = None) -> float:
+    """Return how long an action takes. Raise RuntimeError if it does not return what is expected."""
+    began_s = time.monotonic()
+    if (found := action()) != expected:
+        raise RuntimeError(f"the result is {found!r:.100}, not {expected!r:.100}")
+    return 1000 * (time.monotonic() - began_s)
+
+
+def values_ms(system: FunctionSystem, name: str) -> float:
+    """Return the time for one of the figures with large values."""
+    system.call_each(new_array, [0] * 4 * WORKERS)  # the workers start, and import numpy
+    if name == "argument_ms":
+        large = new_array(100 * MB)
+        return timed_ms(lambda: system.call_each(size_of, [large]), [100 * MB])
+    if name == "result_ms":
+        return timed_ms(lambda: len(system.call_each(new_array, [100 * MB])[0]), 100 * MB)
+    if name == "shared_ms":
+        shared, count = new_array(20 * MB), 200
+        return timed_ms(lambda: system.call_each(size_of, [system.share(shared)] * count), [20 * MB] * count)
+    arrays = [new_array(MB) for _ in range(50)]
+    return timed_ms(lambda: sum(map(len, system.call_each(inverted, arrays))), 50 * MB)
+
+
+def file_ms(move: Callable[[Path], int], scale: float) -> float:
+    """Return how long it takes to move a new file of `scale` GB. `move` returns how many bytes have arrived."""
+    path, block, count = Path("large"), os.urandom(MB), math.ceil(1000 * scale)
+    with path.open("wb", buffering=0) as file:
+        file.writelines([block] * count)
+        os.fsync(file.fileno())
+    return timed_ms(lambda: move(path), count * MB)
+
+
+def busy_share(call_all: Callable[..., list[Any]], ideal_s: float, length_ms: float) -> float:
+    """Return the share of their time that the cores spend in calls of this length.
+
+    Args:
+        call_all: calls a function for each of several arguments.
+        ideal_s: how long all calls would take if the system itself needed no time.
+    """
+    count = max(4 * WORKERS, round(1000 * ideal_s * CORES / length_ms))
+    call_all(spin, [length_ms] * 2 * WORKERS)  # the workers start
+    return count * length_ms / CORES / timed_ms(lambda: len(call_all(spin, [length_ms] * count)), count)
+
+
+def half_busy_ms(share_at: Callable[[float], float]) -> float:
+    """Return the length of calls at which `share_at` is a half.
+
+    This is the "minimum effective task granularity" of Slaughter et al., *Task Bench*. Double or halve the length until
+    the share crosses a half, and interpolate between the last two lengths.
+    """
+    length_ms, share = FIRST_MS, share_at(FIRST_MS)
+    factor = 2.0 if share < 0.5 else 0.5
+    while length_ms < LONGEST_MS:
+        following = share_at(length_ms * factor)
+        if (following < 0.5) != (share < 0.5):
+            return length_ms * math.pow(factor, (0.5 - share) / (following - share))
+        length_ms, share = length_ms * factor, following
+    raise RuntimeError(
+        f"even calls of {LONGEST_MS:g} ms do not keep the cores half busy; try: an idle machine"
+    )
