@@ -144,7 +144,7 @@ class RaftExecutor(concurrent.futures.Executor):
             fn: the function.
             iterables: its arguments.
             timeout: all results must be there this many seconds after the call of `map`; None means no limit.
-            chunksize: how many calls to run in one task. By default, calls of less than 5 ms share tasks, and others
+            chunksize: how many calls to run in one task. By default, calls of less than 20 ms share tasks, and others
                 do not. With options that are meant for each call, such as ``retries``, each call is a task.
             progress: while you iterate, show a line with the number of calls that have ended, if stdout is a terminal
                 or a notebook.

@@ -14,7 +14,10 @@ from typing import Any
 
 from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, current_context
 
-LIMIT_S = 0.05
+SLOW_CALL_S = 0.05
+"""A chunk stops after a call that has taken longer. The next ones may be slow, too, and other slots may be free."""
+LIMIT_S = 0.3
+"""A chunk stops after this long. It is three times the planned length, because a busy machine slows all calls down."""
 RESULTS_BYTES = 1024 * 1024
 
 Loader = Callable[[], tuple[Callable[..., Any], object, object]]
@@ -32,7 +35,7 @@ def run_single(load_function: Loader, arguments: bytes) -> tuple[Any, float]:
 def run_chunk(
     load_function: Loader, rows: Sequence[bytes], is_fixed: bool
 ) -> tuple[list[tuple[bool, bytes]], float]:
-    """Run calls one after the other, until they have taken `LIMIT_S` or their results have `RESULTS_BYTES`.
+    """Run calls one after the other, until `SLOW_CALL_S`, `LIMIT_S` or `RESULTS_BYTES` is exceeded.
 
     Args:
         rows: the pickled arguments of each call.
@@ -51,6 +54,7 @@ def run_chunk(
     ends: list[tuple[bool, bytes]] = []
     pid, began_s, size_bytes = os.getpid(), time.monotonic(), 0
     function, surroundings = None, _surroundings()
+    ended_s = began_s
     for arguments in () if current_context().crashes else rows:
         try:
             if function is None or not is_fixed:
@@ -62,7 +66,12 @@ def run_chunk(
             hint = f"the output of this call and its chunk: raftctl logs {current_context().task_id}\n"
             ends.append((False, describe_exception(error, hint)[0]))
         size_bytes += len(ends[-1][1])
-        is_over = not is_fixed and (time.monotonic() - began_s > LIMIT_S or _surroundings() != surroundings)
+        previous_s, ended_s = ended_s, time.monotonic()
+        is_over = not is_fixed and (
+            ended_s - previous_s > SLOW_CALL_S
+            or ended_s - began_s > LIMIT_S
+            or _surroundings() != surroundings
+        )
         # A child process that the function has forked must not run the other calls, too.
         if is_over or size_bytes > RESULTS_BYTES or os.getpid() != pid:
             break

@@ -1,8 +1,8 @@
 """Which calls of a ``map`` share a task, as a pure core. The calls of one task are a *chunk*.
 
-A task costs the cluster about a millisecond, much more than a short call. The first calls are single tasks, and measure
-the function. If it is quick, the others go out in chunks. A chunk that takes too long returns the calls that it has not
-started, and they are divided again.
+A task costs the cluster up to 10 ms of CPU time if it shares its commits with no others. The first calls are single
+tasks, and measure the function. If it is quick, the others go out in chunks. A chunk that meets a slow call or takes
+too long returns the calls that it has not started, and they are divided again.
 
 Slow calls are often neighbours in the input. So calls are dealt to `WIDTH` chunks in turn, like cards.
 """
@@ -18,7 +18,8 @@ from typing import Generic, TypeVar
 C = TypeVar("C")
 
 WIDTH = 32
-CHUNK_S = 0.01  # how long a chunk should run; so calls of more than half of this stay single
+QUICK_CALL_S = 0.02  # longer calls stay single
+CHUNK_S = 0.1  # how long a chunk should run: ten times the cost of its task
 MAX_SIZE = 128  # the most calls in a chunk; with small arguments and results, it then needs no blobs
 WINDOW = 128  # while calls are quick, further ones wait until fewer tasks than this are open
 
@@ -105,7 +106,8 @@ class ChunkCore(Generic[C]):
         self.waiting.extendleft(reversed(rest))
         if not self._is_fixed:
             self._call_s.append(max(took_s / ran_count, CHUNK_S / MAX_SIZE))
-            self._best_size = max(1, int(CHUNK_S / min(self._call_s)))
+            call_s = min(self._call_s)
+            self._best_size = int(CHUNK_S / call_s) if call_s < QUICK_CALL_S else 1
             if self._best_size > 1:
                 # Let the first calls end. Otherwise, some slots would get two chunks while others soon have none.
                 self._window = 1 if self._is_measuring and self._open else min(WINDOW, self._max_open)

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftctl.client.calls.chunk_core import HOLD_S, MAX_SIZE, WIDTH, ChunkCore
-from raftd.tasks.chunks import LIMIT_S
+from raftd.tasks.chunks import LIMIT_S, SLOW_CALL_S
 from tests.support import EFFORT
 
 QUICK_S = 0.00001
@@ -35,8 +35,8 @@ def play(calls_s: Sequence[float], slots: int, max_open: int = 10_000) -> tuple[
     while True:
         queue += core.take(now_s, is_reached=True)
         while queue and len(running) < min(slots, max_open):
-            rest, ran, took_s = queue.popleft(), [], 0.0
-            while rest and took_s <= LIMIT_S:
+            rest, ran, took_s = queue.popleft(), list[int](), 0.0
+            while rest and took_s <= LIMIT_S and not (ran and calls_s[ran[-1]] > SLOW_CALL_S):
                 ran.append(rest.pop(0))
                 took_s += calls_s[ran[-1]]
             tasks.append(ran)
@@ -54,8 +54,14 @@ def test_quick_calls_share_tasks() -> None:
     assert len(play([QUICK_S] * 20_000, 3)[1]) <= 2 * WIDTH + 20_000 / MAX_SIZE
 
 
+@pytest.mark.parametrize("call_s", [0.001, 0.003, 0.01])
+def test_calls_of_some_milliseconds_need_few_tasks(call_s: float) -> None:
+    _, tasks = play([call_s] * round(10 / call_s), 3)
+    assert len(tasks) < 200, "each costs up to 10 ms, and the calls take 10 s"
+
+
 def test_slow_calls_stay_single() -> None:
-    assert len(play([0.006] * 1000, 3)[1]) == 1000
+    assert len(play([0.021] * 1000, 3)[1]) == 1000
 
 
 @pytest.mark.parametrize("slots", [3, 18])

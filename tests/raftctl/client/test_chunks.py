@@ -122,8 +122,9 @@ def test_large_results_are_not_collected_in_one_task(
 
 
 @pytest.mark.usefixtures("slots")
+@pytest.mark.parametrize("limit", ["LIMIT_S", "SLOW_CALL_S"])
 def test_a_chunk_starts_no_call_after_its_time_and_gives_each_its_own_function(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     def run(is_fixed: bool) -> list[int]:
         rows = dump_arguments((), by_name=False) * 3
@@ -131,8 +132,9 @@ def test_a_chunk_starts_no_call_after_its_time_and_gives_each_its_own_function(
         return [load_value("t1", data) for _, data in ends]
 
     monkeypatch.setattr(chunks, "LIMIT_S", DEADLINE_S)
+    monkeypatch.setattr(chunks, "SLOW_CALL_S", DEADLINE_S)
     assert run(is_fixed=False) == [0, 0, 0]
-    monkeypatch.setattr(chunks, "LIMIT_S", -1)
+    monkeypatch.setattr(chunks, limit, -1)
     assert run(is_fixed=False) == [0]
     assert run(is_fixed=True) == [0, 1, 2]
 
@@ -153,6 +155,7 @@ def test_no_call_inherits_the_surroundings_that_the_call_before_it_has_changed(
             monkeypatch.setattr(sys, "stdout", io.StringIO())
 
     monkeypatch.setattr(chunks, "LIMIT_S", DEADLINE_S)
+    monkeypatch.setattr(chunks, "SLOW_CALL_S", DEADLINE_S)
     rows = [dump_arguments((what,), by_name=False)[0] for what in ("nothing", changed, "nothing")]
     ends, _ = chunks.run_chunk(lambda: (change, (), {}), rows, is_fixed=False)
     assert [has_succeeded for has_succeeded, _ in ends] == [True, True]
