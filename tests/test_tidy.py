@@ -33,7 +33,7 @@ BUDGETS = {
     "raftctl/cli": 1500,
     "raftctl/client": 2375,
     "raftctl/client/blobs": 525,
-    "raftctl/client/calls": 1600,
+    "raftctl/client/calls": 1625,
     "raftctl/client/program": 575,
     "raftctl/client/reads": 625,
     "raftctl/client/routing": 800,
@@ -75,7 +75,7 @@ BUDGETS = {
     "raftd/services": 4500,
     "raftd/slot": 2825,
     "raftd/storage": 2225,
-    "raftd/tasks": 1525,
+    "raftd/tasks": 1550,
     "raftd/tasks/render": 750,
     "raftd/transport": 1325,
 }

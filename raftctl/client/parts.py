@@ -15,11 +15,10 @@ import io
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
-from weakref import WeakValueDictionary
 
 from raftctl.client import pickling
-from raftd.base.digests import digest_of
 from raftd.scheduler.state.file_names import INLINE_BYTES
+from raftd.tasks.pickle_parts import Part, part_of
 
 PART_BYTES = 4 * 1024 * 1024
 """Smaller pieces of a pickle are joined to parts of this size."""
@@ -32,24 +31,6 @@ PAYLOAD_BYTES = 64 * 1024
 
 Step: TypeAlias = bytes | str
 """A part of a pickle, or the digest of the blob that contains it."""
-
-
-class Part:
-    """A part of a pickled call. Equal parts of several calls are one object, to save memory.
-
-    Attributes:
-        data: the bytes.
-        is_counted: whether a call that was sent contains this part.
-    """
-
-    __slots__ = ("__weakref__", "data", "is_counted")
-
-    def __init__(self, data: bytes) -> None:
-        self.data = data
-        self.is_counted = False
-
-
-_known: WeakValueDictionary[str, Part] = WeakValueDictionary()
 
 
 class PickledCall(NamedTuple):
@@ -115,9 +96,9 @@ def pickle_call(
             room_bytes -= len(data)
             steps.append(data)
             continue
-        digest = digest_of(data)
-        parts[digest] = _known.setdefault(digest, Part(data))
-        steps.append(digest)
+        part = part_of(data)
+        parts[part.digest] = part
+        steps.append(part.digest)
     return PickledCall(steps, parts, size_bytes, by_name)
 
 

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from raftctl.client.errors import ResultUnreadable
 from raftd.scheduler.state.file_names import INLINE_BYTES
+from raftd.tasks.pickle_parts import known_part
 
 MAX_NAME = 100  # characters
 
@@ -179,9 +180,12 @@ class _Pieces:
         self.found: list[bytes] = []
 
     def write(self, data: Any) -> int:
-        """Append a piece. Copy it, because it may be the memory of an array."""
-        self.found.append(bytes(data))
-        return len(self.found[-1])
+        """Append a piece. It may be the memory of an array, so copy it, unless an earlier call has an equal copy."""
+        if type(data) is not bytes:
+            view = pickle.PickleBuffer(data).raw()
+            data = bytes(view) if (part := known_part(view)) is None else part.data
+        self.found.append(data)
+        return len(data)
 
 
 def dump_call(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:

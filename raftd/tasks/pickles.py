@@ -22,6 +22,7 @@ from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
 from raftd.tasks import cloudpickle, main_program
+from raftd.tasks.pickle_parts import known_part
 from raftd.tasks.surroundings import own_places
 
 MAIN_NAMES = ("__main__", "__mp_main__")
@@ -159,13 +160,16 @@ def stamp(value: Any) -> str:
         return repr(value)
     if _is_of_main(value) and not any(_state_of(value)):
         return _name_and_code(value)
-    import hashlib  # not at the top, because slots import this module, too
+    from raftd.base.digests import digest_of  # not at the top: the Python of a task may lack blake3
 
-    digest = hashlib.sha256()
-    # `raw` is necessary for the memory of an array in Fortran order.
-    file = SimpleNamespace(write=lambda data: digest.update(pickle.PickleBuffer(data).raw()))
-    _StampPickler(file).dump(value)
-    return digest.hexdigest()[:32]
+    digests: list[str] = []
+
+    def write(data: Any) -> None:
+        view = pickle.PickleBuffer(data).raw()  # necessary for the memory of an array in Fortran order
+        digests.append(digest_of(view) if (part := known_part(view)) is None else part.digest)
+
+    _StampPickler(SimpleNamespace(write=write)).dump(value)
+    return digest_of("".join(digests).encode())[:32]
 
 
 def _is_of_main(value: object) -> bool:

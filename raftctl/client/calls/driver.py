@@ -20,13 +20,12 @@ from typing import Any, TypeVar
 
 from raftctl.base.text import count_of
 from raftctl.client import errors, pickling
-from raftctl.client.blobs.store import BlobStore
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.connection import Runs
 from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
 from raftctl.client.calls.futures import Completer, Future
-from raftctl.client.calls.shared_blobs import SharedBlobs
+from raftctl.client.calls.shared_blobs import CallStore, SharedBlobs
 from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.home_process import HomeProcess
 from raftctl.client.models import Accepted
@@ -60,8 +59,8 @@ class Calls:
         self.home = HomeProcess()
         self._sender = sender
         self._title = title
-        self._store = BlobStore(sender, self.heard)
-        self.shared_blobs = SharedBlobs(lambda data: self._in_turn(partial(self._store.blob_put, data)))
+        self._store = CallStore(sender, self.heard)
+        self.shared_blobs = SharedBlobs(lambda *blob: self._in_turn(partial(self._store.put_hashed, *blob)))
         self._core = CallCore(max_in_flight, self.shared_blobs.are_stored, lambda: random.uniform(0.5, 1.5))
         self._runs = Runs(sender.router, self)
         self.notice = WaitingNotice(sender.router, self.failed)

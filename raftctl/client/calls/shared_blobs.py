@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+
+from raftctl.client.blobs.store import BlobStore
+from raftctl.client.models import BlobRef
 
 CONFIRM_S = 30.0
 """How long a client relies on a blob that it has stored. The cluster keeps unused blobs for at least a minute."""
@@ -13,14 +17,22 @@ REMEMBERED_COUNT = 1000
 """With this many stored blobs, forget those that must be confirmed again."""
 
 
+class CallStore(BlobStore):
+    """The blobs of calls, whose digests this client has computed already."""
+
+    async def put_hashed(self, digest: str, data: bytes) -> None:
+        """Store bytes like `blob_put`, without hashing them again."""
+        await self._transfers.put(BlobRef(digest, len(data)), io.BytesIO(data), self._timeout_s)
+
+
 class SharedBlobs:
     """Stores each blob once, and again if the cluster may have deleted it since.
 
     Args:
-        put: stores bytes as a blob. This is quick if the cluster has them already.
+        put: stores bytes as the blob with a digest. This is quick if the cluster has them already.
     """
 
-    def __init__(self, put: Callable[[bytes], Awaitable[object]]) -> None:
+    def __init__(self, put: Callable[[str, bytes], Awaitable[object]]) -> None:
         self._put = put
         self._stored_at_s: dict[str, float] = {}
         self._storing: dict[str, asyncio.Event] = {}
@@ -41,7 +53,7 @@ class SharedBlobs:
                     continue
                 stored = self._storing[digest] = asyncio.Event()
                 try:
-                    await self._put(data)
+                    await self._put(digest, data)
                     self._note(digest)
                 finally:
                     del self._storing[digest]

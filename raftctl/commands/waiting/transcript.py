@@ -15,7 +15,6 @@ import shutil
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
-from hashlib import sha256
 from typing import IO
 
 from msgspec.structs import replace
@@ -24,6 +23,7 @@ from raftctl import views
 from raftctl.cli.input_files import FREE_BYTES
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.errors import CliError
+from raftd.base.digests import Hash
 
 SHOWN_BYTES = 16 * 1024 * 1024
 """If more than this was shown, a further attempt counts as different. This limits the memory."""
@@ -71,9 +71,9 @@ class ExactStream:
 
     def __init__(self) -> None:
         self._printed_bytes = 0
-        self._printed = sha256()
+        self._printed = Hash()
         self._position = 0
-        self._repeated = sha256()  # what the current attempt has written, up to `_printed_bytes`
+        self._repeated = Hash()  # what the current attempt has written, up to `_printed_bytes`
 
     @property
     def is_behind(self) -> bool:
@@ -83,7 +83,7 @@ class ExactStream:
     def begin_attempt(self) -> None:
         """Expect the output from its beginning."""
         self._position = 0
-        self._repeated = sha256()
+        self._repeated = Hash()
 
     def take(self, data: bytes) -> tuple[bytes, bool]:
         """Take the next bytes of the current attempt. Return what to print, and whether the attempt differs.

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import logging
 import pickle
+import subprocess
+import sys
 from array import array
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any
 
+import numpy as np
 import pytest
+from blake3 import blake3
 
-from raftctl.client.parts import pickle_call
+from raftctl.client.parts import PickledCall, pickle_call
 from raftctl.client.sync_client import Client
 from raftd.errors import BlobNotFound
 from raftd.scheduler.state.commands import ForgetBlobs
 from raftd.scheduler.state.file_names import INLINE_BYTES
 from raftd.scheduler.state.model import MAX_FILES
+from raftd.tasks.pickles import stamp
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
@@ -134,6 +140,51 @@ def test_equal_parts_are_in_memory_once() -> None:
     assert all(one.parts[digest] is other.parts[digest] for digest in shared)
 
 
+def unpickled(call: PickledCall) -> Any:
+    return pickle.loads(
+        b"".join(step if isinstance(step, bytes) else call.parts[step].data for step in call.steps)
+    )
+
+
+@pytest.fixture
+def hashed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The sizes of the large values that are hashed in one piece. Nodes hash them frame by frame."""
+    sizes: list[int] = []
+
+    def counting(data: bytes = b"") -> blake3:
+        if len(data) >= TABLE_BYTES:
+            sizes.append(len(data))
+        return blake3(data)
+
+    monkeypatch.setattr("raftd.base.digests.blake3", counting)
+    return sizes
+
+
+def test_shared_arrays_are_hashed_once_also_if_they_have_the_same_size(hashed: list[int]) -> None:
+    arrays = np.arange(600_000), -np.arange(600_000)
+    calls = [pickle_call(len, arrays, {}) for _ in range(3)]
+    stamp(arrays)
+    assert hashed == [one.nbytes for one in arrays]
+    assert calls[0].steps == calls[2].steps
+
+
+def test_a_part_is_not_hashed_again_when_it_is_stored(client: Client, hashed: list[int]) -> None:
+    assert client.call(len, b"p" * TABLE_BYTES).result(DEADLINE_S) == TABLE_BYTES
+    assert hashed == [TABLE_BYTES]
+
+
+@pytest.mark.parametrize("order", ["C", "F"])
+@pytest.mark.parametrize("position", [(0, 0), (700, 1), (-1, -1)])
+def test_one_changed_byte_of_a_shared_array_is_noticed(order: Any, position: tuple[int, int]) -> None:
+    table = np.zeros((2000, 1000), np.uint8, order)
+    first_stamp, first = stamp(table), pickle_call(len, (table,), {})
+    assert stamp(table) == first_stamp
+    table[position] = 1
+    assert stamp(table) != first_stamp
+    assert np.array_equal(unpickled(pickle_call(len, (table,), {}))[1][0], table)
+    assert not unpickled(first)[1][0].any()
+
+
 @pytest.mark.parametrize(
     "argument",
     [
@@ -147,8 +198,7 @@ def test_the_task_of_a_large_call_is_small(argument: list[object]) -> None:
     call = pickle_call(len, (argument,), {})
     assert len(call.parts) < MAX_FILES // 2 - 20, "with the values of futures, a call has two lists of parts"
     assert len(call.payload()) <= INLINE_BYTES
-    data = b"".join(step if isinstance(step, bytes) else call.parts[step].data for step in call.steps)
-    assert pickle.loads(data) == (len, (argument,), {})
+    assert unpickled(call) == (len, (argument,), {})
 
 
 def test_a_call_whose_blobs_were_deleted_while_it_waited_is_sent_again(
@@ -183,3 +233,8 @@ def test_a_warning_names_the_function_with_large_calls(
         client.call(len, bytes(900_000)).result(DEADLINE_S)
     (message,) = caplog.messages
     assert "a call of pick has 2.0 MB" in message
+
+
+def test_a_task_needs_no_blake3_because_the_environment_of_its_project_may_lack_it() -> None:
+    code = "import sys; sys.modules['blake3'] = None; import raftctl.client.parts, raftd.tasks.pickles"
+    subprocess.run((sys.executable, "-c", code), check=True)
