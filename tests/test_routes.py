@@ -85,8 +85,8 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "seal": f"{STORED} packed",
     },
     Measured: {
-        "exit_status usage": f"{STORED} packed {SEEN}",
-        "silent killed_after_grace": f"{STORED} packed",
+        "exit_status usage silent": f"{STORED} packed {SEEN}",
+        "killed_after_grace": f"{STORED} packed",
     },
     Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},
     Job: {

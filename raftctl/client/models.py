@@ -275,6 +275,7 @@ class Attempt(Record, kw_only=True):
             be started. None if it has not ended, was not a program, or ended in a way that no node knows.
         usage: what it has used. None if it has not ended, has crashed or was killed, or is a function without ``mem``.
         gpus: the names of the GPUs of the node that it has, wholly or in part.
+        silent: whether it is known to have ended without any output.
     """
 
     number: int
@@ -293,6 +294,7 @@ class Attempt(Record, kw_only=True):
     exit_status: int | None = None
     gpus: tuple[str, ...] = ()
     usage: Usage | None = None
+    silent: bool = False
 
 
 class TaskResult(Record):

@@ -83,7 +83,7 @@ _SUBMISSION = Mirror(
     only_message=["request_id", "request_age_ms", "array", "after"],
 )
 # The message Attempt has the fields of both the record Attempt and its ``measured``.
-_MEASURED = Mirror(Measured, pb.Attempt, only_record=["silent", "killed_after_grace"], only_message=None)
+_MEASURED = Mirror(Measured, pb.Attempt, only_record=["killed_after_grace"], only_message=None)
 _ATTEMPT = Mirror(
     Attempt,
     pb.Attempt,

@@ -1434,6 +1434,7 @@ class Attempt(_message.Message):
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
     GPUS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    SILENT_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     node: _builtins.str
     slot: _builtins.int
@@ -1452,6 +1453,8 @@ class Attempt(_message.Message):
     """it waits on the node until the slot is free"""
     exit_status: _builtins.int
     """How its program ended, as a shell shows it: 128 + N after signal N, and 126 or 127 if it could not be started."""
+    silent: _builtins.bool
+    """it has ended without any output, so Logs has nothing for it"""
     @_builtins.property
     def fencing_token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -1485,10 +1488,11 @@ class Attempt(_message.Message):
         exit_status: _builtins.int | None = ...,
         gpus: _abc.Iterable[_builtins.str] | None = ...,
         usage: Global___Usage | None = ...,
+        silent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reserved", b"reserved", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015

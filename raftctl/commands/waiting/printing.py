@@ -6,7 +6,7 @@ What a task wrote to stdout goes to stdout, and what it wrote to stderr to stder
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -24,6 +24,9 @@ from raftctl.commands.waiting.downloads import Downloads
 from raftctl.commands.waiting.transcript import streams_in_files
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, LogsGone, RaftdError
+
+READS_AT_ONCE = 16
+"""The output of this many tasks is fetched at the same time. Each has at most 1 MiB."""
 
 
 class LogWriter:
@@ -82,26 +85,20 @@ async def with_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str]:
 
 
 async def print_output(
-    asked: Invocation,
-    client: AsyncClient,
-    task_id: str,
-    attempt: int = 0,
-    *,
-    heading: str = "",
-    tail: int | None = None,
-    skipped: Collection[OutputStream] = (),
-) -> bool:
-    """Print what a task has written so far. Return whether the node has kept all of its stdout.
+    asked: Invocation, client: AsyncClient, task_id: str, attempt: int = 0, *, tail: int | None = None
+) -> None:
+    """Print what a task has written so far.
 
     Args:
         attempt: the number of an attempt; 0 for the last one.
-        heading: a line to print on stderr before the output, but only if there is any output.
         tail: print only this many of the last lines; None for all.
-        skipped: streams that are not printed.
     """
     # Fetch all output before printing it, so that no other message appears in the middle of the output.
-    logs = client.logs(task_id, attempt=attempt)
-    chunks = last_lines([chunk async for chunk in logs if chunk.stream not in skipped], tail)
+    _print_chunks(asked, last_lines([chunk async for chunk in client.logs(task_id, attempt=attempt)], tail))
+
+
+def _print_chunks(asked: Invocation, chunks: Sequence[LogChunk], heading: str = "") -> bool:
+    """Print an output, below a heading on stderr if it is not empty. Return whether it has all of stdout."""
     if chunks and heading:
         output.say(asked, heading)
     writer = LogWriter()
@@ -111,6 +108,34 @@ async def print_output(
     if superseded := max((chunk.attempt for chunk in chunks if chunk.superseded), default=0):
         output.say(asked, f"note: attempt {superseded} is not the current one: the task was started again")
     return not any(chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT for chunk in chunks)
+
+
+async def _with_output(
+    client: AsyncClient, tasks: Sequence[Task], attempt: int = 0, *, skips_files: bool = False
+) -> AsyncIterator[tuple[Task, list[LogChunk] | RaftdError]]:
+    """Yield each task in turn with its output, or with the reason why that cannot be read.
+
+    No request is open while the caller prints. A reader such as `less` can block it until the request has timed out.
+
+    Args:
+        skips_files: leave out the streams that a task writes to files.
+    """
+
+    async def read(task: Task) -> list[LogChunk] | RaftdError:
+        skipped = streams_in_files(task) if skips_files else set()
+        if not task.attempts or (not attempt and task.attempts[-1].silent) or skipped == set(OutputStream):
+            return []
+        try:
+            logs = client.logs(task.task_id, attempt=attempt)
+            return [chunk async for chunk in logs if chunk.stream not in skipped]
+        except RaftdError as error:
+            return error
+
+    for start in range(0, len(tasks), READS_AT_ONCE):
+        async with task_group() as group:
+            reads = [(task, group.create_task(read(task))) for task in tasks[start : start + READS_AT_ONCE]]
+        for task, reading in reads:
+            yield task, reading.result()
 
 
 async def print_several(
@@ -132,10 +157,11 @@ async def print_several(
             tasks = [await client.task(ident)]
         refuse_hidden(*tasks)
         reasons = Counter[tuple[TaskState, str]]()
-        for task in tasks:
-            if (not failed_only or task.state is TaskState.FAILED) and not _is_repeated(task, reasons):
-                is_empty = False
-                await _print_with_reason(asked, client, task, attempt, tail)
+        wanted = (task for task in tasks if not failed_only or task.state is TaskState.FAILED)
+        shown = [task for task in wanted if not _is_repeated(task, reasons)]
+        async for task, found in _with_output(client, shown, attempt):
+            is_empty = False
+            _print_with_reason(asked, task, found, attempt, tail)
         if left_out := reasons.total() - len(reasons):
             text = f"{count_of(left_out, 'more task')} ended in the same way without running"
             output.say(asked, f"{text}; to see all: raftctl task list --job {ident}")
@@ -154,10 +180,10 @@ def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
     return reasons[task.state, task.reason] > 1
 
 
-async def _print_with_reason(
+def _print_with_reason(
     asked: Invocation,
-    client: AsyncClient,
     task: Task,
+    found: Sequence[LogChunk] | RaftdError,
     attempt: int = 0,
     tail: int | None = None,
     skipped: Collection[OutputStream] = (),
@@ -167,25 +193,21 @@ async def _print_with_reason(
     Returns:
         Whether all of its stdout was printed.
     """
-    is_complete = True
-    if task.attempts and len(skipped) < len(OutputStream):
+    if isinstance(found, RaftdError):
+        stdout = None if attempt or tail is not None else stdout_in_record(task)
+        stdout = b"" if OutputStream.STDOUT in skipped else stdout
+        is_complete = stdout is not None
+        missing = "stderr" if is_complete else "output"
+        # A task can be cancelled after it has got a slot, but before it has started. Then no output is missing.
+        has_started = any(one.started_at_ms is not None for one in task.attempts)
+        if has_started or not (task.state is TaskState.CANCELLED and isinstance(found, LogsGone)):
+            output.say(asked, f"the {missing} of {task.task_id} cannot be read: {found.message}")
+        output.write_output(stdout or b"")
+    else:
         # If stdout goes to a file, the terminal would show nothing but headings.
         is_alone = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
         heading = "" if is_alone else f"==> {task.task_id} {printable(task.title)} <=="
-        try:
-            is_complete = await print_output(
-                asked, client, task.task_id, attempt, heading=heading, tail=tail, skipped=skipped
-            )
-        except RaftdError as error:
-            stdout = None if attempt or tail is not None else stdout_in_record(task)
-            stdout = b"" if OutputStream.STDOUT in skipped else stdout
-            is_complete = stdout is not None
-            missing = "stderr" if is_complete else "output"
-            # A task can be cancelled after it has got a slot, but before it has started. Then no output is missing.
-            has_started = any(one.started_at_ms is not None for one in task.attempts)
-            if has_started or not (task.state is TaskState.CANCELLED and isinstance(error, LogsGone)):
-                output.say(asked, f"the {missing} of {task.task_id} cannot be read: {error.message}")
-            output.write_output(stdout or b"")
+        is_complete = _print_chunks(asked, last_lines(found, tail), heading)
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
         output.say(asked, views.tasks.ending(task))
     return is_complete
@@ -207,14 +229,17 @@ async def print_when_ended(
 
     async def print_all() -> None:
         reasons = Counter[tuple[TaskState, str]]()  # the summary at the end has the numbers
-        while (task := await ended.get()) is not None:
-            if _is_repeated(task, reasons):
-                continue
-            if downloads is not None:
-                await downloads.fetch(task)
-            is_complete = await _print_with_reason(asked, client, task, skipped=streams_in_files(task))
-            if not is_complete and task.state is TaskState.SUCCEEDED:
-                incomplete.append(task.task_id)
+        is_over = False
+        while not is_over:
+            waiting = [await ended.get(), *(ended.get_nowait() for _ in range(ended.qsize()))]
+            is_over = waiting[-1] is None
+            shown = [task for task in waiting if task is not None and not _is_repeated(task, reasons)]
+            async for task, found in _with_output(client, shown, skips_files=True):
+                if downloads is not None:
+                    await downloads.fetch(task)
+                is_complete = _print_with_reason(asked, task, found, skipped=streams_in_files(task))
+                if not is_complete and task.state is TaskState.SUCCEEDED:
+                    incomplete.append(task.task_id)
 
     async with task_group() as group:
         group.create_task(print_all())

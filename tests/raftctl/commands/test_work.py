@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import pickle
 import re
 import struct
 import threading
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from raftctl.cli.root import SHORT_FORMS
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
 from raftctl.client.errors import NoLeader, TaskNotFound
-from raftctl.client.models import Accepted, Submission
+from raftctl.client.models import Accepted, LogChunk, Submission
 from raftctl.commands.render import picture
 from raftctl.commands.render.command import ending
 from raftd.errors import ExitCode
@@ -534,6 +535,27 @@ def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster
         "j1 ended: 2 succeeded, 1 failed\n"
         "1 x exit status 1 (8)\nto run the failed tasks again: raftctl retry j1 --failed\n"
     )
+
+
+def test_output_is_fetched_together_printed_in_order_and_not_requested_if_there_is_none(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shell("submit", "noop", "--array", "1-4")
+    for task_id, stdout in {"t1": b"1\n", "t2": b"", "t3": b"3\n", "t4": b"4\n"}.items():
+        cluster.write(task_id, stdout)
+        cluster.end(task_id)
+    logs, has_last = AsyncClient.logs, asyncio.Event()
+
+    async def last_first(client: AsyncClient, task_id: str, attempt: int) -> AsyncIterator[LogChunk]:
+        if task_id != "t4":
+            await asyncio.wait_for(has_last.wait(), 10)
+        async for chunk in logs(client, task_id, attempt=attempt):
+            yield chunk
+        has_last.set()
+
+    monkeypatch.setattr(AsyncClient, "logs", last_first)
+    assert shell("logs", "j1").out == "1\n3\n4\n"
+    assert {request.task_id for request in cluster.requests("Logs")} == {"t1", "t3", "t4"}
 
 
 def test_following_a_task_says_only_once_why_it_waits(shell: Shell, cluster: ThreadedCluster) -> None:
