@@ -95,7 +95,7 @@ class FunctionSystem(CallSystem):
         """Return the result for each value, with the system's ``map`` and its default settings."""
 
     def share(self, value: object) -> object:
-        """Return what to pass to many calls that need the same large value, as the system's manual advises."""
+        """Return what to pass to calls that need a large value, as the system's manual advises."""
         return value
 
     def submit(self, numbers: range) -> list[int]:
@@ -409,7 +409,7 @@ class Dask(FunctionSystem):
         return list(self._client.gather(self._client.map(function, values, pure=False)))
 
     def share(self, value: object) -> object:
-        return self._client.scatter(value, broadcast=True)
+        return self._client.scatter(value)
 
 
 class Celery(CallSystem):

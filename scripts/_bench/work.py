@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from scripts._bench.systems import WORKERS, FunctionSystem
+from scripts._bench.systems import START_TIMEOUT_S, WORKERS, FunctionSystem
 
 MB = 1_000_000
 CORES = min(WORKERS, os.cpu_count() or 1)
@@ -45,6 +45,22 @@ def spin(length_ms: float) -> None:
         pass
 
 
+def worker_pid(pause_s: float) -> int:
+    """Import numpy, keep this worker busy so that the others get calls, too, and return its process id."""
+    new_array(0)
+    time.sleep(pause_s)
+    return os.getpid()
+
+
+def warm_up(call_all: Callable[..., list[Any]]) -> None:
+    """Wait until each worker has run a call. Some systems start a worker only when calls wait."""
+    pids, deadline_s = set[int](), time.monotonic() + START_TIMEOUT_S
+    while len(pids) < WORKERS:
+        if time.monotonic() > deadline_s:
+            raise TimeoutError(f"only {len(pids)} of {WORKERS} workers run calls")
+        pids.update(call_all(worker_pid, [0.05] * 2 * WORKERS))
+
+
 def timed_ms(action: Callable[[], object], expected: object = None) -> float:
     """Return how long an action takes. Raise RuntimeError if it does not return what is expected."""
     began_s = time.monotonic()
@@ -55,10 +71,10 @@ def timed_ms(action: Callable[[], object], expected: object = None) -> float:
 
 def values_ms(system: FunctionSystem, name: str) -> float:
     """Return the time for one of the figures with large values."""
-    system.call_each(new_array, [0] * 4 * WORKERS)  # the workers start, and import numpy
+    warm_up(system.call_each)
     if name == "argument_ms":
         large = new_array(100 * MB)
-        return timed_ms(lambda: system.call_each(size_of, [large]), [100 * MB])
+        return timed_ms(lambda: system.call_each(size_of, [system.share(large)]), [100 * MB])
     if name == "result_ms":
         return timed_ms(lambda: len(system.call_each(new_array, [100 * MB])[0]), 100 * MB)
     if name == "shared_ms":
@@ -85,7 +101,7 @@ def busy_share(call_all: Callable[..., list[Any]], ideal_s: float, length_ms: fl
         ideal_s: how long all calls would take if the system itself needed no time.
     """
     count = max(4 * WORKERS, round(1000 * ideal_s * CORES / length_ms))
-    call_all(spin, [length_ms] * 2 * WORKERS)  # the workers start
+    warm_up(call_all)
     return count * length_ms / CORES / timed_ms(lambda: len(call_all(spin, [length_ms] * count)), count)
 
 
