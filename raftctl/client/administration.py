@@ -113,7 +113,7 @@ class Administration:
         request = admin.RemoveMemberRequest(name=name, force=force)
         return (await self._sender.call_once(lambda s: s.admin.RemoveMember, request, timeout_s)).index
 
-    async def check_departure(self, name: str, successor: str = "") -> tuple[bool, int]:
+    async def check_departure(self, name: str, successor: str = "") -> tuple[bool, int, int | None]:
         """Let the other voters verify or fetch the blobs of a member that will leave, or that has left.
 
         This returns after a second at most. Repeat it until the check is done. Delete the data directory of a removed
@@ -124,14 +124,16 @@ class Administration:
             successor: the node that replaces it, if any.
 
         Returns:
-            Whether the check is done, and how many blobs of the member lack verified copies elsewhere.
+            Whether the check is done; how many blobs of the member lack verified copies elsewhere; and at most how many
+            attempts have output that it could not hand over to the other voters (None if there was no hand-over).
 
         Raises:
             InvalidChange: it is still a member, and some of its blobs would have too few copies without it.
         """
         request = admin.CheckDepartureRequest(name=name, successor=successor)
         answer = await self._sender.call(lambda s: s.admin.CheckDeparture, request, None)
-        return answer.is_done, answer.lacking_count
+        output_count = answer.lacking_output_count if answer.HasField("lacking_output_count") else None
+        return answer.is_done, answer.lacking_count, output_count
 
     async def transfer_leadership(self, target: str = "", *, timeout_s: float | None = None) -> n.Leadership:
         """Make another voter the leader; return when it leads.

@@ -178,7 +178,7 @@ async def _prepare_replacement(client: AsyncClient, wait: Wait, old: str, new: s
     """Return what the leader does before it replaces a member by a learner. Raise its refusal, or override it."""
     try:
         if not force:
-            return (await _check_blobs(client, wait, old, new))[0]
+            return (await _check_departure(client, wait, old, new))[0]
         await client.admin.promote_member(new, force=True, timeout_s=wait.left_s)
     except errors.InvalidChange as error:
         if (known := (await client.admin.members()).member(new)) is None or not known.voter:
@@ -274,7 +274,7 @@ async def remove_member(
         if members.leads and not force:  # without a leader, the request fails and says why
             infos, _ = await client.admin.ask_all_nodes(timeout_s=SLOW_ANSWER_S)
             check_quorum_without(name, members, infos, wake)
-            await count_lacking_blobs(client, wait, name)
+            await count_lacking(client, wait, name)
         wait.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # the request of an interrupted command has removed it just now
             await client.admin.remove_member(name, force=force, timeout_s=wait.left_s)
@@ -283,30 +283,38 @@ async def remove_member(
     return await _until_removed(client, wait, name, force=force)
 
 
-async def count_lacking_blobs(client: AsyncClient, wait: Wait, name: str, successor: str = "") -> int:
-    """Wait until the other voters have verified or fetched the blobs of a node. Return how many still lack copies.
+class Lacking(Record):
+    """How many blobs and outputs of a member have too few copies elsewhere. None: it has not handed over its output."""
+
+    blob_count: int = 0
+    output_count: int | None = None
+
+
+async def count_lacking(client: AsyncClient, wait: Wait, name: str, successor: str = "") -> Lacking:
+    """Wait until the other voters have the blobs and the output of a node. Return what still lacks copies.
 
     Raises:
         InvalidChange: it is still a member, and must not be removed.
     """
-    count = 0
+    lacking = Lacking()
 
     async def lacks() -> str:
-        nonlocal count
-        missing, count = await _check_blobs(client, wait, name, successor)
+        nonlocal lacking
+        missing, lacking = await _check_departure(client, wait, name, successor)
         return missing
 
     await wait.until(lacks)
-    return count
+    return lacking
 
 
-async def _check_blobs(client: AsyncClient, wait: Wait, name: str, successor: str) -> tuple[str, int]:
-    """Return what the check still does (empty if it is done), and how many blobs lack copies."""
-    is_done, count = await client.admin.check_departure(name, successor)
+async def _check_departure(client: AsyncClient, wait: Wait, name: str, successor: str) -> tuple[str, Lacking]:
+    """Return what the check still does (empty if it is done), and what lacks copies."""
+    is_done, count, output_count = await client.admin.check_departure(name, successor)
+    lacking = Lacking(count, output_count)
     if is_done:
-        return "", count
+        return "", lacking
     wait.restart()  # the leader ends the check if the transfers make no progress
-    return f"verifying and copying the blobs of {name}" + f": {count} left" * bool(count), count
+    return f"verifying and copying the data of {name}" + f": {count} blobs left" * bool(count), lacking
 
 
 def check_quorum_without(

@@ -9,11 +9,15 @@ its node answers, and has verified or received it during this check. Each blob o
 
 During the check, the member is marked as *departing* in the log. New blobs then also go to a majority of the next
 voters (``raftd.blobs.round``). Otherwise the check would never end on a busy cluster.
+
+After the blobs, a member that answers hands over its output (``raftd.output.hand_over``). A failure of that does not
+stop the removal. The result is in the log, because another node may lead when the command asks for it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,12 +27,18 @@ from raftd.errors import InvalidChange, NotLeader, RaftdError
 from raftd.leader.blob_upkeep import CHECK_S, Repair
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
 from raftd.node.member import Member
+from raftd.node.member_views import members_of
 from raftd.scheduler.reads.copies import majority_of, staying_voters
-from raftd.scheduler.state.commands import SetDeparting
+from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
 from raftd.scheduler.state.model import BlobRecord
+
+log = logging.getLogger(__name__)
 
 ABANDONED_S = 10.0
 """A check ends if no caller has waited for it for this long. Until then, a repeated request continues it."""
+
+LONG_HAND_OVER_S = 1.0
+"""If the hand-over of output takes longer, the blobs are checked again: a voter may have failed meanwhile."""
 
 NAMED_COUNT = 3
 """How many blobs a refusal names."""
@@ -102,6 +112,7 @@ class _Check:
         self._task: asyncio.Task[None] | None = None
         self._waiter_count = 0
         self._waited_at_s = 0.0
+        self._voters: list[str] = []
         self._lacking: list[BlobRecord] = []
         self._repair = Repair(member, (), 0, {})
 
@@ -131,6 +142,36 @@ class _Check:
             self._task.cancel()
 
     async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        await self._copy_blobs()
+        for _ in range(2):  # the second round sends what has ended during the first
+            began_s, is_repeated = loop.time(), self._name in self._member.state.lacking_output
+            await self._hand_over_output()
+            if loop.time() - began_s > LONG_HAND_OVER_S:
+                await self._copy_blobs()
+            elif is_repeated:
+                return
+
+    async def _hand_over_output(self) -> None:
+        member, name, silent = self._member, self._name, self._repair.silent
+        leaving = next(
+            (one for one in members_of(member.state) if one.name == name and not one.leaving), None
+        )
+        if leaving is None or name in silent:
+            return
+        before = member.state.lacking_output.get(name)
+        voters = [one for one in self._voters if one not in silent]
+        try:
+            count = await member.calls.hand_over_output(
+                leaving.remote, voters, majority_of(self._voters), is_repeated=before is not None
+            )
+        except RaftdError as error:
+            log.warning("%s has not handed over its output: %s", name, error.message)
+            return
+        if count != before:
+            await member.node.propose([CountLackingOutput(name, count, before or 0)], timeout=ASK_TIMEOUT_S)
+
+    async def _copy_blobs(self) -> None:
         tried: set[str] = set()
         failed: set[str] = set()
         was_silent: set[str] = set()
@@ -168,14 +209,14 @@ class _Check:
             ]
             voters += [other for other in staying_voters(member.state) if other != name]
             has_blobs = await anext(select(member.state, self._is_meant), None) is not None
-            silent = await member.blobs.silent_members() if has_blobs else {}
+            silent = await member.blobs.silent_members() if has_blobs or is_member else {}
             wanted = 1 if name in silent else majority_of(voters)
             repair = Repair(member, [one for one in voters if one not in silent], wanted, self._unverified)
             repair.silent = silent
             parts = select(member.state, self._is_meant)
             lacking = [one async for part in parts for one in part if repair.is_lacking(one)]
             if member.state.members == members:
-                self._repair, self._lacking = repair, lacking
+                self._repair, self._lacking, self._voters = repair, lacking, voters
                 return
 
     def _is_meant(self, record: BlobRecord) -> bool:

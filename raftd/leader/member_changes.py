@@ -247,7 +247,7 @@ class MemberChanges:
             wait_s = left_s - min(ANSWER_S, left_s / 2)
         if not (await self.check_departure(name, successor, wait_s)).is_done:
             raise DeadlinePassed(
-                f"the blobs of {name} are still being verified and copied",
+                f"the blobs or the output of {name} are still being verified and copied",
                 try_="repeat the command with a longer --timeout; the finished copies are kept",
             )
 

@@ -71,6 +71,11 @@ class MemberCalls(Protocol):
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
         """Return if the node at this address belongs to this cluster, and has this name and store."""
 
+    async def hand_over_output(
+        self, remote: RemoteNode, voters: Sequence[str], wanted_count: int, *, is_repeated: bool
+    ) -> int:
+        """Let a member send its output to some of these voters. Return how many outputs are on too few of them."""
+
 
 class LeaderDuties(Protocol):
     """The work of a node while it leads (``raftd.leader.leadership.Leadership``)."""

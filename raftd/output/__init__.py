@@ -2,5 +2,5 @@
 
 Results and files of tasks do not belong here: they are blobs. ``raftd.services.output_calls`` answers the clients.
 
-Read ``streams`` first, then ``batches`` and ``copier``.
+Read ``streams`` first, then ``batches``, ``copier`` and ``hand_over``.
 """

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections import OrderedDict
-from collections.abc import Iterator
+from bisect import insort
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,7 +21,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from raftd.errors import InvalidRequest, LogsGone
-from raftd.output.streams import KEPT_BYTES, KEPT_COUNT, AttemptLogs, Key, OutputStore, Segment
+from raftd.output.streams import KEPT_BYTES, KEPT_COUNT, AttemptLogs, Kept, Key, OutputStore, Place, Segment
 
 PIECE_BYTES = 256 * 1024
 BATCH_BYTES = 1024 * 1024
@@ -83,6 +84,44 @@ class Batch:
         return _encode(found) if found else b""
 
 
+class Output(NamedTuple):
+    """Where the output of an ended attempt is on this node's disk. ``ended_ns`` is 0 for a copy."""
+
+    key: Key
+    kept: Kept
+    place: Place
+    ended_ns: int = 0
+
+
+def own_outputs(logs: OutputStore, after_ns: int = 0) -> Iterator[Output]:
+    """Yield the output of this node's attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
+    for key, ended in logs.ended_after(after_ns):
+        yield Output(key, ended.kept, partial(logs.place, key), ended.ended_ns)
+
+
+def in_batches(outputs: Iterable[Output], copied_ns: int = 0) -> Iterator[Batch]:
+    """Cut output into pieces, and yield them in batches."""
+    batch = Batch(copied_ns)
+    for output in outputs:
+        places = [
+            (stream, segment, offset)
+            for stream, segments in output.kept.items()
+            for segment in segments
+            for offset in range(0, max(segment.size, 1), PIECE_BYTES)
+        ]
+        for stream, segment, offset in places:
+            size = min(PIECE_BYTES, segment.size - offset)
+            if batch.size_bytes + size > BATCH_BYTES or len(batch.pieces) >= BATCH_PIECES:
+                yield batch
+                batch = Batch(batch.ended_ns)
+            piece = Piece(*output.key, stream, segment.start + offset, size, len(places))
+            path, first = output.place(stream, segment.start)
+            batch.pieces.append((piece, path, first + offset))
+            batch.size_bytes += size
+        batch.ended_ns = output.ended_ns
+    yield batch
+
+
 class Outbox:
     """Records which output of this node was copied to which other node, also across restarts.
 
@@ -114,25 +153,7 @@ class Outbox:
 
     def batches(self, copied_ns: int) -> Iterator[Batch]:
         """Yield the output of all attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
-        batch = Batch(copied_ns)
-        for (task_id, attempt), ended in self._logs.ended_after(copied_ns):
-            places = [
-                (stream, segment, offset)
-                for stream, segments in ended.kept.items()
-                for segment in segments
-                for offset in range(0, max(segment.size, 1), PIECE_BYTES)
-            ]
-            for stream, segment, offset in places:
-                size = min(PIECE_BYTES, segment.size - offset)
-                if batch.size_bytes + size > BATCH_BYTES or len(batch.pieces) >= BATCH_PIECES:
-                    yield batch
-                    batch = Batch(batch.ended_ns)
-                piece = Piece(task_id, attempt, stream, segment.start + offset, size, len(places))
-                path = self._logs.path((task_id, attempt), stream, segment.start)
-                batch.pieces.append((piece, path, offset))
-                batch.size_bytes += size
-            batch.ended_ns = ended.ended_ns
-        yield batch
+        return in_batches(own_outputs(self._logs, copied_ns), copied_ns)
 
     def confirm(self, store_id: int, batch: Batch) -> None:
         """Record that the node with this store id has received a batch."""
@@ -186,7 +207,8 @@ class CopyStore:
     """Stores copies of output from other nodes. Output that arrives twice is stored only once.
 
     Args:
-        directory: the directory of the files. Their names are numbers; later batches have higher numbers.
+        directory: the directory of the files. Their names are numbers; later batches have higher numbers. Batches
+            that were handed over have negative numbers, and count as the oldest.
         kept_count, kept_bytes: how many copies, and how many bytes, are kept. The oldest batch is removed first.
     """
 
@@ -197,12 +219,14 @@ class CopyStore:
         self._copies: dict[Key, Copy] = {}
         self._batches: OrderedDict[int, tuple[int, set[Key]]] = OrderedDict()  # their sizes and attempts
         self._total_bytes = 0
-        self._latest = 0  # the number of the latest batch
+        self._latest = 0  # the number of the latest batch, without its sign
 
     def load(self) -> None:
         """Find the copies from earlier runs of this node. Delete batches that a crash has interrupted."""
         self._directory.mkdir(0o700, parents=True, exist_ok=True)
-        for number in sorted(int(name) for name in os.listdir(self._directory) if name.isdecimal()):
+        for number in sorted(
+            int(name) for name in os.listdir(self._directory) if name.removeprefix("-").isdecimal()
+        ):
             with self._path(number).open("rb") as file:
                 line = file.readline()
                 size_bytes = os.fstat(file.fileno()).st_size
@@ -210,32 +234,55 @@ class CopyStore:
                 self._add(number, _parse(line, size_bytes), len(line), size_bytes)
             except InvalidRequest:
                 self._path(number).unlink()
-            self._latest = number
+            self._latest = max(self._latest, abs(number))
 
-    async def store(self, batch: bytes) -> None:
+    async def store(self, batch: bytes, *, is_handed_over: bool = False) -> None:
         """Store a batch. If this node already has all its pieces, do nothing.
+
+        Args:
+            is_handed_over: store only what fits, and remove it first. It may be older than all other copies.
 
         Raises:
             InvalidRequest: this is not a batch.
             OSError: the disk is full or fails.
         """
+        if is_handed_over:
+            batch = part_of(batch, self._fitting(batch))
         line = batch[: batch.find(b"\n") + 1]
         pieces = _parse(line, len(batch))
         if all(self._has(piece) for piece in pieces):
             return
         # If the caller gives up, its call is cancelled. The thread still writes the file, so `_add` must record it:
         # otherwise nothing would ever delete it.
-        await asyncio.shield(self._write_and_add(batch, pieces, len(line)))
+        await asyncio.shield(self._write_and_add(batch, pieces, len(line), is_oldest=is_handed_over))
 
-    async def _write_and_add(self, batch: bytes, pieces: list[Piece], offset: int) -> None:
+    def _fitting(self, batch: bytes) -> set[Key]:
+        """Return the attempts of a batch for which there is room without removing anything."""
+        line = batch[: batch.find(b"\n") + 1]
+        sizes: Counter[Key] = Counter()
+        for piece in _parse(line, len(batch)):
+            sizes[piece.task_id, piece.attempt] += piece.size
+        free_count = self._kept_count - len(self._copies)
+        free_bytes = self._kept_bytes - self._total_bytes - len(line)
+        fitting = set()
+        for key, size in sizes.items():
+            if size <= free_bytes and (free_count or key in self._copies):
+                fitting.add(key)
+                free_count -= key not in self._copies
+                free_bytes -= size
+        return fitting
+
+    async def _write_and_add(
+        self, batch: bytes, pieces: list[Piece], offset: int, *, is_oldest: bool
+    ) -> None:
         self._latest += 1
-        number = self._latest
+        number = -self._latest if is_oldest else self._latest
         try:
             await asyncio.to_thread(self._write, number, batch)
         except OSError:
             self._path(number).unlink(missing_ok=True)
             raise
-        self._add(number, pieces, offset, len(batch))
+        self._add(number, pieces, offset, len(batch), is_oldest=is_oldest)
 
     def _has(self, piece: Piece) -> bool:
         copy = self._copies.get((piece.task_id, piece.attempt))
@@ -252,6 +299,12 @@ class CopyStore:
             raise LogsGone(f"this node has no copy of the output of t{task_id}, attempt {attempt}")
         return AttemptLogs((task_id, attempt), copy.kept, partial(self._place, copy), None)
 
+    def outputs(self) -> Iterator[Output]:
+        """Yield all complete copies."""
+        for key, copy in self._copies.items():
+            if copy.is_complete:
+                yield Output(key, copy.kept, partial(self._place, copy))
+
     def _place(self, copy: Copy, stream: str, start: int) -> tuple[Path, int]:
         number, offset = copy.places[stream, start]
         return self._path(number), offset
@@ -263,7 +316,9 @@ class CopyStore:
         with open(self._path(number), "xb", opener=partial(os.open, mode=0o600)) as file:
             file.write(batch)
 
-    def _add(self, number: int, pieces: list[Piece], offset: int, size_bytes: int) -> None:
+    def _add(
+        self, number: int, pieces: list[Piece], offset: int, size_bytes: int, *, is_oldest: bool = False
+    ) -> None:
         """Add the pieces of a batch. The first one begins at ``offset`` in the file."""
         keys = set()
         for piece in pieces:
@@ -275,11 +330,14 @@ class CopyStore:
                 keys.add(key)
                 place = (piece.stream, piece.start)
                 if place not in copy.places:
-                    copy.kept.setdefault(piece.stream, []).append(Segment(piece.start, piece.size))
+                    # Two nodes may send the same output at once, so the pieces can arrive in any order.
+                    segments = copy.kept.setdefault(piece.stream, [])
+                    insort(segments, Segment(piece.start, piece.size), key=lambda one: one.start)
                 copy.places[place] = (number, offset)
                 copy.is_complete = len(copy.places) == piece.piece_count
             offset += piece.size
         self._batches[number] = (size_bytes, keys)
+        self._batches.move_to_end(number, last=not is_oldest)
         self._total_bytes += size_bytes
         while self._batches and (
             len(self._copies) > self._kept_count or self._total_bytes > self._kept_bytes

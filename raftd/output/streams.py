@@ -655,7 +655,11 @@ class OutputStore:
             kept = self._ended[key].kept
         else:
             raise LogsGone(f"this node has no output of t{task_id}, attempt {attempt}")
-        return AttemptLogs(key, kept, lambda stream, start: (self.path(key, stream, start), 0), running)
+        return AttemptLogs(key, kept, partial(self.place, key), running)
+
+    def place(self, key: Key, stream: str, start: int) -> tuple[Path, int]:
+        """Return the file of a segment, and its position in this file."""
+        return self.path(key, stream, start), 0
 
     def is_silent(self, task_id: int, attempt: int) -> bool:
         """Return whether an attempt has run on this node, and has ended without any output."""

@@ -712,20 +712,26 @@ class CheckDepartureResponse(_message.Message):
 
     IS_DONE_FIELD_NUMBER: _builtins.int
     LACKING_COUNT_FIELD_NUMBER: _builtins.int
+    LACKING_OUTPUT_COUNT_FIELD_NUMBER: _builtins.int
     is_done: _builtins.bool
     lacking_count: _builtins.int
     """its blobs that lack verified copies elsewhere"""
+    lacking_output_count: _builtins.int
+    """At most this many attempts have output that it could not hand over. Not set if there was no hand-over."""
     def __init__(
         self,
         *,
         is_done: _builtins.bool = ...,
         lacking_count: _builtins.int = ...,
+        lacking_output_count: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lacking_output_count", b"_lacking_output_count", "lacking_output_count", b"lacking_output_count"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_done", b"is_done", "lacking_count", b"lacking_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lacking_output_count", b"_lacking_output_count", "is_done", b"is_done", "lacking_count", b"lacking_count", "lacking_output_count", b"lacking_output_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__lacking_output_count: _TypeAlias = _typing.Literal["lacking_output_count"]  # noqa: Y015
+    _WhichOneofArgType__lacking_output_count: _TypeAlias = _typing.Literal["_lacking_output_count", b"_lacking_output_count"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lacking_output_count) -> _WhichOneofReturnType__lacking_output_count | None: ...
 
 Global___CheckDepartureResponse: _TypeAlias = CheckDepartureResponse  # noqa: Y015
 

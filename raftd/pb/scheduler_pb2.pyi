@@ -3281,16 +3281,20 @@ class StoreLogsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BATCH_FIELD_NUMBER: _builtins.int
+    IS_HANDED_OVER_FIELD_NUMBER: _builtins.int
     batch: _builtins.bytes
     """the output of ended attempts; raftd/output/batches.py explains the format"""
+    is_handed_over: _builtins.bool
+    """the caller is about to be removed, and also sends the output of other nodes"""
     def __init__(
         self,
         *,
         batch: _builtins.bytes = ...,
+        is_handed_over: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "is_handed_over", b"is_handed_over"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3300,16 +3304,93 @@ Global___StoreLogsRequest: _TypeAlias = StoreLogsRequest  # noqa: Y015
 class StoreLogsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class Attempt(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        TASK_ID_FIELD_NUMBER: _builtins.int
+        NUMBER_FIELD_NUMBER: _builtins.int
+        task_id: _builtins.int
+        number: _builtins.int
+        def __init__(
+            self,
+            *,
+            task_id: _builtins.int = ...,
+            number: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "task_id", b"task_id"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def incomplete(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreLogsResponse.Attempt]:
+        """with is_handed_over: this node still lacks output of these attempts of the batch"""
+
     def __init__(
         self,
+        *,
+        incomplete: _abc.Iterable[Global___StoreLogsResponse.Attempt] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incomplete", b"incomplete"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StoreLogsResponse: _TypeAlias = StoreLogsResponse  # noqa: Y015
+
+@_typing.final
+class HandOverLogsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOTERS_FIELD_NUMBER: _builtins.int
+    WANTED_COUNT_FIELD_NUMBER: _builtins.int
+    IS_REPEATED_FIELD_NUMBER: _builtins.int
+    wanted_count: _builtins.int
+    """how many of them should have each output"""
+    is_repeated: _builtins.bool
+    """do not send again what a voter has got in an earlier call"""
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the next voters that answer, in the order in which to try them"""
+
+    def __init__(
+        self,
+        *,
+        voters: _abc.Iterable[_builtins.str] | None = ...,
+        wanted_count: _builtins.int = ...,
+        is_repeated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_repeated", b"is_repeated", "voters", b"voters", "wanted_count", b"wanted_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandOverLogsRequest: _TypeAlias = HandOverLogsRequest  # noqa: Y015
+
+@_typing.final
+class HandOverLogsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LACKING_COUNT_FIELD_NUMBER: _builtins.int
+    lacking_count: _builtins.int
+    """the attempts whose output is on too few of the voters"""
+    def __init__(
+        self,
+        *,
+        lacking_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacking_count", b"lacking_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandOverLogsResponse: _TypeAlias = HandOverLogsResponse  # noqa: Y015
 
 @_typing.final
 class DeclareWaitingRequest(_message.Message):

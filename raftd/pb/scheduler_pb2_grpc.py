@@ -144,6 +144,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsResponse.FromString,
                 _registered_method=True)
+        self.HandOverLogs = channel.unary_stream(
+                '/raftd.v1.Scheduler/HandOverLogs',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsResponse.FromString,
+                _registered_method=True)
         self.DeclareWaiting = channel.unary_stream(
                 '/raftd.v1.Scheduler/DeclareWaiting',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingRequest.SerializeToString,
@@ -311,6 +316,14 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def HandOverLogs(self, request, context):
+        """Lets this member, which is about to be removed, send all output that it has to other members. Only members make
+        this call. The last answer has the result; the others only show progress.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DeclareWaiting(self, request, context):
         """Says that the calling attempt waits for other tasks. Until the call ends, the node can run another attempt in its
         place. The attempt makes this call to its own node, with its token. The node answers once, when it has accepted the
@@ -439,6 +452,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.StoreLogs,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsResponse.SerializeToString,
+            ),
+            'HandOverLogs': grpc.unary_stream_rpc_method_handler(
+                    servicer.HandOverLogs,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsResponse.SerializeToString,
             ),
             'DeclareWaiting': grpc.unary_stream_rpc_method_handler(
                     servicer.DeclareWaiting,
@@ -1045,6 +1063,33 @@ class Scheduler(object):
             '/raftd.v1.Scheduler/StoreLogs',
             raftd_dot_pb_dot_scheduler__pb2.StoreLogsRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.StoreLogsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HandOverLogs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/raftd.v1.Scheduler/HandOverLogs',
+            raftd_dot_pb_dot_scheduler__pb2.HandOverLogsRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.HandOverLogsResponse.FromString,
             options,
             channel_credentials,
             insecure,

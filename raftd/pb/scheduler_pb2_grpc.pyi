@@ -65,6 +65,10 @@ class SchedulerStub:
     """Sends a signal to the program of a task that runs. Fails with `not_running` if it does not run."""
     StoreLogs: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StoreLogsRequest, _scheduler_pb2.StoreLogsResponse]
     """Stores copies of output on this node. Only nodes make this call."""
+    HandOverLogs: _aio.UnaryStreamMultiCallable[_scheduler_pb2.HandOverLogsRequest, _scheduler_pb2.HandOverLogsResponse]
+    """Lets this member, which is about to be removed, send all output that it has to other members. Only members make
+    this call. The last answer has the result; the others only show progress.
+    """
     DeclareWaiting: _aio.UnaryStreamMultiCallable[_scheduler_pb2.DeclareWaitingRequest, _scheduler_pb2.DeclareWaitingResponse]
     """Says that the calling attempt waits for other tasks. Until the call ends, the node can run another attempt in its
     place. The attempt makes this call to its own node, with its token. The node answers once, when it has accepted the
@@ -250,6 +254,16 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_scheduler_pb2.StoreLogsRequest, _abc.Awaitable[_scheduler_pb2.StoreLogsResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.StoreLogsResponse]:
         """Stores copies of output on this node. Only nodes make this call."""
+
+    @_abc_1.abstractmethod
+    def HandOverLogs(
+        self,
+        request: _scheduler_pb2.HandOverLogsRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.HandOverLogsRequest, _abc.AsyncIterator[_scheduler_pb2.HandOverLogsResponse]],
+    ) -> _abc.AsyncIterator[_scheduler_pb2.HandOverLogsResponse]:
+        """Lets this member, which is about to be removed, send all output that it has to other members. Only members make
+        this call. The last answer has the result; the others only show progress.
+        """
 
     @_abc_1.abstractmethod
     def DeclareWaiting(

@@ -217,7 +217,11 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             raise InvalidRequest(f"the name of a node has at most {MAX_NAME_CHARS} characters")
         wait_s = min(1.0, remaining_s(context) / 2)
         checked = await self._member.membership.check_departure(request.name, request.successor, wait_s)
-        return pb.CheckDepartureResponse(is_done=checked.is_done, lacking_count=checked.lacking_count)
+        return pb.CheckDepartureResponse(
+            is_done=checked.is_done,
+            lacking_count=checked.lacking_count,
+            lacking_output_count=self._member.state.lacking_output.get(request.name),
+        )
 
     @served
     @on_leader()

@@ -1,7 +1,7 @@
-"""Serves the calls ``Logs`` and ``StoreLogs``.
+"""Serves the calls ``Logs``, ``StoreLogs`` and ``HandOverLogs``.
 
 ``Logs`` returns the output of an attempt: from this node's files, from the node that ran the attempt, or from a node
-that has a copy. ``StoreLogs`` stores such copies.
+that has a copy. ``StoreLogs`` stores such copies. ``HandOverLogs`` sends them away before this member is removed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from raftd.errors import (
 )
 from raftd.node.member_views import MemberView
 from raftd.output.batches import attempts_in, part_of
-from raftd.output.streams import AttemptLogs
+from raftd.output.hand_over import HandOver
+from raftd.output.streams import AttemptLogs, Key
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.scheduler.state.model import Attempt, Health
@@ -52,7 +53,20 @@ LONGEST_PAUSE_S = 0.5
 
 
 class OutputCalls(MemberService):
-    """Answers the calls ``Logs`` and ``StoreLogs`` on one member."""
+    """Answers the calls for output on one member."""
+
+    _hand_over: HandOver | None = None
+
+    async def hand_over(self, request: pb.HandOverLogsRequest) -> AsyncIterator[pb.HandOverLogsResponse]:
+        """Send this member's own output and its copies to the next voters."""
+        member = self._member
+        if not all(map(member.members.by_name, request.voters)):
+            await member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
+        if self._hand_over is None or not request.is_repeated:
+            self._hand_over = HandOver(member.executor.logs, member.copies, member.caller)
+        voters = [one.remote for one in map(member.members.by_name, request.voters) if one is not None]
+        async for response in self._hand_over.run(voters, request.wanted_count):
+            yield response
 
     async def store(self, request: pb.StoreLogsRequest, sender: NodeId) -> pb.StoreLogsResponse:
         """Store copies of the output of another node's attempts.
@@ -64,12 +78,51 @@ class OutputCalls(MemberService):
             sender: the store id of the other node.
 
         Raises:
-            Refused: an attempt ran on a third node.
+            Refused: an attempt ran on a third node, or the sender hands over output but is not being removed.
             DiskFull, StorageError: the copies cannot be written.
             InvalidRequest: the request contains no batch of output.
             RaftdError: this node does not know an attempt, and could not update its state in time.
         """
-        attempts = attempts_in(request.batch)
+        select = self._handed_over if request.is_handed_over else self._run_by
+        attempts = await select(attempts_in(request.batch), sender)
+        try:
+            await self._member.copies.store(
+                part_of(request.batch, attempts), is_handed_over=request.is_handed_over
+            )
+        except OSError as error:
+            kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
+            raise kind(f"{self._member.local.name} cannot store copies of output: {error.strerror}") from None
+        response = pb.StoreLogsResponse()
+        if request.is_handed_over:
+            for task_id, number in filter(self._lacks, attempts):
+                response.incomplete.add(task_id=task_id, number=number)
+        return response
+
+    async def _handed_over(self, attempts: set[Key], sender: NodeId) -> set[Key]:
+        """Return the attempts whose output this node takes from a member that is being removed."""
+        await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
+        member = self._member.state.member(sender)
+        if member is None or not member.departing:
+            raise Refused(
+                f"store {hex_id(sender)} hands over output, but is not a member that is being removed"
+            )
+        # The end of the sender's own attempt may still be on its way to the log.
+        return {
+            key
+            for key in filter(self._lacks, attempts)
+            if (attempt := self._attempt(*key))
+            and (attempt.outcome is not None or attempt.node == member.name)
+        }
+
+    def _lacks(self, key: Key) -> bool:
+        try:
+            self._open(*key)
+        except LogsGone:
+            return True
+        return False
+
+    async def _run_by(self, attempts: set[Key], sender: NodeId) -> set[Key]:
+        """Return the attempts that the sender has run. Raises ``Refused`` if a third node has run one."""
         if any(self._attempt(*key) is None for key in attempts):
             await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         for task_id, number in sorted(attempts):
@@ -81,12 +134,7 @@ class OutputCalls(MemberService):
                 raise Refused(
                     f"store {hex_id(sender)} sends output of {task_name(task_id)}, but {node.name} ran attempt {number}"
                 )
-        try:
-            await self._member.copies.store(part_of(request.batch, attempts))
-        except OSError as error:
-            kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
-            raise kind(f"{self._member.local.name} cannot store copies of output: {error.strerror}") from None
-        return pb.StoreLogsResponse()
+        return attempts
 
     async def read(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
         """Yield the output of one attempt. If a later attempt has replaced it, each piece is marked as superseded.
@@ -177,7 +225,13 @@ class OutputCalls(MemberService):
             except PeerUnreachable:
                 if sent:
                     raise  # the client asks again, and continues where it stopped
-                silent.append(node.name)
+                if not self._member.members.is_removed(node.store_id):  # it is listed until its lease ends
+                    silent.append(node.name)
+                elif attempt.outcome is None:
+                    raise LogsGone(
+                        f"{node.name} was removed while it ran attempt {attempt.number} of {task_name(task_id)}",
+                        try_=f"raftctl task info {task_name(task_id)}",
+                    ) from None
         raise _not_found(task_id, attempt, silent)
 
     def _may_have_output(self, attempt: Attempt) -> list[MemberView]:

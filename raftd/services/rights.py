@@ -91,7 +91,8 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Blobs/PutCopies": _NODES,
     "Blobs/GetCopies": _NODES,
     "Blobs/RenewCopies": _NODES,
-    # Keep enough copies of blobs.
+    # Keep enough copies of blobs and of output.
+    "Scheduler/HandOverLogs": _MEMBERS,
     "Blobs/Hold": _MEMBERS,
     "Blobs/DropCopies": _MEMBERS,
     # Replicate the log.

@@ -390,6 +390,14 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         return await self._logs.store(request, proved_caller().store_id)
 
     @served
+    async def HandOverLogs(
+        self, request: pb.HandOverLogsRequest, context: Context
+    ) -> AsyncIterator[pb.HandOverLogsResponse]:
+        """Send all output that this member has to the next voters; see scheduler.proto."""
+        async for response in self._logs.hand_over(request):
+            yield response
+
+    @served
     async def Attach(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
         self, request_iterator: AsyncIterator[pb.AttachUp], context: Context
     ) -> None:

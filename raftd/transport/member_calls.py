@@ -6,27 +6,32 @@ member to ask, and which answer to believe.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 
 import grpc
 from google.protobuf.message import Message
 
+from raftd.base.stalls import note_progress, unless_stalled
 from raftd.codec.digest import DIGEST, StateDigest
 from raftd.errors import PeerUnreachable, WrongIdentity
-from raftd.pb import admin_pb2, consensus_pb2
+from raftd.pb import admin_pb2, consensus_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.raft.types import NodeId
 from raftd.scheduler.state.members import Member
 from raftd.security.encryption import Encryption
-from raftd.transport.caller import Caller, CallFailed, call_failed
+from raftd.transport.caller import Caller, CallFailed, Purpose, call_failed
 from raftd.transport.channels import RemoteNode, hex_id, open_channel
 
 NODE_INFO = "/raftd.v1.Admin/NodeInfo"
 READ_INDEX = "/raftd.v1.Consensus/GetReadIndex"
 COMPARE_STATES = "/raftd.v1.Consensus/CompareStates"
+HAND_OVER_LOGS = "/raftd.v1.Scheduler/HandOverLogs"
 
 IDENTITY_TIMEOUT_S = 5.0
+
+HAND_OVER_STALL_S = 20.0
+"""A member reports after each batch of output. This is longer than it waits for the receiver of one."""
 
 
 class PeerCalls:
@@ -89,6 +94,30 @@ class PeerCalls:
                 f"{found.cluster_id}, not {remote.name}, store {wanted[1]} of cluster {wanted[2]}",
                 try_="check which data directory the node at this address uses",
             )
+
+    async def hand_over_output(
+        self, remote: RemoteNode, voters: Sequence[str], wanted_count: int, *, is_repeated: bool
+    ) -> int:
+        """Let a member send its output to some of these voters. Return how many outputs are on too few of them."""
+        request = scheduler_pb2.HandOverLogsRequest(
+            voters=voters, wanted_count=wanted_count, is_repeated=is_repeated
+        )
+
+        async def ask() -> int:
+            last = b""
+            async for answer in self._caller.stream(
+                remote, HAND_OVER_LOGS, request.SerializeToString(), Purpose.LOGS, None
+            ):
+                note_progress()
+                last = answer
+            return scheduler_pb2.HandOverLogsResponse.FromString(last).lacking_count
+
+        try:
+            return await unless_stalled(ask(), HAND_OVER_STALL_S)
+        except TimeoutError:
+            raise PeerUnreachable(f"{remote.name} does not answer") from None
+        except CallFailed as failed:
+            raise failed.error() from None
 
     async def _ask(self, member: NodeId, method: str, request: Message, timeout_s: float) -> bytes:
         remote = self._remote(member)

@@ -239,9 +239,12 @@ class FakeMember:
         self.blobs = network.blobs(name, directory)
         self.state: State = directory.world.state
         self.cluster_clock = SimpleNamespace(now_ms=lambda: directory.world.now_ms)
-        self.node = self
+        self.node = self.calls = self
         self.leads = leads
         self.propose = directory.propose
+
+    async def hand_over_output(self, *_: object, **__: object) -> int:
+        return 0
 
     def as_member(self) -> Member:
         return cast("Member", self)

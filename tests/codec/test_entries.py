@@ -27,6 +27,7 @@ from raftd.scheduler.state.commands import (
     ChangeKeys,
     Command,
     CompareStates,
+    CountLackingOutput,
     DeclareDead,
     DropCopies,
     Expire,
@@ -177,6 +178,7 @@ COMMANDS: list[Command] = [
     ),
     DropCopies("n1", ("ab" * 32,)),
     SetDeparting("n1", True),
+    CountLackingOutput("n1", 2, 1),
 ]
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
-from raftd.errors import InvalidChange, NotLeader
+from raftd.errors import InvalidChange, NotLeader, PeerUnreachable
 from raftd.leader.departures import Checked, Departures
 from raftd.scheduler.reads.copies import Shortage, shortage
 from raftd.scheduler.rules.blob_records import forget_holder
@@ -164,3 +164,19 @@ async def test_a_check_ends_with_the_leadership_and_the_next_leader_removes_its_
     scene.member.leads = True
     await eventually(lambda: scene.directory.next_voters() == ["n1", "n2", "n3"], 60, "the mark is removed")
     running.cancel()
+
+
+async def test_the_blobs_are_checked_again_after_a_long_hand_over_even_if_it_fails(
+    tmp_path: Path, data: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def hand_over(*_: object, **__: object) -> int:
+        scene.network.cut = {"n2"}
+        raise PeerUnreachable("n3 does not answer")
+
+    scene = Scene(tmp_path)
+    await scene.put(data, "n1", "n2", "n3")
+    monkeypatch.setattr("raftd.leader.departures.LONG_HAND_OVER_S", -1)
+    monkeypatch.setattr(scene.member, "hand_over_output", hand_over)
+    assert await scene.check() == DONE
+    assert "n4" in await scene.others_with(data)
+    assert "n3" not in scene.member.state.lacking_output

@@ -154,6 +154,9 @@ class WireCalls:
     async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
         """Accept every node."""
 
+    async def hand_over_output(self, *_: object, **__: object) -> int:
+        return 0
+
 
 class NothingToCopy:
     """The ``Departures`` of a cluster whose nodes share their blobs, except for the members in ``with_only_copy``."""

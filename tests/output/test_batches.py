@@ -170,3 +170,22 @@ async def test_a_damaged_batch_is_refused(tmp_path: Path, batch: bytes) -> None:
     with pytest.raises(InvalidRequest):
         await copies.store(batch)
     assert list((tmp_path / "copies").iterdir()) == []
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_output_that_is_handed_over_never_pushes_out_other_output(
+    tmp_path: Path, restarts: bool
+) -> None:
+    logs, copies = own_logs(tmp_path), copy_store(tmp_path, kept_count=2)
+    for task_id, is_handed_over, kept in (
+        (8, False, {8}),
+        (2, True, {2, 8}),
+        (1, True, {2, 8}),
+        (9, False, {8, 9}),
+    ):
+        before_ns = logs.latest_ended_ns
+        write(logs, task_id, b"line\n" * (BATCH_BYTES // 4))
+        for batch in Outbox(logs).batches(before_ns):
+            await copies.store(batch.read(), is_handed_over=is_handed_over)
+        copies = copy_store(tmp_path, kept_count=2) if restarts else copies
+        assert {output.key[0] for output in copies.outputs()} == kept

@@ -44,7 +44,7 @@ SUBMITTER = VIEWER | calls(
 OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")
 OF_NODES = calls(Scheduler="Attach StoreLogs", Admin="Join", Blobs="PutCopies GetCopies RenewCopies")
 OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")} | calls(
-    Admin="UpdateKeys", Blobs="Hold DropCopies"
+    Scheduler="HandOverLogs", Admin="UpdateKeys", Blobs="Hold DropCopies"
 )
 OPERATOR = set(CALLS) - OF_ATTEMPTS - OF_NODES - OF_MEMBERS
 EXPECTED = {

@@ -29,6 +29,7 @@ from raftd.scheduler.state.commands import (
     ChangeKeys,
     Command,
     CompareStates,
+    CountLackingOutput,
     DropCopies,
     Expire,
     Fire,
@@ -578,7 +579,13 @@ class Historian:
         holders = self._random.choice(((), ("n1", "n3"), ("nobody",)))
         if self._random.random() < 0.2:
             name = self._name(state)
-            return self._random.choice((DropCopies(name, (digest,)), SetDeparting(name, bool(holders))))
+            return self._random.choice(
+                (
+                    DropCopies(name, (digest,)),
+                    SetDeparting(name, bool(holders)),
+                    CountLackingOutput(name, len(digest), len(holders)),
+                )
+            )
         ref = BlobRef(digest, self._random.choice((7, 8, _U64)))
         running = [task_id for node in state.nodes.values() for task_id in node.occupants]
         return RecordBlob(ref, holders, self._random.choice((0, 1, *running)), self._random.random() < 0.2)

@@ -19,6 +19,7 @@ from raftd.output.copier import STORE_LOGS, OutputCopier, choose_holders
 from raftd.output.streams import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services import output_calls as logs_module
 from raftd.services.grpc_status import OwnCall, status_code, trailing_metadata
@@ -121,7 +122,7 @@ class OneNode:
     def __init__(self, net: Net, path: Path, name: str) -> None:
         self.own = OutputStore(path / "own", 2048)
         self.own.load()
-        self.copies = CopyStore(path / "copies")
+        self.copies = CopyStore(path / "copies", kept_count=3)
         self.copies.load()
         members, caller = NetMembers(net), cast("Caller", NetCaller(net, name))
         member = SimpleNamespace(
@@ -141,6 +142,11 @@ class OneNode:
             check_s=0.01,
             retry_s=0.01,
         )
+
+    async def hand_over(self, *voters: str) -> int:
+        """Hand over all output to two of these voters. Return how many outputs lack copies."""
+        request = pb.HandOverLogsRequest(voters=voters, wanted_count=2, is_repeated=True)
+        return [answer async for answer in self.control.hand_over(request)][-1].lacking_count
 
     def has_copy(self, task_id: int) -> bool:
         """Return whether this node has a copy of a task's output."""
@@ -286,3 +292,66 @@ async def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_pa
     with pytest.raises(LogsGone, match="no node has the output") as gone:
         await net.nodes["n1"].read(task_id)
     assert gone.value.try_ == f"raftctl task info t{task_id}"
+
+
+async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    ended, running = net.run("n2", b"not copied\n"), net.world.submit()
+    net.world.occupy(running, "n2")
+    net.down.add("n2")
+    net.world.state.removed_stores |= {2}
+    for task_id, problem in ((ended, "no node has the output"), (running, "n2 was removed")):
+        with pytest.raises(LogsGone, match=problem):
+            await net.nodes["n1"].read(task_id)
+
+
+async def test_only_a_departing_member_hands_over_and_it_sends_nothing_twice(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3", "n4", "n5")
+    leaving, voters = net.nodes["n2"], ("n5", "n4", "n3")
+    copied, own = net.run("n1", b"copied\n"), net.run("n2", b"own\n")
+    await net.nodes["n1"].copier.finish()
+    net.remove("n1")
+    assert await leaving.hand_over(*voters) == 2
+    net.catch_up = lambda: net.world.do(SetDeparting("n2", True))
+    net.down |= {"n4", "n3"}
+    assert await leaving.hand_over(*voters) == 2
+    net.down.remove("n4")
+    net.calls.clear()
+    assert await leaving.hand_over(*voters) == await leaving.hand_over(*voters) == 0
+    assert net.calls == {"n4": 1}
+    net.remove("n2")
+    assert [await net.nodes["n5"].read(one) for one in (copied, own)] == [b"copied\n", b"own\n"]
+
+
+async def test_a_departing_member_cannot_invent_output_that_is_still_to_come(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    running, pending = net.world.submit(), net.world.submit()
+    net.world.occupy(running, "n3")
+    for task_id in (running, pending):
+        output = net.nodes["n2"].own.begin(task_id, 1)
+        output.write("stderr", b"forged\n")
+        output.end()
+    net.world.do(SetDeparting("n2", True))
+    await net.nodes["n2"].hand_over("n1", "n3")
+    assert not list(net.nodes["n1"].copies.outputs())
+
+
+async def test_the_oldest_output_is_reported_if_not_all_fits(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    tasks = [net.run("n2", b"why\n") for _ in range(4)]
+    net.world.do(SetDeparting("n2", True))
+    assert await net.nodes["n2"].hand_over("n1", "n3") == 1
+    assert list(filter(net.nodes["n1"].has_copy, tasks)) == tasks[1:]
+
+
+def test_an_attempt_that_ends_during_a_hand_over_counts_until_the_next_one() -> None:
+    world = SchedulerWorld(["n1"])
+    world.occupy(task_id := world.submit(), "n1")
+    world.apply(SetDeparting("n1", True), CountLackingOutput("n1", 5, 0))
+    world.end(task_id, started_at_ms=world.now_ms)
+    world.do(CountLackingOutput("n1", 0, 5))
+    assert world.state.thaw(world.state.freeze()).lacking_output == {"n1": 1}
+    world.do(CountLackingOutput("n1", 0, 1))
+    assert world.state.lacking_output == {"n1": 0}
+    world.apply(SetDeparting("n1", False), CountLackingOutput("n1", 5, 0))
+    assert not world.state.lacking_output

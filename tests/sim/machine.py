@@ -219,6 +219,14 @@ class Calls:
     async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
         """Accept every node."""
 
+    async def hand_over_output(self, remote: RemoteNode, *_: object, **__: object) -> int:
+        async def ask(_: Host) -> int:
+            return 0  # simulated tasks print nothing
+
+        if remote.store_id == self._host.store_id:
+            return 0
+        return await self._host.world.network.between(self._host, remote.store_id, ask)
+
 
 class SimulatedNode:
     """One process of a node, from its start to its end (``tests.sim.network.Host``)."""

@@ -209,18 +209,26 @@ async def remove(
                 await _lock_out(asked, client, wait, name)
             if is_dead or not force:
                 await membership.remove_worker(client, wait, name, is_dead=is_dead)
-        lacking = 0 if is_worker or force else await membership.count_lacking_blobs(client, wait, name)
-        kept = await launcher.remove(name, keep_data=keep_data or lacking > 0) if launcher and local else None
+        lacking = (
+            membership.Lacking() if is_worker or force else await membership.count_lacking(client, wait, name)
+        )
+        kept = (
+            await launcher.remove(name, keep_data=keep_data or lacking.blob_count > 0)
+            if launcher and local
+            else None
+        )
     value = {
         "cluster": client.cluster,
         "removed": [name],
         "data_dir": kept and str(kept),
-        "lacking_blobs": lacking,
+        "lacking_blobs": lacking.blob_count,
+        "lacking_outputs": lacking.output_count,
         "voters": _voters(members),
     }
     by_hand = "" if local or is_worker else "; stop it now, and never start it again"
     output.emit(asked, value, [name], lambda: f"removed {name}{by_hand}; {_voters_text(members)}")
-    _note_kept_files(asked, name, kept, lacking)
+    _note_kept_files(asked, name, kept, lacking.blob_count)
+    _note_lacking_output(asked, "" if is_worker else name, lacking.output_count)
     _note_even_voters(asked, members)
     _note_old_secrets(asked, "" if is_worker else name)
     if force:
@@ -296,19 +304,17 @@ async def _add_member(
     if not local_nodes and not members.member(name):
         file = _write_join_file(asked, name, address, members)
         if not await membership.answer_of(client, address):
-            empty = ", with an empty data directory" * keeps_name
-            output.say(
-                asked,
-                f"copy {file} to the machine of {name}, and type there{empty}:\n  raftd run --join-file {file}",
-            )
+            _say_how_to_start(asked, name, file, is_again=keeps_name)
     async with _starting(asked, words, name, old=old) as (launcher, wait, node):
         name, address = (node.name, node.address) if node else (name, address)
         added = await membership.add_member(
             client, wait, name, address, learner=learner, old=old, force=force, is_own=node is not None
         )
-        lacking = await membership.count_lacking_blobs(client, wait, old, name) if old and not force else 0
+        lacking = membership.Lacking()
+        if old and not force:
+            lacking = await membership.count_lacking(client, wait, old, name)
         kept = (
-            await launcher.remove(old, keep_data=keep_data or lacking > 0)
+            await launcher.remove(old, keep_data=keep_data or lacking.blob_count > 0)
             if launcher and old in local_nodes
             else None
         )
@@ -322,17 +328,26 @@ async def _add_member(
         "index": added.index,
         "replaced": name if keeps_name else old or None,
         "data_dir": kept and str(kept),
-        "lacking_blobs": lacking,
+        "lacking_blobs": lacking.blob_count,
+        "lacking_outputs": lacking.output_count,
         "voters": _voters(added.members),
         "elapsed_ms": round(took_s * 1000),
     }
     instead = f" in place of {old}" if old else ""
     text = f"added {name}{instead} as a {role} in {took_s:.1f} s; {_voters_text(added.members)}"
     output.emit(asked, value, [name], lambda: text)
-    _note_kept_files(asked, old, kept, lacking)
+    _note_kept_files(asked, old, kept, lacking.blob_count)
+    _note_lacking_output(asked, old, lacking.output_count)
     _note_old_secrets(asked, old)
     if not learner:
         _note_even_voters(asked, added.members)
+
+
+def _say_how_to_start(asked: Invocation, name: str, file: Path, *, is_again: bool) -> None:
+    empty = ", with an empty data directory" * is_again
+    output.say(
+        asked, f"copy {file} to the machine of {name}, and type there{empty}:\n  raftd run --join-file {file}"
+    )
 
 
 def _former_address(members: Membership, name: str) -> str | None:
@@ -381,7 +396,11 @@ async def _free_name(
             answering, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_ANSWER_S)
             membership.check_quorum_without(name, members, answering, wake)
         members = await membership.remove_member(client, wait, name, force=force, wake=wake)
-        if launcher and not force and (lacking := await membership.count_lacking_blobs(client, wait, name)):
+        if (
+            launcher
+            and not force
+            and (lacking := (await membership.count_lacking(client, wait, name)).blob_count)
+        ):
             raise CliError(
                 f"{name} is removed, but its files are kept: {lacking} of its blobs have too few copies elsewhere",
                 f"raftctl doctor, then repeat the command; to delete the files: {_command(asked, words)} --force",
@@ -545,6 +564,16 @@ def _note_even_voters(asked: Invocation, members: Membership) -> None:
     if (size := len(members.voters)) % 2 == 0:
         survive = f"{size} voters survive the loss of {(size - 1) // 2}"
         output.say(asked, f"note: {survive}, like a cluster of {size - 1}; use an odd number")
+
+
+def _note_lacking_output(asked: Invocation, name: str, count: int | None) -> None:
+    if name and count != 0:
+        what = (
+            f"could not hand over the output of up to {count} of the attempts"
+            if count
+            else "has not handed over the output of tasks"
+        )
+        output.say(asked, f"note: {name} {what}; only the copies that other nodes have can still be read")
 
 
 def _note_kept_files(asked: Invocation, name: str, kept: Path | None, lacking_count: int) -> None:

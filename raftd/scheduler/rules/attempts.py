@@ -367,6 +367,8 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         _add_usage(ctx, task.job_id, measured.usage)
     if isinstance(ended.result, BlobRef):
         record_holders(state, ended.result, command.blob_holders)
+    if attempt.node in state.lacking_output and command.started_at_ms and not measured.silent:
+        state.lacking_output[attempt.node] += 1  # the member may be removed before it hands over again
     slots.remove(attempt.slots, task.id)
     return Vacated(task.id, ended.state)
 

@@ -47,6 +47,7 @@ def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[st
     state.genesis = genesis
     state.format = FORMAT  # an older version would compute another state from the same backup
     state.removed_stores = frozenset()
+    state.lacking_output = {}
     state.invitations = ()
     for task, schedule in state.schedules():  # or the leader would cancel those of all invited persons
         state.replace_task(task, replace(task, schedule=replace(schedule, invitation="")))

@@ -28,7 +28,12 @@ from raftd.scheduler.rules.dependencies import start_next, update_dependents
 from raftd.scheduler.rules.first_state import begin_again
 from raftd.scheduler.rules.invitations import invite, uninvite
 from raftd.scheduler.rules.keys import change_keys
-from raftd.scheduler.rules.member_rules import add_founding_members, change_members, set_departing
+from raftd.scheduler.rules.member_rules import (
+    add_founding_members,
+    change_members,
+    count_lacking_output,
+    set_departing,
+)
 from raftd.scheduler.rules.nodes import (
     declare_dead,
     forget_node,
@@ -48,6 +53,7 @@ from raftd.scheduler.state.commands import (
     Cancel,
     ChangeKeys,
     CompareStates,
+    CountLackingOutput,
     DeclareDead,
     DropCopies,
     Expire,
@@ -119,6 +125,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     RecordBlob: record_blob,
     DropCopies: drop_copies,
     SetDeparting: set_departing,
+    CountLackingOutput: count_lacking_output,
     ForgetBlobs: forget_blobs,
     NameBlob: name_blob,
     RemoveBlobName: remove_blob_name,

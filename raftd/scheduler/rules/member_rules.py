@@ -11,7 +11,12 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.blob_records import forget_holder
 from raftd.scheduler.rules.nodes import MAX_NAME_CHARS, MAX_TEXT_CHARS, MAX_U64, drop_node
-from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind, SetDeparting
+from raftd.scheduler.state.commands import (
+    CountLackingOutput,
+    MembershipChange,
+    MembershipChangeKind,
+    SetDeparting,
+)
 from raftd.scheduler.state.members import Genesis, MemberRecord, Standing
 from raftd.scheduler.state.model import Eligibility, Health, NodeRole
 from raftd.scheduler.state.replicated import ApplyContext, State
@@ -58,6 +63,7 @@ def change_members(
         member if not member.replaces or member.replaces in left else replace(member, replaces=0)
         for member in members
     )
+    _forget_hand_overs(state)
     state.removed_stores |= {member.store_id for member in removed}
     for member in removed:
         # A member that was leaving is removed by a later entry, which does not contain the name.
@@ -118,7 +124,25 @@ def set_departing(ctx: ApplyContext, command: SetDeparting) -> Reply:
         replace(one, departing=command.departing) if one.name == command.name else one
         for one in state.members
     )
+    _forget_hand_overs(state)
     return Affected(sum(one.name == command.name for one in state.members), None)
+
+
+def count_lacking_output(ctx: ApplyContext, command: CountLackingOutput) -> Reply:
+    """Record the result of a hand-over of output. Reply whether there is such a departing member."""
+    state, name = ctx.state, command.name
+    if not any(one.name == name and one.departing for one in state.members):
+        return Affected(0, None)
+    count = command.count + max(state.lacking_output.get(name, 0) - command.count_before, 0)
+    state.lacking_output[name] = min(max(count, 0), MAX_U64 // 2)  # later attempts add to it
+    return Affected(1, None)
+
+
+def _forget_hand_overs(state: State) -> None:
+    """Forget the hand-over of a member that stays after all, or whose name a new member has taken."""
+    for member in state.members:
+        if not member.departing and member.standing is not Standing.LEAVING:
+            state.lacking_output.pop(member.name, None)
 
 
 def check_change(state: State, changes: Sequence[MembershipChange]) -> Refused | None:

@@ -394,6 +394,19 @@ class SetDeparting(Record, tag=37):
     departing: bool
 
 
+class CountLackingOutput(Record, tag=38):
+    """Record the result of a hand-over in ``State.lacking_output``. Do nothing if the member is not departing.
+
+    Attributes:
+        count: how many outputs the member could not hand over.
+        count_before: the value when the hand-over began. Attempts that have ended since then stay counted.
+    """
+
+    name: str
+    count: int
+    count_before: int
+
+
 class ForgetBlobs(Record, tag=19):
     """Delete blobs, except those to which a task or a name refers.
 
@@ -539,6 +552,7 @@ Command: TypeAlias = (
     | RecordBlob
     | DropCopies
     | SetDeparting
+    | CountLackingOutput
     | ForgetBlobs
     | NameBlob
     | RemoveBlobName

@@ -85,6 +85,7 @@ class Head(Record):
     format: int
     keys: Keys
     withdrawn_owners: tuple[str, ...]
+    lacking_output: tuple[tuple[str, int], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +114,8 @@ class State:
         kinds: all task kinds that any node has ever offered, in the order of their appearance.
         members: the stores that take part in consensus, in the order in which they were added.
         removed_stores: ids of stores that were removed. They can never be members or executors again.
+        lacking_output: by the name of each departing or removed member that has handed over its output, how many
+            outputs it could not hand over, plus those of the attempts that have ended on it since then.
         nodes: nodes by name, in the order of their registration.
         invitations: the tokens of persons and workers, oldest first. Some may have expired or been withdrawn.
         keys: the keys that sign certificates.
@@ -136,6 +139,7 @@ class State:
         "jobs",
         "keys",
         "kinds",
+        "lacking_output",
         "members",
         "next_job_id",
         "next_task_id",
@@ -152,6 +156,7 @@ class State:
         self.genesis = Genesis(cluster_id=0, epoch=0, members=())
         self.members: tuple[MemberRecord, ...] = ()
         self.removed_stores: frozenset[int] = frozenset()
+        self.lacking_output: dict[str, int] = {}
         self.settings = settings or Settings()
         self.applied_index = 0
         self.cluster_time_ms = 0
@@ -427,6 +432,7 @@ class State:
             kinds=tuple(self.kinds),
             members=self.members,
             removed_stores=tuple(sorted(self.removed_stores)),
+            lacking_output=tuple(sorted(self.lacking_output.items())),
             dates=self.dates,
             invitations=self.invitations,
             keys=self.keys,
@@ -452,6 +458,7 @@ class State:
         state.genesis = head.genesis
         state.members = head.members
         state.removed_stores = frozenset(head.removed_stores)
+        state.lacking_output = dict(head.lacking_output)
         state.applied_index = head.applied_index
         state.cluster_time_ms = state.indexes.now_ms = head.cluster_time_ms
         state.dates = head.dates

@@ -135,3 +135,28 @@ def test_a_wrong_name_or_address_is_an_error(shell: Shell, cluster: ThreadedClus
     ):
         ran = shell("node", *words.split())
         assert (ran.code, said in ran.err) == (code, True), ran
+
+
+@pytest.mark.cluster(3)
+def test_output_survives_the_replacement_of_all_members(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.write("t1", b"printed\n")
+    cluster.end("t1")
+    address = cluster.start_node("n4").address
+    for words in (("remove", "n3"), ("replace", "n1", "n4", "--at", address), ("remove", "n2")):
+        assert shell("node", *words, "-o", "json").value["lacking_outputs"] == 0
+        cluster.stop(words[1])
+    assert shell("logs", "t1", "--address", address).out == "printed\n"
+
+
+@pytest.mark.cluster(3)
+def test_the_next_leader_reports_output_that_was_not_handed_over(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    for copies in list(cluster.path.rglob("copies")):
+        copies.rmdir()  # now no node can store output
+    cluster.submit()
+    cluster.write("t1", b"printed\n")
+    cluster.end("t1")
+    ran = shell("node", "remove", "n1")
+    assert (ran.code, "n1 could not hand over the output of up to 1 " in ran.err) == (0, True)
