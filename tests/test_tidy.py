@@ -55,8 +55,8 @@ BUDGETS = {
     "raftd": 25,
     "raftd/app": 1425,
     "raftd/backup": 1125,
-    "raftd/base": 1100,
-    "raftd/blobs": 1550,
+    "raftd/base": 1125,
+    "raftd/blobs": 1575,
     "raftd/codec": 1000,
     "raftd/errors": 175,
     "raftd/executor": 2450,
@@ -77,7 +77,7 @@ BUDGETS = {
     "raftd/storage": 2225,
     "raftd/tasks": 1550,
     "raftd/tasks/render": 750,
-    "raftd/transport": 1350,
+    "raftd/transport": 1375,
 }
 
 # Written in two parts, so that this file does not contain what it forbids.

@@ -95,7 +95,9 @@ def sync_directory(path: Path) -> None:
         os.close(fd)
 
 
-FREE_SPACE = "free some space on the node's disk; for blobs and results: raftctl blob remove NAME, or raftctl task purge ID"
+FREE_SPACE = (
+    "free space on the node's disk; for blobs and results: raftctl blob remove NAME, or raftctl task purge ID"
+)
 
 
 def storage_error(doing: str, error: OSError) -> StorageError | Unavailable:
