@@ -41,9 +41,6 @@ VALUES = {
     "What you get": "Accepted Task TaskState Needs Usage Attempt AttemptOutcome Job Status LogChunk",
 }
 
-INTERNAL = {"batch", "prepare", "send", "on_end", "bind_to_thread"}
-"""Methods that only other parts of the SDK call."""
-
 
 def signature(name: str, function: Any) -> str:
     """Return the name and the signature of a function or class, without ``self`` and the names of modules."""
@@ -115,7 +112,7 @@ def members(cls: type, indent: str = "") -> Iterator[str]:
     """Yield the entries of the public methods and properties of a class, in the order of their definitions."""
     for base in reversed(cls.__mro__):
         for name, member in vars(base).items() if base.__module__.startswith("raft") else ():
-            if name.startswith("_") or name in INTERNAL:
+            if name.startswith("_"):
                 continue
             if isinstance(member, property):
                 yield from wrapped(f"**`{name}`**: {inspect.getdoc(member)}", indent, "- ")

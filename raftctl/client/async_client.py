@@ -89,16 +89,19 @@ class AsyncClient(Caller, FileTransfers):
 
     async def close(self) -> None:
         """Close the connections. Futures that have not ended fail with `ClientClosed`; their tasks continue."""
-        if self.calls.latest != self._noted:
-            self._noted = self.calls.latest
+        if self._calls.latest != self._noted:
+            self._noted = self._calls.latest
             last.note(self.place, *self._noted)
-        await self.calls.close()
+        await self._calls.close()
         await self._router.close()
 
     def _note(self, accepted: m.Accepted) -> m.Accepted:
         """Note what was submitted last: the first submission at once, the others when the client is closed."""
         revived = f",{accepted.revived[0]}-{accepted.revived[-1]}" if accepted.revived else ""
-        self.calls.latest = latest = (accepted.task_id or accepted.task_ids[0]) + revived, accepted.request_id
+        self._calls.latest = latest = (
+            (accepted.task_id or accepted.task_ids[0]) + revived,
+            accepted.request_id,
+        )
         if self._noted == ("", ""):
             self._noted = latest
             last.note(self.place, *latest)
@@ -131,11 +134,11 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             Unavailable: see `submit`.
         """
-        messages, invalid, blobs = requests.messages_of(submissions, self.surroundings)
+        messages, invalid, blobs = requests.messages_of(submissions, self._surroundings)
         try:
             if blobs:
-                await self.calls.shared_blobs.store(blobs)
-            answers = await self.calls.submit(messages, self._sender.limit_s(timeout_s))
+                await self._calls.shared_blobs.store(blobs)
+            answers = await self._calls.submit(messages, self._sender.limit_s(timeout_s))
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         for position in sorted(invalid):
@@ -154,11 +157,11 @@ class AsyncClient(Caller, FileTransfers):
             graph = replace(graph, request_id=new_request_id())
         request = pb.SubmitGraphRequest(graph=wire.graph_to_wire(graph))
         messages = dict(enumerate(task.submission for task in request.graph.tasks))
-        blobs, failed = self.surroundings.add_to_all(messages, [task.submission for task in graph.tasks])
+        blobs, failed = self._surroundings.add_to_all(messages, [task.submission for task in graph.tasks])
         for error in failed.values():
             raise error
         try:
-            await self.calls.shared_blobs.store(blobs)
+            await self._calls.shared_blobs.store(blobs)
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         answer = await self._sender.call(

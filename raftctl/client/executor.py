@@ -156,7 +156,7 @@ class RaftExecutor(concurrent.futures.Executor):
         """
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
-        with self._pool.caller.batch():
+        with self._pool.caller._batch():
             # A subclass with its own `submit` must see each call, as in other executors.
             is_single = chunksize == 1 or type(self).submit is not RaftExecutor.submit
             chunks = None if is_single else self._pool.chunks(fn, chunksize)
@@ -272,7 +272,7 @@ class _Pool:
         except BaseException:
             self._client.close()
             raise
-        self._client.calls.on_lost = self._break
+        self._client._calls.on_lost = self._break
         self._changed = threading.Condition()
         self._under_way: set[Future[Any]] = set()
         self._shut = False
@@ -293,23 +293,23 @@ class _Pool:
 
     def submit(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:
         """See `RaftExecutor.submit`."""
-        call = self.caller.prepare(fn, args, kwargs)
+        call = self.caller._prepare(fn, args, kwargs)
         future: Future[T] = self.admit(call.future)
-        self.caller.send(call)
+        self.caller._send(call)
         return future
 
     def chunks(self, fn: Callable[..., Any], size: int | None) -> Chunks | None:
         """Return what sends the calls of a ``map`` in chunks; None if they must be ordinary calls."""
-        if not self.caller.can_share_tasks:
+        if not self.caller._can_share_tasks:
             return None
-        function = self.caller.prepare(fn, (), {})
+        function = self.caller._prepare(fn, (), {})
         if function.future.done():  # it cannot be pickled, which each call reports
             return None
-        return Chunks(self._client.calls, function, size, self._max_in_flight)
+        return Chunks(self._client._calls, function, size, self._max_in_flight)
 
     def admit(self, future: Future[T]) -> Future[T]:
         """Count a new call until it has ended, and return its future. Raises like `RaftExecutor.submit`."""
-        self._client.calls.home.check()
+        self._client._calls.home.check()
         with self._changed:
             if self._broken is not None:
                 raise copy.copy(self._broken) from self._broken.__cause__
@@ -321,7 +321,7 @@ class _Pool:
             if (self._client_id or self._project) and self._reporting is None:
                 self._reporting = threading.Thread(target=self._report, name="raftctl-alive", daemon=True)
                 self._reporting.start()
-        future.on_end(self._forget)
+        future._on_end(self._forget)
         return future
 
     def _report(self) -> None:
@@ -339,7 +339,7 @@ class _Pool:
 
     def shut_down(self, *, cancel_futures: bool = False) -> None:
         """Accept no more calls. Close the client when the last call has ended."""
-        if not self._client.calls.home.is_here:
+        if not self._client._calls.home.is_here:
             return  # this process is a fork, and the calls belong to the parent process
         with self._changed:
             self._shut = True
@@ -353,7 +353,7 @@ class _Pool:
 
         After `interrupt`, return at once.
         """
-        if self._interrupted or not self._client.calls.home.is_here:
+        if self._interrupted or not self._client._calls.home.is_here:
             return
         with self._changed:
             self._changed.wait_for(lambda: not self._under_way)
@@ -364,7 +364,7 @@ class _Pool:
 
     def interrupt(self) -> None:
         """After Ctrl-C: cancel the calls that have not started, and say how to cancel those that run."""
-        if self._interrupted or not self._client.calls.home.is_here:
+        if self._interrupted or not self._client._calls.home.is_here:
             return
         # Set this before anything else: if Ctrl-C is pressed again now, `wait` must return at once.
         self._interrupted = True

@@ -111,7 +111,7 @@ class CallProgress:
         self._failed: list[None] = []  # one None for each failed call: unlike +=, append is thread-safe
         self._line = TaskProgress(count_of(self._total, "call"), self._total)
         for future in futures:
-            future.on_end(self._note_end)
+            future._on_end(self._note_end)
 
     def _note_end(self, future: concurrent.futures.Future[Any]) -> None:
         if not future.cancelled() and future.exception() is not None:

@@ -157,8 +157,8 @@ class Client(Caller, _Blocking[AsyncClient]):
 
         self._thread = LoopThread()
         self._async = self._thread.run(connect())
-        super().__init__(self._async.calls, self._async.surroundings)
-        self.calls.attach(self._thread.loop)
+        super().__init__(self._async._calls, self._async._surroundings)
+        self._calls.attach(self._thread.loop)
         self.admin = BlockingAdministration(self._async.admin, self._thread)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
 
@@ -173,7 +173,7 @@ class Client(Caller, _Blocking[AsyncClient]):
 
         Does nothing in a fork of the process that created the client.
         """
-        self._thread.close(self._async.close, self.calls.join)
+        self._thread.close(self._async.close, self._calls.join)
 
     submit = _waiting(AsyncClient.submit)
     submit_many = _waiting(AsyncClient.submit_many)

@@ -51,17 +51,17 @@ class Caller:
     """Calls functions on the cluster, on nodes that allow tasks of the kind ``python``."""
 
     def __init__(self, calls: Calls, surroundings: ProgramSurroundings, template: Submission = PLAIN) -> None:
-        self.calls = calls  # sends the calls of the client, and completes their futures
-        self.surroundings = surroundings
+        self._calls = calls  # sends the calls of the client, and completes their futures
+        self._surroundings = surroundings
         self._template = template
         # Functions are usually called many times. So store the message for each function name, without the arguments.
         self._messages: dict[str, pb.Submission] = {}
         self._sent = SentSurroundings()  # the environment and modules in `_messages`
-        self._batch = threading.local()  # empty outside of `batch`
+        self._in_batch = threading.local()  # empty outside of `_batch`
         self._warned: set[str] = set()  # the names of functions whose calls are large
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.calls}>"
+        return f"<{type(self).__name__} {self._calls}>"
 
     def call(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Run ``fn(*args, **kwargs)`` on the cluster. Returns its future at once.
@@ -79,8 +79,8 @@ class Caller:
 
         All errors, including those of pickling, are raised by the future.
         """
-        call = self.prepare(fn, args, kwargs)
-        self.send(call)
+        call = self._prepare(fn, args, kwargs)
+        self._send(call)
         return call.future
 
     def map(self, fn: Callable[..., T], /, *iterables: Iterable[Any]) -> list[Future[T]]:
@@ -88,27 +88,27 @@ class Caller:
 
         All calls get the environment and the directory that this program has now.
         """
-        with self.batch():
+        with self._batch():
             return [self.call(fn, *row) for row in zip(*iterables, strict=False)]
 
     @contextmanager
-    def batch(self) -> Iterator[None]:
+    def _batch(self) -> Iterator[None]:
         """Give all calls that this thread makes in the block the environment and directory of the first one.
 
         Finding out whether these have changed takes a third of the time that this process needs for a call.
         """
-        self._batch.is_open = True
+        self._in_batch.is_open = True
         try:
             yield
         finally:
-            vars(self._batch).clear()
+            vars(self._in_batch).clear()
 
     def _find_surroundings(self) -> SentSurroundings:
-        batch = vars(self._batch)
+        batch = vars(self._in_batch)
         if not batch:
-            return self.surroundings.sent()
+            return self._surroundings.sent()
         if "sent" not in batch:
-            batch["sent"] = self.surroundings.sent()
+            batch["sent"] = self._surroundings.sent()
         found: SentSurroundings = batch["sent"]
         return found
 
@@ -128,26 +128,26 @@ class Caller:
         own: dict[str, Any] = {name: options.pop(name) for name in names & options.keys()}
         if PROJECT in options.get("files", {}):
             own["send_modules"] = False  # the task already gets all modules with the files of its project
-        surroundings = self.surroundings.with_options(**own) if own else self.surroundings
+        surroundings = self._surroundings.with_options(**own) if own else self._surroundings
         known = {field.name for field in fields(Submission)} - _NO_OPTIONS
         for name in options.keys() - known:
             raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
-        return Caller(self.calls, surroundings, replace(self._template, **options))
+        return Caller(self._calls, surroundings, replace(self._template, **options))
 
     @property
-    def can_share_tasks(self) -> bool:
+    def _can_share_tasks(self) -> bool:
         """Whether several calls may run in one task: no option, such as ``retries``, is meant for each call."""
         shared = {name: getattr(self._template, name) for name in _SHARED_OPTIONS}
-        return replace(PLAIN, **shared) == self._template and not self.surroundings.is_private
+        return replace(PLAIN, **shared) == self._template and not self._surroundings.is_private
 
-    def prepare(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+    def _prepare(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return a new call, without sending it. If it cannot be pickled, its future fails."""
         if not callable(fn):
             raise TypeError(
                 f"{reprlib.repr(fn)} cannot be called; for a task that is not a function, try: "
                 "Client().submit(Submission('shell', ('echo', 'hello')))"
             )
-        future = Future[T](self.calls)
+        future = Future[T](self._calls)
         try:
             sent = self._find_surroundings()
             message = self._message(self._template.name or pickling.name_of(fn), sent)
@@ -173,14 +173,14 @@ class Caller:
             submission = replace(
                 self._template,
                 name=name,
-                priority=self._template.priority + self.calls.notice.priority,
+                priority=self._template.priority + self._calls.notice.priority,
             )
             message = wire.submission_to_wire(submission)
             sent.add_to(message)
             self._messages[name] = message
         return message
 
-    def send(self, call: Call) -> None:
-        """Send a call that `prepare` returned."""
+    def _send(self, call: Call) -> None:
+        """Send a call that `_prepare` returned."""
         if not call.future.done():
-            self.calls.start(call)
+            self._calls.start(call)

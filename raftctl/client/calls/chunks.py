@@ -92,7 +92,7 @@ class Block(Member):
                 _set(self.set_result, outcomes)
 
         for member in self.rest:
-            member.on_end(count)
+            member._on_end(count)
         count()
 
 
@@ -220,7 +220,7 @@ class Chunks:
         task = self._latest = Future[Any](self._calls)
         for member in members:
             member.task = task
-        task.on_end(lambda ended: self._calls.soon(partial(self._ended, ended, members)))
+        task._on_end(lambda ended: self._calls.soon(partial(self._ended, ended, members)))
         if self.is_cancelled:
             task.cancel()
         elif self._lost is not None:

@@ -114,7 +114,7 @@ class Calls:
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
         if asyncio._get_running_loop() is self._loop:
-            call.future.bind_to_thread()
+            call.future._bind_to_thread()
         self._enqueue(call, self._loop)
 
     def soon(self, step: Callable[[], object]) -> None:

@@ -50,7 +50,7 @@ class Future(concurrent.futures.Future[T]):
     def __init__(self, owner: Owner | None = None) -> None:
         super().__init__()
         self.task_id: str | None = None
-        self.cancel_was_notified = False  # whether `concurrent.futures.wait` was told about the cancellation
+        self._cancel_was_notified = False  # whether `concurrent.futures.wait` was told about the cancellation
         self._owner = owner
         self._loop_thread = 0
 
@@ -68,7 +68,7 @@ class Future(concurrent.futures.Future[T]):
         """Cancel the call unless it has started. Returns whether it is cancelled."""
         if not super().cancel():
             return False
-        if self._owner is not None and not self.cancel_was_notified:
+        if self._owner is not None and not self._cancel_was_notified:
             self._owner.cancelled(self)
         return True
 
@@ -78,7 +78,7 @@ class Future(concurrent.futures.Future[T]):
             fn = partial(self._owner.call_back, fn)
         super().add_done_callback(fn)
 
-    def on_end(self, notice: Callable[[concurrent.futures.Future[T]], object]) -> None:
+    def _on_end(self, notice: Callable[[concurrent.futures.Future[T]], object]) -> None:
         """Like `add_done_callback`, but only for use inside the client.
 
         `notice` may run on the client's event loop, so it must not block.
@@ -101,7 +101,7 @@ class Future(concurrent.futures.Future[T]):
             with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits there
                 loop.call_soon_threadsafe(_wake, ended)
 
-        self.on_end(wake)
+        self._on_end(wake)
         try:
             await ended
         except asyncio.CancelledError:
@@ -140,7 +140,7 @@ class Future(concurrent.futures.Future[T]):
         """The exception of a call that has failed; otherwise None. Unlike `exception`, this never waits or raises."""
         return self._exception
 
-    def bind_to_thread(self) -> None:
+    def _bind_to_thread(self) -> None:
         """Remember that this thread's event loop receives the result, so that `result` refuses to block this thread."""
         self._loop_thread = threading.get_ident()
 
@@ -193,7 +193,7 @@ async def completed(
                 loop.call_soon_threadsafe(more.set)
 
     for future in waiting:
-        future.on_end(end)
+        future._on_end(end)
     deadline = None if timeout_s is None else loop.time() + timeout_s
     while waiting:
         while not ended:
@@ -311,16 +311,16 @@ class Completer:
 def begin(future: Future[Any]) -> None:
     """Mark a future as running, unless it has ended.
 
-    Call this function and `notify_cancelled` on the same thread, because they use `cancel_was_notified` without a lock.
+    Call this function and `notify_cancelled` on the same thread, because they use `_cancel_was_notified` without a lock.
     """
     if not future.running() and not future.done() and not future.set_running_or_notify_cancel():
-        future.cancel_was_notified = True  # `set_running_or_notify_cancel` has notified the callers
+        future._cancel_was_notified = True  # `set_running_or_notify_cancel` has notified the callers
 
 
 def notify_cancelled(future: Future[Any]) -> None:
     """Notify the callers that wait for a cancelled future. Do nothing if they were notified before."""
-    if future.cancelled() and not future.cancel_was_notified:
-        future.cancel_was_notified = True
+    if future.cancelled() and not future._cancel_was_notified:
+        future._cancel_was_notified = True
         future.set_running_or_notify_cancel()
 
 

@@ -54,8 +54,8 @@ async def with_files(
     names = input_names(local, submission.array)
     if submission.kind == "shell":
         sent = dict.fromkeys(names if options.project is None else [*names, PROJECT], "")
-        directory = client.surroundings.directory_of(replace(submission, files=sent))
-        _check_log_files(submission, directory, is_local=client.surroundings.is_local)
+        directory = client._surroundings.directory_of(replace(submission, files=sent))
+        _check_log_files(submission, directory, is_local=client._surroundings.is_local)
         if not directory and options.project is None:
             patterns = [text.partition(":")[2] or "*" for text in returned]
             _check_program(asked, submission.args, [*names, *patterns])

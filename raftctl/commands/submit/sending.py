@@ -89,7 +89,7 @@ def for_waiting(client: AsyncClient, submission: Submission, *, follow: bool) ->
     If this command is part of a task, the new task gets a higher priority, so that few tasks wait at a time.
     """
     _refuse_schedules(submission)
-    priority = submission.priority + client.calls.notice.priority
+    priority = submission.priority + client._calls.notice.priority
     return replace(submission, priority=priority, complete_output=follow and submission.array is None)
 
 

@@ -608,8 +608,8 @@ def test_a_full_queue_is_waited_for(
 
 def shorten_timeouts(client: Client, unreachable_timeout_s: float) -> None:
     """With such timeouts from the start, the first call of a client could fail on a busy machine."""
-    client.calls._sender.timeout_s = 0.1
-    client.calls._unreachable_timeout_s = unreachable_timeout_s
+    client._calls._sender.timeout_s = 0.1
+    client._calls._unreachable_timeout_s = unreachable_timeout_s
 
 
 @pytest.mark.usefixtures("_impatient")
@@ -698,7 +698,8 @@ async def test_each_submission_keeps_its_own_timeout(cluster: ThreadedCluster) -
         cluster.nodes["n1"].hangs.add("Submit")
         message = message_of(Submission("noop"))
         long, middle, short = (
-            asyncio.create_task(client.calls.submit([message], timeout_s)) for timeout_s in (3_600, 0.2, 0.05)
+            asyncio.create_task(client._calls.submit([message], timeout_s))
+            for timeout_s in (3_600, 0.2, 0.05)
         )
         for task in (short, middle):
             with pytest.raises(errors.Unavailable):
@@ -737,9 +738,9 @@ def test_calls_that_failed_are_not_sent_later(
         with pytest.raises(errors.ClusterLost):
             client.gather(client.map(add, range(3), range(3)), timeout_s=DEADLINE_S)
         cluster.refuse(method, None)
-        client.calls._sender.timeout_s = client.calls._unreachable_timeout_s = DEADLINE_S
+        client._calls._sender.timeout_s = client._calls._unreachable_timeout_s = DEADLINE_S
         assert client.call(add, 1, 2).result(DEADLINE_S) == 3
-        wait_until(lambda: not client.calls.under_way, DEADLINE_S, "no transfers are in progress")
+        wait_until(lambda: not client._calls.under_way, DEADLINE_S, "no transfers are in progress")
         assert len(cluster.tasks) == 1
 
 
@@ -754,7 +755,7 @@ def test_a_failed_call_is_not_sent_with_the_next_one(cluster: ThreadedCluster, c
     with pytest.raises(errors.RaftdError, match="scripted"):
         client.call(add, 1, 2).result(DEADLINE_S)
     assert client.call(add, 3, 4).result(DEADLINE_S) == 7
-    wait_until(lambda: not client.calls.under_way, DEADLINE_S, "no transfers are in progress")
+    wait_until(lambda: not client._calls.under_way, DEADLINE_S, "no transfers are in progress")
     assert len(cluster.tasks) == 1
 
 
