@@ -311,7 +311,7 @@ class Completer:
 def begin(future: Future[Any]) -> None:
     """Mark a future as running, unless it has ended.
 
-    Call this function and `notify_cancelled` on the same thread, because they use `_cancel_was_notified` without a lock.
+    Call this function and `notify_cancelled` on the same thread: they use `_cancel_was_notified` without a lock.
     """
     if not future.running() and not future.done() and not future.set_running_or_notify_cancel():
         future._cancel_was_notified = True  # `set_running_or_notify_cancel` has notified the callers
