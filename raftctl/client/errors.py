@@ -8,6 +8,7 @@
     │   ├── NodeUnreachable             no connection, or no answer in time                  exit 4
     │   ├── MajorityLost                also a NoQuorum                                      exit 4
     │   └── ClusterLost                 also a concurrent.futures.BrokenExecutor             exit 4
+    ├── UnknownName                     also a NotFound                                      exit 3
     ├── TaskFailed                      there is no result                                   exit 5
     │   └── TaskCancelled               also a concurrent.futures.CancelledError
     ├── WaitTimedOut                    the task continues                                   exit 124
@@ -22,7 +23,7 @@ from __future__ import annotations
 from concurrent.futures import BrokenExecutor, CancelledError
 
 from raftd.errors import *  # noqa:F403  # the SDK raises the errors of nodes, too
-from raftd.errors import ExitCode, NoQuorum, RaftdError, Unavailable
+from raftd.errors import ExitCode, NoQuorum, NotFound, RaftdError, Unavailable
 
 
 class NodeUnreachable(Unavailable):
@@ -33,6 +34,12 @@ class NodeUnreachable(Unavailable):
 
 class MajorityLost(NoQuorum):
     """The files of a majority of the voters are lost, so the cluster can never elect a leader again."""
+
+    code = ""
+
+
+class UnknownName(NotFound):
+    """No task, job or schedule has this name."""
 
     code = ""
 
