@@ -6,24 +6,28 @@ import atexit
 import concurrent.futures
 import contextlib
 import copy
+import itertools
 import logging
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 
-from raftctl.client.calls.chunks import Block, Chunks, each_call, each_result
+from raftctl.client.calls.chunks import Chunks
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
+from raftctl.client.models import Backoff, Dependency
+from raftctl.client.pickling import name_of
 from raftctl.client.program.main_program import ExecutorSetup
 from raftctl.client.progress import CallProgress, shown
 from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
+from raftd.tasks.chunks import EachRow
 from raftd.tasks.surroundings import SETUP_FAILED
 
 if TYPE_CHECKING:
@@ -37,6 +41,39 @@ log = logging.getLogger(__name__)  # without other settings, Python prints its w
 REPORT_AGAIN_S = 1.0  # how long to wait if the cluster could not be told that this process still runs
 KEEP_EVERY_S = 60.0  # how often to tell the cluster that the files of a project are still needed
 INTERRUPT_S = 0.8  # how long to wait after Ctrl-C until the cluster has cancelled the calls
+
+
+class ExecutorOptions(TypedDict, total=False):
+    """The options of `RaftExecutor`, for type checkers. All but the first two are fields of `Submission`."""
+
+    project: str | os.PathLike[str] | None
+    send_modules: bool
+    name: str
+    priority: int
+    retries: int
+    backoff: Backoff | None
+    run_timeout_ms: int
+    queue_timeout_ms: int
+    delay_ms: int
+    grace_ms: int
+    after: Sequence[Dependency | str]
+    require: Mapping[str, str]
+    slots: int
+    cpus: int
+    mem: str
+    gpus: float
+    limits: Mapping[str, int]
+    owner: str
+    client: str
+    cwd: str | os.PathLike[str]
+    env: Mapping[str, str]
+    inherit_env: Sequence[str]
+    files: Mapping[str, str]
+    inputs: Sequence[str]
+    outputs: Sequence[str]
+    complete_output: bool
+    stdout: str
+    stderr: str
 
 
 class RaftExecutor(concurrent.futures.Executor):
@@ -70,7 +107,7 @@ class RaftExecutor(concurrent.futures.Executor):
         max_tasks_per_child: int | None = None,
         unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
         cancel_on_disconnect: bool = False,
-        **options: Any,
+        **options: Unpack[ExecutorOptions],
     ) -> None:
         """Create an executor. It connects with the first call.
 
@@ -102,22 +139,21 @@ class RaftExecutor(concurrent.futures.Executor):
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         endpoints = find_endpoints(cluster, address, token)
+        chosen: dict[str, Any] = dict(options)
         imports_main = _imports_main(mp_context)
         if imports_main or initializer is not None:
-            options["setup"] = ExecutorSetup(imports_main, initializer, initargs)
+            chosen["setup"] = ExecutorSetup(imports_main, initializer, initargs)
         if cancel_on_disconnect:
-            options["client"] = os.urandom(8).hex()
-        self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, unreachable_timeout_s, options)
+            chosen["client"] = os.urandom(8).hex()
+        self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, unreachable_timeout_s, chosen)
         # When the executor is garbage collected, close its client as soon as the running calls have ended.
         weakref.finalize(self, self._pool.shut_down).atexit = False
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._pool}>"
 
-    def submit(
-        self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
-    ) -> concurrent.futures.Future[T]:
-        """Run ``fn(*args, **kwargs)`` on the cluster. Returns its future, a `raftctl.Future`, at once.
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Run ``fn(*args, **kwargs)`` on the cluster. Returns its future at once.
 
         Raises:
             ClusterLost: the executor is broken; also a ``concurrent.futures.BrokenExecutor``.
@@ -144,8 +180,8 @@ class RaftExecutor(concurrent.futures.Executor):
             fn: the function.
             iterables: its arguments.
             timeout: all results must be there this many seconds after the call of `map`; None means no limit.
-            chunksize: how many calls to run in one task. By default, calls of less than 20 ms share tasks, and others
-                do not. With options that are meant for each call, such as ``retries``, each call is a task.
+            chunksize: run this many calls as one call, which fails as a whole. By default, calls of less than 20 ms
+                share tasks, unless an option such as ``retries`` is meant for each call.
             progress: while you iterate, show a line with the number of calls that have ended, if stdout is a terminal
                 or a notebook.
             further: options that later versions of Python add to ``Executor.map``.
@@ -156,20 +192,29 @@ class RaftExecutor(concurrent.futures.Executor):
         """
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
+        if chunksize is None or chunksize == 1:
+            return self._map(fn, iterables, timeout, further, progress=progress, may_share=chunksize is None)
+        rows = zip(*iterables, strict=False)
+        chunks = iter(lambda: list(itertools.islice(rows, chunksize)), [])
+        each = EachRow(fn, name_of(fn))
+        return _flattened(self._map(each, [chunks], timeout, further, progress=progress, may_share=False))
+
+    def _map(
+        self,
+        fn: Callable[..., T],
+        iterables: Sequence[Iterable[Any]],
+        timeout: float | None,
+        further: dict[str, Any],
+        *,
+        progress: bool,
+        may_share: bool,
+    ) -> Generator[T]:
+        # A subclass with its own `submit` must see each call, as in other executors.
+        is_plain = type(self).submit is RaftExecutor.submit
         with self._pool.caller._batch():
-            # A subclass with its own `submit` must see each call, as in other executors.
-            is_single = chunksize == 1 or type(self).submit is not RaftExecutor.submit
-            chunks = None if is_single else self._pool.chunks(fn, chunksize)
+            chunks = self._pool.chunks(fn) if may_share and is_plain else None
             mapping = _Mapping(self, chunks, progress)
             try:
-                if (
-                    chunks is not None and chunksize and not progress
-                ):  # the progress line needs a future for each call
-                    blocks = chunks.blocks(zip(*iterables, strict=False), chunksize)
-                    mapping = _BlockMapping(self, chunks, is_recording=False)
-                    return each_result(mapping.kept_with(mapping.map(fn, blocks, timeout=timeout, **further)))
-                if chunksize and isinstance(further.get("buffersize"), int):
-                    further["buffersize"] *= chunksize  # it counts chunks, as in a process pool
                 results = mapping.kept_with(mapping.map(fn, *iterables, timeout=timeout, **further))
             finally:
                 if chunks is not None:
@@ -235,18 +280,10 @@ class _Mapping(concurrent.futures.Executor):
         yield from results
 
 
-class _BlockMapping(_Mapping):
-    """Submits what `Chunks.blocks` yields."""
-
-    def submit(
-        self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
-    ) -> concurrent.futures.Future[T]:
-        block: Any = args[0]
-        if self._chunks is None or not isinstance(block, Block):
-            return self._executor._pool.submit(fn, block, {})
-        self._executor._pool.admit(block)
-        self._chunks.add(block)
-        return block
+def _flattened(chunks: Generator[list[T]]) -> Iterator[T]:
+    with contextlib.closing(chunks):  # this cancels the chunks whose results will not be read
+        for chunk in chunks:
+            yield from chunk
 
 
 class _Pool:
@@ -286,7 +323,7 @@ class _Pool:
 
     def __str__(self) -> str:
         with self._changed:
-            futures = list(each_call(self._under_way))
+            futures = list(self._under_way)
         running = sum(future.running() for future in futures)
         end = ", broken" if self._broken else ", shut down" if self._shut else ""
         return f"{self._endpoints.title}: {running} running, {len(futures) - running} waiting{end}"
@@ -298,14 +335,14 @@ class _Pool:
         self.caller._send(call)
         return future
 
-    def chunks(self, fn: Callable[..., Any], size: int | None) -> Chunks | None:
+    def chunks(self, fn: Callable[..., Any]) -> Chunks | None:
         """Return what sends the calls of a ``map`` in chunks; None if they must be ordinary calls."""
         if not self.caller._can_share_tasks:
             return None
         function = self.caller._prepare(fn, (), {})
         if function.future.done():  # it cannot be pickled, which each call reports
             return None
-        return Chunks(self._client._calls, function, size, self._max_in_flight)
+        return Chunks(self._client._calls, function, self._max_in_flight)
 
     def admit(self, future: Future[T]) -> Future[T]:
         """Count a new call until it has ended, and return its future. Raises like `RaftExecutor.submit`."""
@@ -370,8 +407,7 @@ class _Pool:
         self._interrupted = True
         self.shut_down(cancel_futures=True)
         with self._changed:
-            calls = each_call(self._under_way)
-            running = [future.task_id for future in calls if future.task_id and not future.done()]
+            running = [future.task_id for future in self._under_way if future.task_id and not future.done()]
         tasks = list(dict.fromkeys(running))  # the calls of a chunk have the same task
         if running and not self._client_id:
             log.warning(

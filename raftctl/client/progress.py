@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftctl.base.text import count_of
@@ -179,7 +179,7 @@ def _showing_in_notebook(progress: CallProgress, display: Callable[..., Any]) ->
         shown.update(line(), raw=True)
 
 
-def shown(results: Iterator[T], progress: CallProgress) -> Iterator[T]:
+def shown(results: Iterator[T], progress: CallProgress) -> Generator[T]:
     """Yield the results of calls, and show the progress until all results were yielded."""
     with showing(progress):
         yield from results

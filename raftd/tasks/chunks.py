@@ -1,6 +1,6 @@
 """What runs in the tasks of ``RaftExecutor.map``: one call, or a chunk of several calls of one function.
 
-Both report how long their calls took, so that the client can choose the size of the next chunks
+`run_single` and `run_chunk` report how long their calls took, so that the client can choose the size of the next chunks
 (``raftctl.client.calls.chunk_core``).
 """
 
@@ -24,6 +24,18 @@ Loader = Callable[[], tuple[Callable[..., Any], object, object]]
 """Unpickles a call that has the function, but not its arguments."""
 
 
+class EachRow:
+    """The function for chunks whose size the user has chosen. `name` becomes the name of their tasks."""
+
+    def __init__(self, function: Callable[..., Any], name: str) -> None:
+        self._function = function
+        self.__name__ = name
+
+    def __call__(self, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
+        """Call the function with each tuple of arguments, and return the results."""
+        return [self._function(*row) for row in rows]
+
+
 def run_single(load_function: Loader, arguments: bytes) -> tuple[Any, float]:
     """Run one call. Return its result, and how many seconds it took. If it raises an exception, the task fails."""
     from raftd.tasks.main_program import load  # not at the top, because it loads cloudpickle
@@ -32,16 +44,14 @@ def run_single(load_function: Loader, arguments: bytes) -> tuple[Any, float]:
     return load_function()[0](*load(arguments)), time.monotonic() - began_s
 
 
-def run_chunk(
-    load_function: Loader, rows: Sequence[bytes], is_fixed: bool
-) -> tuple[list[tuple[bool, bytes]], float]:
+def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[bool, bytes]], float]:
     """Run calls one after the other, until `SLOW_CALL_S`, `LIMIT_S` or `RESULTS_BYTES` is exceeded.
+
+    Results must not depend on the chunks. So each call gets its own copy of the function, and the chunk stops after a
+    call that has changed its `_surroundings`.
 
     Args:
         rows: the pickled arguments of each call.
-        is_fixed: whether the user has chosen the size. Then there is no time limit, and the calls share one copy of the
-            function, as in a process pool. Otherwise results must not depend on the chunks: each call gets its own
-            copy, and the chunk stops after a call that has changed its `_surroundings`.
 
     Returns:
         For each call that ran, whether it succeeded, and its pickled result or exception. Then the seconds that they
@@ -53,12 +63,11 @@ def run_chunk(
 
     ends: list[tuple[bool, bytes]] = []
     pid, began_s, size_bytes = os.getpid(), time.monotonic(), 0
-    function, surroundings = None, _surroundings()
+    surroundings = _surroundings()
     ended_s = began_s
     for arguments in () if current_context().crashes else rows:
         try:
-            if function is None or not is_fixed:
-                function = load_function()[0]
+            function = load_function()[0]
             ends.append((True, dump_result(function(*load(arguments)))))
         except BaseException as error:  # also SystemExit, because the submitter waits for a result
             if isinstance(error, NotStarted | TaskCancelled | LimitExceeded) or os.getpid() != pid:
@@ -67,7 +76,7 @@ def run_chunk(
             ends.append((False, describe_exception(error, hint)[0]))
         size_bytes += len(ends[-1][1])
         previous_s, ended_s = ended_s, time.monotonic()
-        is_over = not is_fixed and (
+        is_over = (
             ended_s - previous_s > SLOW_CALL_S
             or ended_s - began_s > LIMIT_S
             or _surroundings() != surroundings

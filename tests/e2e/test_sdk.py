@@ -203,13 +203,11 @@ def test_a_call_that_always_kills_its_slot_fails(client: Client) -> None:
 
 
 def test_a_call_that_kills_its_slot_does_not_harm_the_others_of_its_chunk(client: Client) -> None:
-    with RaftExecutor() as executor:
-        results = executor.map(lambda x: x or os._exit(9), [1, 2, 0], chunksize=3, timeout=DEADLINE_S)
-        assert [next(results), next(results)] == [1, 2]
-        with pytest.raises(errors.TaskFailed, match="died 5 times") as raised:
+    with RaftExecutor(1) as executor:
+        results = executor.map(lambda x: x or os._exit(9), range(-20, 1), timeout=DEADLINE_S)
+        assert list(itertools.islice(results, 20)) == list(range(-20, 0))
+        with pytest.raises(errors.TaskFailed, match="died 5 times"):
             next(results)
-    single = int(str(raised.value).split()[0][1:])
-    assert client.task(f"t{single - 3}").crashes == 1, "the chunk has given up after the first crash"
 
 
 @pytest.mark.nightly

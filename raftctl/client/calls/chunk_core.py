@@ -32,7 +32,6 @@ class ChunkCore(Generic[C]):
     """Divides the calls of one ``map`` into chunks.
 
     Args:
-        size: the number of calls in a chunk; None to choose it.
         max_open: how many tasks the client lets into the cluster at a time.
 
     Attributes:
@@ -41,16 +40,15 @@ class ChunkCore(Generic[C]):
         due_s: when `take` must be called again if calls wait, or may come.
     """
 
-    def __init__(self, size: int | None, max_open: int) -> None:
+    def __init__(self, max_open: int) -> None:
         self.waiting: deque[C] = deque()
         self.is_complete = False
         self.due_s = math.inf
-        self._is_fixed = size is not None
-        self._size = self._best_size = size or 1
+        self._size = 1
         self._max_size = sys.maxsize  # twice what a chunk could run, for example because of large results
         self._max_open = max_open
-        self._width = 1 if self._is_fixed else min(WIDTH, max_open)
-        self._window = max_open if self._is_fixed else self._width
+        self._width = min(WIDTH, max_open)
+        self._window = self._width
         # The time of a call in the last tasks. The shortest counts, because a busy machine interrupts some of them.
         self._call_s: deque[float] = deque(maxlen=6)
         self._is_measuring = True  # until the first calls have ended, or `HOLD_S` has passed
@@ -69,11 +67,11 @@ class ChunkCore(Generic[C]):
         Args:
             is_reached: whether the cluster has accepted a task. Until then, more tasks would only wait here.
         """
-        is_due = now_s >= self.due_s and not self._is_fixed
+        is_due = now_s >= self.due_s
         if is_due and is_reached:
             self._is_measuring = False
             self._window = min(2 * max(self._window, self._width), self._max_open)
-        if now_s >= self.due_s or self.due_s == math.inf:
+        if is_due or self.due_s == math.inf:
             self.due_s = now_s + HOLD_S
         chunks, self._suspects = [[call] for call in self._suspects], []
         self._open += len(chunks)
@@ -86,10 +84,6 @@ class ChunkCore(Generic[C]):
             chunks += [calls[position % count :: count] for position in order]
             self._open += count
         return chunks
-
-    def on_sent(self) -> None:
-        """Count a chunk that did not come from `take`. Call `on_ended` for it, too."""
-        self._open += 1
 
     def on_ended(self, ran_count: int, took_s: float, rest: Sequence[C] = ()) -> None:
         """Handle the end of a task. If it reports on none of its calls, the rest goes out singly.
@@ -104,13 +98,12 @@ class ChunkCore(Generic[C]):
             self._suspects += rest
             return
         self.waiting.extendleft(reversed(rest))
-        if not self._is_fixed:
-            self._call_s.append(max(took_s / ran_count, CHUNK_S / MAX_SIZE))
-            call_s = min(self._call_s)
-            self._best_size = int(CHUNK_S / call_s) if call_s < QUICK_CALL_S else 1
-            if self._best_size > 1:
-                # Let the first calls end. Otherwise, some slots would get two chunks while others soon have none.
-                self._window = 1 if self._is_measuring and self._open else min(WINDOW, self._max_open)
+        self._call_s.append(max(took_s / ran_count, CHUNK_S / MAX_SIZE))
+        call_s = min(self._call_s)
+        best_size = int(CHUNK_S / call_s) if call_s < QUICK_CALL_S else 1
+        if best_size > 1:
+            # Let the first calls end. Otherwise, some slots would get two chunks while others soon have none.
+            self._window = 1 if self._is_measuring and self._open else min(WINDOW, self._max_open)
         self._max_size = 2 * ran_count if rest else max(self._max_size, 2 * ran_count)
-        self._size = min(self._best_size, self._max_size)
+        self._size = min(best_size, self._max_size)
         self._is_measuring &= self._open > 0

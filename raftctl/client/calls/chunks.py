@@ -1,7 +1,6 @@
 """Sends the calls of a ``map`` in the chunks that `chunk_core` chooses, and gives each call its result or exception.
 
 The function is pickled once, and the arguments of each call by themselves. ``raftd.tasks.chunks`` runs them.
-A future costs much more than a short call. So a chunk whose size the user has chosen has only one: a `Block`.
 """
 
 from __future__ import annotations
@@ -9,13 +8,11 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-import itertools
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from raftctl.client import errors, parts, pickling
-from raftctl.client.calls import futures
 from raftctl.client.calls.chunk_core import ChunkCore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import Calls
@@ -58,94 +55,23 @@ class Member(Future[Any]):
         return super().cancel()
 
 
-class Block(Member):
-    """The future of a whole chunk. Its result is an `_Outcomes`.
-
-    Attributes:
-        rows: the pickled arguments of each call.
-        rest: the futures of the calls that its task has not run, for example after a crash. The block waits for them.
-    """
-
-    def __init__(self, chunks: Chunks, rows: list[bytes], kept: object) -> None:
-        super().__init__(chunks, b"", kept)
-        self.rows = rows
-        self.rest: list[Member] = []
-
-    def cancel(self) -> bool:
-        """Cancel those of its calls that have not started. Return whether these are all."""
-        is_cancelled = super().cancel()
-        for member in self.rest:
-            member.cancel()
-        return is_cancelled
-
-    def end_with(self, outcomes: _Outcomes) -> None:
-        """Take the outcome of its task, and end as soon as the rest has ended."""
-        self.rest, self.rows = outcomes.rest, []
-        ended = itertools.count(1)
-
-        def count(_: object = None) -> None:
-            if next(ended) <= len(outcomes.rest):
-                return
-            if not outcomes.ends and (error := outcomes.rest[0].error) is not None:
-                _set(self.set_exception, error)  # the executor must see it if its initializer has failed
-            else:
-                _set(self.set_result, outcomes)
-
-        for member in self.rest:
-            member._on_end(count)
-        count()
-
-
-class _Outcomes(NamedTuple):
-    task_id: str
-    ends: list[tuple[bool, bytes]]  # see `run_chunk`
-    rest: list[Member]
-
-
-def each_result(results: Generator[Any]) -> Iterator[Any]:
-    """Yield the result of each call, or raise its exception, from the results of blocks and of ordinary calls."""
-    with contextlib.closing(results):  # this cancels the calls whose results nobody will read
-        for result in results:
-            if not isinstance(result, _Outcomes):
-                yield result
-                continue
-            task_id, ends, rest = result
-            for has_succeeded, data in ends:
-                if not has_succeeded:
-                    failed = Future[Any]()
-                    futures.end(failed, pb.TaskEnd(task_id=task_id, state=pb.TASK_STATE_FAILED), data)
-                    failed.result()
-                yield pickling.load_value(task_id, data)
-            yield from map(Member.result, rest)
-
-
-def each_call(waiting: Iterable[Future[Any]]) -> Iterator[Future[Any]]:
-    """Yield a future for each call. A block stands for all calls of its task."""
-    for future in waiting:
-        if isinstance(future, Block):
-            yield from [one for one in future.rest if not one.done()] or [future] * len(future.rows)
-        else:
-            yield future
-
-
 class Chunks:
     """The calls of one ``map``. The private methods that send and end tasks run on the client's event loop.
 
     Args:
         calls: sends the tasks.
         function: a call of the function without arguments. It is never sent.
-        size, max_open: see `ChunkCore`.
+        max_open: see `ChunkCore`.
 
     Attributes:
         is_cancelled: whether calls that have not started are no longer wanted.
     """
 
-    def __init__(self, calls: Calls, function: Call, size: int | None, max_open: int) -> None:
+    def __init__(self, calls: Calls, function: Call, max_open: int) -> None:
         self.is_cancelled = False
         self._calls = calls
         self._function = function
-        self._is_fixed = size is not None
-        self._core = ChunkCore[Member](size, max_open)
+        self._core = ChunkCore[Member](max_open)
         self._is_woken = False  # whether the event loop is going to run `_send`
         self._timer: asyncio.TimerHandle | None = None
         self._is_reached = False  # whether the cluster has accepted a task
@@ -154,38 +80,16 @@ class Chunks:
 
     def member(self, args: tuple[Any, ...]) -> Member | None:
         """Return the future for a call; None if it must be an ordinary call, for example with large arguments."""
-        row = self._dump(args)
-        return None if row is None else Member(self, row, self._function.kept and args)
-
-    def blocks(self, calls: Iterator[tuple[Any, ...]], size: int) -> Iterator[Block | tuple[Any, ...]]:
-        """Yield blocks of up to `size` calls, and between them the arguments of calls that must be ordinary ones."""
-        rows: list[bytes] = []
-        kept: list[object] = []
-        for args in calls:
-            if (row := self._dump(args)) is not None:
-                rows.append(row)
-                if self._function.kept:
-                    kept.append(args)
-            if rows and (row is None or len(rows) == size):
-                yield Block(self, rows, kept)
-                rows, kept = [], []
-            if row is None:
-                yield args
-        if rows:
-            yield Block(self, rows, kept)
-
-    def _dump(self, args: tuple[Any, ...]) -> bytes | None:
         try:
             pieces = pickling.dump_arguments(args, by_name=self._function.pickled.by_name)
         except Exception:  # an ordinary call reports this error, or waits for the futures among the arguments
             return None
-        return None if sum(map(len, pieces)) > parts.PAYLOAD_BYTES else b"".join(pieces)
+        if sum(map(len, pieces)) > parts.PAYLOAD_BYTES:
+            return None
+        return Member(self, b"".join(pieces), self._function.kept and args)
 
     def add(self, member: Member) -> None:
         """Send a call, now or together with later ones."""
-        if isinstance(member, Block):
-            self._calls.soon(partial(self._start_block, member))
-            return
         self._core.waiting.append(member)
         if self._core.is_ready or self._timer is None:
             self._wake()
@@ -212,10 +116,6 @@ class Chunks:
         if self._core.waiting:
             self._timer = loop.call_at(self._core.due_s, self._send)
 
-    def _start_block(self, block: Block) -> None:
-        self._core.on_sent()
-        self._start([block])
-
     def _start(self, members: list[Member]) -> None:
         task = self._latest = Future[Any](self._calls)
         for member in members:
@@ -227,12 +127,10 @@ class Chunks:
             task.set_exception(self._lost)
         else:
             rows, function = [member.arguments for member in members], self._function
-            if isinstance(members[0], Block):
-                pickled = function.pickled.passed_to(run_chunk, members[0].rows, self._is_fixed)
-            elif len(rows) == 1:
+            if len(rows) == 1:
                 pickled = function.pickled.passed_to(run_single, *rows)
             else:
-                pickled = function.pickled.passed_to(run_chunk, rows, self._is_fixed)
+                pickled = function.pickled.passed_to(run_chunk, rows)
             self._calls.start(Call(task, function.template, pickled, function.blobs))
 
     def _ended(self, task: concurrent.futures.Future[Any], members: list[Member]) -> None:
@@ -241,15 +139,6 @@ class Chunks:
         error = task.error
         if isinstance(error, _LOST) and not isinstance(error.__cause__, pickling.RemoteTraceback):
             self._lost = error
-        if isinstance(block := members[0], Block) and not (
-            task.cancelled() or isinstance(error, errors.TaskCancelled)
-        ):
-            ends, took_s = task.result() if error is None else ([], 0.0)
-            rest = [Member(self, row, block.kept) for row in block.rows[len(ends) :]]
-            block.end_with(_Outcomes(task.task_id or "", ends, rest))
-            self._core.on_ended(len(ends), took_s, rest)
-            self._wake()
-            return
         for member in members:
             member.task = None
         ran_count, took_s, rest = 0, 0.0, members[:0]

@@ -18,8 +18,8 @@ QUICK_S = 0.00001
 TASK_S = 0.002  # what a task costs in addition to its calls
 
 
-def core_with(count: int, size: int | None = None, max_open: int = 10_000) -> ChunkCore[int]:
-    core = ChunkCore[int](size, max_open)
+def core_with(count: int, max_open: int = 10_000) -> ChunkCore[int]:
+    core = ChunkCore[int](max_open)
     core.waiting.extend(range(count))
     core.is_complete = True
     return core
@@ -112,7 +112,7 @@ def test_quick_calls_stay_in_chunks_while_the_cluster_is_silent() -> None:
 
 
 def test_calls_do_not_wait_long_for_an_input_that_comes_slowly() -> None:
-    core = ChunkCore[int](None, 10_000)
+    core = ChunkCore[int](10_000)
     core.waiting.append(0)
     assert core.take(0.0, is_reached=True) == [[0]]
     core.on_ended(1, QUICK_S)
@@ -121,9 +121,8 @@ def test_calls_do_not_wait_long_for_an_input_that_comes_slowly() -> None:
     assert core.take(HOLD_S, is_reached=True) == [[1]]
 
 
-@pytest.mark.parametrize("size", [None, 50])
-def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly(size: int | None) -> None:
-    core = core_with(1000, size)
+def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly() -> None:
+    core = core_with(1000)
     sent = core.take(0.0, is_reached=True)
     core.on_ended(1, QUICK_S)
     chunk = (sent + core.take(HOLD_S, is_reached=True))[-1]
@@ -132,10 +131,9 @@ def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly(size: int | None) -
     assert core.take(HOLD_S, is_reached=True) == [[call] for call in chunk]
 
 
-@pytest.mark.parametrize("size", [None, 1000])
-def test_calls_with_large_results_are_not_sent_again_and_again(size: int | None) -> None:
+def test_calls_with_large_results_are_not_sent_again_and_again() -> None:
     """A chunk stops when its results are large: here after it has run 4 of the calls below 5,000."""
-    core = core_with(20_000, size)
+    core = core_with(20_000)
     sent: list[list[int]] = []
     while chunks := core.take(0.0, is_reached=True):
         for chunk in chunks:

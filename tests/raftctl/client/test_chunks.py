@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import concurrent.futures
-import gc
 import io
 import itertools
 import os
@@ -18,10 +17,12 @@ from typing import Any
 import pytest
 
 from raftctl.client import errors
+from raftctl.client.calls.chunk_core import ChunkCore
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.pickling import dump_arguments, load_value
 from raftctl.client.sync_client import Client
 from raftd.tasks import chunks
+from raftd.tasks.context import current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
 from tests.support import wait_until
@@ -38,6 +39,20 @@ def executor(cluster: ThreadedCluster, slots: Functions) -> Iterator[RaftExecuto
     with RaftExecutor(cluster=cluster.endpoints) as made:
         yield made
         gate.set()
+
+
+@pytest.fixture
+def _in_threes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the automatic chunks have three calls, however long these take."""
+
+    def take(core: ChunkCore[Any], now_s: float, *, is_reached: bool) -> list[list[Any]]:
+        core.due_s = now_s + DEADLINE_S
+        calls = [core.waiting.popleft() for _ in range(len(core.waiting) if core.is_complete else 0)]
+        return [calls[first : first + 3] for first in range(0, len(calls), 3)]
+
+    monkeypatch.setattr(ChunkCore, "take", take)
+    monkeypatch.setattr(chunks, "LIMIT_S", DEADLINE_S)
+    monkeypatch.setattr(chunks, "SLOW_CALL_S", DEADLINE_S)
 
 
 def note(x: int) -> int:
@@ -71,16 +86,18 @@ def test_quick_calls_share_tasks_by_default(cluster: ThreadedCluster, slots: Fun
      {"limits": {"db": 1}}, {"cwd": "private"}],
     ids=str,
 )  # fmt: skip
+@pytest.mark.usefixtures("_in_threes")
 def test_options_that_are_meant_for_each_call_prevent_chunks(cluster: ThreadedCluster, options: Any) -> None:
     cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints, **options)
     try:
-        executor.map(abs, range(3), chunksize=3)
+        executor.map(abs, range(3))
         wait_until(lambda: len(cluster.tasks) == 3, DEADLINE_S, "each call is a task")
     finally:
         executor.shutdown(cancel_futures=True)
 
 
+@pytest.mark.usefixtures("_in_threes")
 def test_each_call_of_a_chunk_has_its_own_result_or_exception(executor: RaftExecutor) -> None:
     cases: list[tuple[Any, type[BaseException], str]] = [
         ("missing", KeyError, "in misbehave"),
@@ -90,34 +107,42 @@ def test_each_call_of_a_chunk_has_its_own_result_or_exception(executor: RaftExec
         (threading.Lock(), TypeError, ""),
     ]
     for how, kind, cause in cases:
-        results = executor.map(misbehave, ["fine", "fine", how, "fine"], chunksize=4)
+        results = executor.map(misbehave, ["fine", "fine", how, "fine"])
         assert list(itertools.islice(results, 2)) == [1, 1]
         with pytest.raises(kind) as raised:
             next(results)
         assert cause in str(raised.value.__cause__)
 
 
-def test_a_chunk_of_a_chosen_size_needs_no_future_for_each_call(executor: RaftExecutor) -> None:
-    def count_futures() -> int:
-        return sum(issubclass(type(one), concurrent.futures.Future) for one in gc.get_objects())
+@pytest.mark.usefixtures("slots")
+def test_a_chunk_of_a_chosen_size_is_one_call(cluster: ThreadedCluster) -> None:
+    with RaftExecutor(cluster=cluster.endpoints, run_timeout_ms=60_000) as executor:
+        results = executor.map(misbehave, ["fine", "fine", "fine", "missing"], chunksize=2)
+        assert list(itertools.islice(results, 2)) == [1, 1]
+        with pytest.raises(KeyError):
+            next(results)
+        assert [task.name for task in cluster.tasks.values()] == ["misbehave"] * 2
+        with pytest.raises(errors.InvalidArguments, match="a future inside"):
+            next(executor.map(abs, [executor.submit(int)], chunksize=2))
 
-    before = count_futures()
-    results = executor.map(note, range(1000), chunksize=500)
-    assert count_futures() - before < 100
-    gate.set()
-    assert list(results) == list(range(1000))
+
+def test_a_chunk_that_has_crashed_before_runs_no_call(slots: Functions) -> None:
+    current_context().crashes = 1
+    assert chunks.run_chunk(lambda: (int, (), {}), dump_arguments((), by_name=False))[0] == []
 
 
+@pytest.mark.usefixtures("_in_threes")
 def test_futures_and_large_values_can_be_arguments(executor: RaftExecutor) -> None:
     values: list[Any] = [b"a", executor.submit(bytes, 2), bytes(300_000), b"abcd"]
-    assert list(executor.map(len, values, chunksize=4)) == [1, 2, 300_000, 4]
+    assert list(executor.map(len, values)) == [1, 2, 300_000, 4]
 
 
+@pytest.mark.usefixtures("_in_threes")
 def test_large_results_are_not_collected_in_one_task(
     cluster: ThreadedCluster, executor: RaftExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "RESULTS_BYTES", 150)
-    assert list(executor.map(bytes, [100] * 4, chunksize=4)) == [bytes(100)] * 4
+    assert list(executor.map(bytes, [100] * 3)) == [bytes(100)] * 3
     assert len(cluster.tasks) == 2
 
 
@@ -126,17 +151,16 @@ def test_large_results_are_not_collected_in_one_task(
 def test_a_chunk_starts_no_call_after_its_time_and_gives_each_its_own_function(
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    def run(is_fixed: bool) -> list[int]:
+    def run() -> list[int]:
         rows = dump_arguments((), by_name=False) * 3
-        ends, _ = chunks.run_chunk(lambda: (partial(next, itertools.count()), (), {}), rows, is_fixed)
+        ends, _ = chunks.run_chunk(lambda: (partial(next, itertools.count()), (), {}), rows)
         return [load_value("t1", data) for _, data in ends]
 
     monkeypatch.setattr(chunks, "LIMIT_S", DEADLINE_S)
     monkeypatch.setattr(chunks, "SLOW_CALL_S", DEADLINE_S)
-    assert run(is_fixed=False) == [0, 0, 0]
+    assert run() == [0, 0, 0]
     monkeypatch.setattr(chunks, limit, -1)
-    assert run(is_fixed=False) == [0]
-    assert run(is_fixed=True) == [0, 1, 2]
+    assert run() == [0]
 
 
 @pytest.mark.usefixtures("slots")
@@ -157,7 +181,7 @@ def test_no_call_inherits_the_surroundings_that_the_call_before_it_has_changed(
     monkeypatch.setattr(chunks, "LIMIT_S", DEADLINE_S)
     monkeypatch.setattr(chunks, "SLOW_CALL_S", DEADLINE_S)
     rows = [dump_arguments((what,), by_name=False)[0] for what in ("nothing", changed, "nothing")]
-    ends, _ = chunks.run_chunk(lambda: (change, (), {}), rows, is_fixed=False)
+    ends, _ = chunks.run_chunk(lambda: (change, (), {}), rows)
     assert [has_succeeded for has_succeeded, _ in ends] == [True, True]
 
 
@@ -174,18 +198,19 @@ def test_a_child_that_a_call_has_forked_does_not_go_on_with_the_chunk(
     def run(error: Exception | None) -> int:
         monkeypatch.setattr(chunks, "os", os)  # a real fork is not safe beside the threads of gRPC
         rows = dump_arguments((error,), by_name=False) * 3
-        return len(chunks.run_chunk(lambda: (return_as_child, (), {}), rows, is_fixed=True)[0])
+        return len(chunks.run_chunk(lambda: (return_as_child, (), {}), rows)[0])
 
+    monkeypatch.setattr(chunks, "SLOW_CALL_S", DEADLINE_S)
     assert run(None) == 1
     with pytest.raises(KeyError):
         run(KeyError())
 
 
-@pytest.mark.parametrize("progress", [False, True], ids=["one future", "a future for each call"])
+@pytest.mark.usefixtures("_in_threes")
 def test_a_chunk_that_is_cancelled_while_it_runs_is_not_sent_again(
-    cluster: ThreadedCluster, executor: RaftExecutor, progress: bool
+    cluster: ThreadedCluster, executor: RaftExecutor
 ) -> None:
-    results = executor.map(note, range(3), chunksize=3, progress=progress)
+    results = executor.map(note, range(3))
     wait_until(lambda: " 3 running" in repr(executor), DEADLINE_S, "the chunk runs")
     with Client(cluster.endpoints) as client:
         client.cancel("t1")
@@ -195,15 +220,19 @@ def test_a_chunk_that_is_cancelled_while_it_runs_is_not_sent_again(
     assert len(cluster.tasks) == 1
 
 
+@pytest.mark.parametrize("size", [None, 3])
 @pytest.mark.parametrize("how", ["timeout", "shutdown"])
+@pytest.mark.usefixtures("_in_threes")
 def test_chunks_that_have_not_started_are_cancelled(
-    cluster: ThreadedCluster, slots: Functions, how: str
+    cluster: ThreadedCluster, slots: Functions, how: str, size: int | None
 ) -> None:
     gate.clear()
     ran.clear()
     with RaftExecutor(1, cluster=cluster.endpoints) as executor:
-        results = executor.map(note, range(9), chunksize=3, timeout=0 if how == "timeout" else None)
-        wait_until(lambda: " 3 running" in repr(executor), DEADLINE_S, "the first chunk runs")
+        results = executor.map(note, range(9), chunksize=size, timeout=0 if how == "timeout" else None)
+        wait_until(
+            lambda: f" {1 if size else 3} running" in repr(executor), DEADLINE_S, "the first chunk runs"
+        )
         if how == "timeout":
             with pytest.raises(TimeoutError):
                 next(results)

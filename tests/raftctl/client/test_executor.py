@@ -68,7 +68,7 @@ def test_invalid_arguments_are_refused(cluster: ThreadedCluster) -> None:
     with pytest.raises(ValueError, match="max_workers must be greater than 0"):
         RaftExecutor(0, cluster=cluster.endpoints)
     with pytest.raises(TypeError, match="colour"):
-        RaftExecutor(cluster=cluster.endpoints, colour=None)
+        RaftExecutor(cluster=cluster.endpoints, colour=None)  # type: ignore[call-arg]
     with pytest.raises(ValueError, match="max_tasks_per_child"):
         RaftExecutor(cluster=cluster.endpoints, max_tasks_per_child=1)
     with RaftExecutor(cluster=cluster.endpoints) as executor, pytest.raises(ValueError, match="chunksize"):

@@ -1,0 +1,48 @@
+"""What a type checker says about programs that use `RaftExecutor`."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftctl import Submission
+from raftctl.client.calls.caller import _NO_OPTIONS
+from raftctl.client.executor import ExecutorOptions
+
+# mypy also reports an `ignore` that is not needed, so each of these lines must have its error.
+PROGRAM = """
+from typing import assert_type
+
+from raftctl import RaftExecutor
+
+executor = RaftExecutor(4, name="vec", retries=2, mem="8G", gpus=0.5, env={"A": "b"}, project=".")
+future = executor.submit(len, "abc")
+assert_type(future.task_id, str | None)
+assert_type(future.result(), int)
+assert_type(list(executor.map(len, ["abc"], chunksize=2)), list[int])
+
+RaftExecutor(retrys=2)  # type: ignore[call-arg]
+RaftExecutor(retries="2")  # type: ignore[arg-type]
+RaftExecutor(cron="* * * * *")  # type: ignore[call-arg]
+executor.submit(len, 3)  # type: ignore[arg-type]
+future.taskid  # type: ignore[attr-defined]
+"""
+
+
+def test_each_option_of_a_call_has_a_type() -> None:
+    options = set(Submission.__struct_fields__) - _NO_OPTIONS
+    assert set(ExecutorOptions.__annotations__) == options | {"project", "send_modules"}
+
+
+@pytest.mark.ci
+@pytest.mark.timeout(600)
+def test_mypy_accepts_right_lines_and_refuses_wrong_ones() -> None:
+    ended = subprocess.run(
+        [sys.executable, "-m", "mypy", "-c", PROGRAM],
+        cwd=Path(__file__).parents[3],  # for the settings and the cache of scripts/check
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
