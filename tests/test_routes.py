@@ -66,7 +66,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "outputs inputs": (f"log digest {STORED} packed {SEEN}"),
         "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORED} packed {SEEN}",
         "payload delay_ms complete_output": f"log digest {STORED} packed",
-        "schedule_id scheduled_date_ms": f"log {STORED} packed {SEEN}",
+        "schedule_id scheduled_date_ms paused": f"log {STORED} packed {SEEN}",
         "program payload_ref received": f"log {STORED} packed",
     },
     Task: {
@@ -92,8 +92,9 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     Job: {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORED} {SEEN}",
-        "changed_index owner": f"{STORED} {SEEN}",
+        "changed_index owner paused": f"{STORED} {SEEN}",
         "forgotten uncreated returned retrying repaired reused size_bytes": STORED,
+        "last_retry_id more_cancelled failed_again": STORED,
     },
     model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORED},
     model.Node: {
@@ -128,7 +129,7 @@ MOVED: dict[type[Struct], str] = {
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "extra_slots seal gpus measured",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
-    "changed_index uncreated returned usage retrying repaired reused",
+    "changed_index uncreated returned usage retrying repaired reused last_retry_id more_cancelled failed_again",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
     "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms down_at_ms",
 }

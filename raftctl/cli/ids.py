@@ -105,7 +105,7 @@ async def tasks_with_name(client: AsyncClient, name: str) -> list[str]:
 async def _convert(client: AsyncClient, ident: str, want: Want, *, stale: bool) -> Iterable[str]:
     """Return the tasks of a job, or the job of a task, if the command needs that sort. Otherwise, return the id."""
     if want is Want.TASKS and is_job(ident):
-        return (await client.job(ident, stale=stale)).task_ids
+        return await client.current_task_ids(ident, stale=stale)
     if want is Want.JOBS and not is_job(ident):
         return [(await client.task(ident, stale=stale)).job_id or ident]
     return [ident]

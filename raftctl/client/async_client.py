@@ -256,6 +256,22 @@ class AsyncClient(Caller, FileTransfers):
         )
         return [wire.affected(reply) for reply in answer.replies]
 
+    async def pause(self, *ids: str) -> list[m.Affected]:
+        """Pause tasks, jobs and schedules. Return for each how many of its tasks have not ended.
+
+        Within a moment, no further task starts. Running tasks go on. A schedule skips its times.
+        """
+        return await self._set_paused(ids, True)
+
+    async def resume(self, *ids: str) -> list[m.Affected]:
+        """End the pause of tasks, jobs and schedules. Return for each how many of its tasks have not ended."""
+        return await self._set_paused(ids, False)
+
+    async def _set_paused(self, ids: Sequence[str], paused: bool) -> list[m.Affected]:
+        request = pb.SetPausedRequest(ids=ids, paused=paused)
+        answer = await self._sender.call_once(lambda s: s.scheduler.SetPaused, request, look="raftctl status")
+        return [wire.affected(reply) for reply in answer.replies]
+
     async def signal(self, task_id: str, name: str) -> None:
         """Send a signal to the program of a running `shell` task, and to the processes that it has started.
 
@@ -308,7 +324,7 @@ class AsyncClient(Caller, FileTransfers):
     async def _tasks_at(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
         """Return the tasks with these ids, or all tasks of a job, and the log index up to which they are current."""
         if job_id:
-            request = pb.ListRequest(job_id=job_id)
+            request = pb.ListRequest(job_id=job_id, as_submitted=True)
             pages = [page async for page in self._pages(lambda s: s.scheduler.List, request, None)]
             tasks = [task for page in pages for task in wire.tasks(page)]
             return tasks, min(page.read.applied_index for page in pages)
@@ -338,6 +354,15 @@ class AsyncClient(Caller, FileTransfers):
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_reused=True)
         answer = await self._sender.call(lambda s: s.scheduler.GetJob, request)
         return {one.task_id: one.index if one.HasField("index") else None for one in answer.reused}
+
+    async def current_task_ids(self, job_id: str, *, stale: bool = False) -> tuple[str, ...]:
+        """Return the tasks of a job and those that it reuses, each replaced by its newest retry.
+
+        They are in the order of their indexes. A task whose record was deleted is included, but may be out of order.
+        """
+        request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_task_ids=True)
+        answer = await self._sender.call(lambda s: s.scheduler.GetJob, request)
+        return tuple(f"t{number}" for number in answer.task_ids) or wire.job(answer.job, answer.read).task_ids
 
     async def _job_at(self, job_id: str, *, stale: bool = False) -> tuple[m.Job, int]:
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale))
@@ -421,7 +446,7 @@ class AsyncClient(Caller, FileTransfers):
 
         Args:
             states: only tasks in these states.
-            job_id: only tasks of this job.
+            job_id: only the tasks of this job and those that it reuses, each replaced by its newest retry.
             name: only tasks with this name.
             name_pattern: only tasks whose name matches this. ``*`` stands for any text, and ``?`` for one character.
             search: only tasks whose title, values or reason contain this text, in any case. ``*`` stands for any text.
@@ -547,7 +572,7 @@ class AsyncClient(Caller, FileTransfers):
 
         Args:
             task_ids: the tasks.
-            job_id: the job that all of them belong to, if there is one. The cluster then sends fewer messages.
+            job_id: a job that has all of them in `Job.task_ids`. The cluster then sends fewer messages.
             timeout_s: how long to wait, in seconds; None waits forever.
             on_ended: called with each task when it ends.
             on_interruption: called with the reason when the connection to the cluster is lost. The client connects
@@ -571,7 +596,7 @@ class AsyncClient(Caller, FileTransfers):
         return [ended[task_id] for task_id in ids if task_id in ended]
 
     async def wait_job(self, job_id: str, *, timeout_s: float | None = None) -> m.Job:
-        """Wait until all tasks of a job have ended; return the job.
+        """Wait until all tasks of a job have ended, with retries and reused tasks; return the job.
 
         Args:
             job_id: such as ``j3``.

@@ -363,6 +363,7 @@ class Task(Answer):
         schedule: None unless it was submitted with `cron`.
         schedule_id, scheduled_at_ms: if it is a run of a schedule, that schedule and the date for which it runs.
         replaced_by: if it has not succeeded, the retry that counts in its place.
+        paused: it gets no new attempt until `resume`; a schedule skips its times.
         read: how fresh this answer is; None for the task of a `Change`.
     """
 
@@ -411,6 +412,7 @@ class Task(Answer):
     stdout: str = ""
     stderr: str = ""
     replaced_by: str | None = None
+    paused: bool = False
     read: ReadInfo | None = None
 
     @property
@@ -422,12 +424,16 @@ class Task(Answer):
 class Job(Answer):
     """A group of tasks that were submitted together, with the number of tasks in each state.
 
+    The numbers include the earlier tasks that it reuses, and each task is replaced by its newest retry.
+
     Attributes:
         kind: the kind of all tasks of an array; empty for a graph.
         max_failures: when this many tasks have failed, the others are cancelled; 0 means no limit.
         max_running: how many of its tasks may run at the same time; 0 means no limit.
         stopping: whether it was cancelled or had too many failures, so that no more of its tasks start.
         graph: whether its tasks depend on each other.
+        paused: whether some or all of its unfinished tasks are paused.
+        reused_count: how many of `total` it reuses, as a job of ``--resume`` or of a retry.
         read: how fresh this answer is.
         title: its name, or else the program and the arguments of its tasks.
     """
@@ -453,11 +459,13 @@ class Job(Answer):
     title: str = ""
     owner: str = ""
     usage: Usage | None = None
+    paused: bool = False
+    reused_count: int = 0
 
     @property
     def task_ids(self) -> tuple[str, ...]:
-        """The ids of its tasks, in the order of their indices or positions."""
-        return tuple(f"t{number}" for number in range(self.first_task_id, self.first_task_id + self.total))
+        """The ids of its own tasks, in the order of their indices or positions. See also `current_task_ids`."""
+        return tuple(f"t{self.first_task_id + at}" for at in range(self.total - self.reused_count))
 
     @property
     def ended(self) -> int:
@@ -522,6 +530,7 @@ class JobRow(Record):
     cancelled: int
     left_ms: int | None
     owner: str = ""
+    paused: bool = False
 
 
 class NodeRow(Record):
@@ -623,6 +632,7 @@ class Status(Record):
     scheduled: int = 0
     needs_memory: bool = False
     needs_gpus: bool = False
+    paused: int = 0
 
 
 class Change(Record):
@@ -632,7 +642,7 @@ class Change(Record):
         index: the index of the log entry that made the change.
         change: submitted, running, succeeded, failed, cancelled, retrying, stopping, node_up, node_updated,
             node_unreachable, node_lost, node_stopped, node_removed, leader, job_submitted, job_stopping or
-            job_finished. For a schedule: fired, reset or skipped.
+            job_finished. For a schedule: fired, reset or skipped. Also paused, resumed, job_paused and job_resumed.
         task: the task after the change; None for a change of a node or job.
         by: who has caused it: a person, a user or a task such as ``t17``. Empty if the cluster itself did.
     """

@@ -182,6 +182,8 @@ class Client(Caller, _Blocking[AsyncClient]):
     purge = _waiting(AsyncClient.purge)
     cancel = _waiting(AsyncClient.cancel)
     set_priority = _waiting(AsyncClient.set_priority)
+    pause = _waiting(AsyncClient.pause)
+    resume = _waiting(AsyncClient.resume)
     signal = _waiting(AsyncClient.signal)
     keep_alive = _waiting(AsyncClient.keep_alive)
 
@@ -199,6 +201,7 @@ class Client(Caller, _Blocking[AsyncClient]):
 
     watch = _iterating(AsyncClient.watch)
     wait = _waiting(AsyncClient.wait)
+    current_task_ids = _waiting(AsyncClient.current_task_ids)
     wait_job = _waiting(AsyncClient.wait_job)
     result = _waiting(AsyncClient.result)
     logs = _iterating(AsyncClient.logs)

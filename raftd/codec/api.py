@@ -66,8 +66,19 @@ _JOB = Mirror(
     Job,
     pb.Job,
     names={"id": "job_id"},
-    only_record=["forgotten", "returned", "uncreated", "retrying", "repaired", "reused", "size_bytes"],
-    only_message=["graph", "title"],
+    only_record=[
+        "forgotten",
+        "returned",
+        "uncreated",
+        "retrying",
+        "repaired",
+        "reused",
+        "size_bytes",
+        "last_retry_id",
+        "more_cancelled",
+        "failed_again",
+    ],
+    only_message=["graph", "reused_count", "title"],
 )
 _EXPLANATION = Mirror(
     Explanation,
@@ -79,7 +90,7 @@ _EXPLANATION = Mirror(
 _SUBMISSION = Mirror(
     TaskSpec,
     pb.Submission,
-    only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms"],
+    only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms", "paused"],
     only_message=["request_id", "request_age_ms", "array", "after"],
 )
 # The message Attempt has the fields of both the record Attempt and its ``measured``.
@@ -409,6 +420,7 @@ def encode_job(job: Job, dates: Dates, spec: TaskSpec) -> pb.Job:
     return _JOB.to_message(
         job,
         graph=not job.kind,
+        reused_count=len(job.reused),
         title=job_progress.title(job, spec),
         submitted_at_ms=dates.date_ms(job.submitted_at_ms),
         finished_at_ms=dates.date_ms(job.finished_at_ms),

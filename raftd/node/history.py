@@ -47,7 +47,7 @@ def task_subject(task_id: int) -> Subject:
 
 
 def job_subject(job_id: int) -> Subject:
-    """Return the subject of the changes of one job, for example its end, but not those of its tasks."""
+    """Return the subject of the changes of one job, and of the ends of its retries, but not of its own tasks."""
     return "job", job_id
 
 
@@ -60,6 +60,10 @@ def subjects_of(change: Changed) -> tuple[Subject, ...]:
     """Return all subjects to which a change belongs."""
     if isinstance(change, TaskChanged):
         task = change.task
+        if task.counts_in and task.state.terminal:
+            # If the record of such a job was deleted, nothing else would wake a client that waits for it.
+            own = () if task.job_id is None else (job_tasks_subject(task.job_id),)
+            return EVERYTHING, task_subject(task.id), *own, *map(job_subject, task.counts_in)
         if task.job_id is None:
             return EVERYTHING, task_subject(task.id)
         return EVERYTHING, task_subject(task.id), job_tasks_subject(task.job_id)

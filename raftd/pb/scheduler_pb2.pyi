@@ -1348,6 +1348,53 @@ class SetPriorityResponse(_message.Message):
 Global___SetPriorityResponse: _TypeAlias = SetPriorityResponse  # noqa: Y015
 
 @_typing.final
+class SetPausedRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    paused: _builtins.bool
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """task or job ids"""
+
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
+        paused: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "paused", b"paused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetPausedRequest: _TypeAlias = SetPausedRequest  # noqa: Y015
+
+@_typing.final
+class SetPausedResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPLIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Affected]:
+        """count: how many tasks have not ended, and are paused or resumed now"""
+
+    def __init__(
+        self,
+        *,
+        replies: _abc.Iterable[Global___Affected] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["replies", b"replies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetPausedResponse: _TypeAlias = SetPausedResponse  # noqa: Y015
+
+@_typing.final
 class KeepAliveRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1635,6 +1682,7 @@ class Task(_message.Message):
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
     REPLACED_BY_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1683,6 +1731,8 @@ class Task(_message.Message):
     stderr: _builtins.str
     replaced_by: _builtins.str
     """if it has not succeeded: the retry that counts in its place"""
+    paused: _builtins.bool
+    """it gets no new attempt; a schedule skips its dates"""
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1775,10 +1825,11 @@ class Task(_message.Message):
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
         replaced_by: _builtins.str = ...,
+        paused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015
@@ -1824,6 +1875,8 @@ Global___Schedule: _TypeAlias = Schedule  # noqa: Y015
 
 @_typing.final
 class Job(_message.Message):
+    """The counts include the tasks that it reuses, and each task is replaced by its newest retry."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     JOB_ID_FIELD_NUMBER: _builtins.int
@@ -1846,6 +1899,8 @@ class Job(_message.Message):
     TITLE_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    REUSED_COUNT_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1859,7 +1914,7 @@ class Job(_message.Message):
     cancelled: _builtins.int
     max_failures: _builtins.int
     first_task_id: _builtins.int
-    """its tasks are t<first_task_id> ... t<first_task_id + total - 1>"""
+    """its own tasks are t<first_task_id> ... t<first_task_id + total - reused_count - 1>"""
     changed_index: _builtins.int
     stopping: _builtins.bool
     """cancelled, or max_failures is reached: none of its tasks starts any more"""
@@ -1871,6 +1926,9 @@ class Job(_message.Message):
     """how to show it to people: its name, or else the program and the arguments of its tasks"""
     owner: _builtins.str
     """of its tasks"""
+    paused: _builtins.bool
+    """some or all of its unfinished tasks are paused"""
+    reused_count: _builtins.int
     @_builtins.property
     def usage(self) -> Global___Usage:
         """of the attempts that have ended"""
@@ -1898,10 +1956,12 @@ class Job(_message.Message):
         title: _builtins.str = ...,
         owner: _builtins.str = ...,
         usage: Global___Usage | None = ...,
+        paused: _builtins.bool = ...,
+        reused_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "pending", b"pending", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "paused", b"paused", "pending", b"pending", "reused_count", b"reused_count", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2060,8 +2120,10 @@ class GetJobRequest(_message.Message):
     JOB_ID_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     WITH_REUSED_FIELD_NUMBER: _builtins.int
+    WITH_TASK_IDS_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     with_reused: _builtins.bool
+    with_task_ids: _builtins.bool
     @_builtins.property
     def options(self) -> Global___ReadOptions: ...
     def __init__(
@@ -2070,10 +2132,11 @@ class GetJobRequest(_message.Message):
         job_id: _builtins.str = ...,
         options: Global___ReadOptions | None = ...,
         with_reused: _builtins.bool = ...,
+        with_task_ids: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "options", b"options", "with_reused", b"with_reused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "options", b"options", "with_reused", b"with_reused", "with_task_ids", b"with_task_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2086,6 +2149,7 @@ class GetJobResponse(_message.Message):
     JOB_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
     REUSED_FIELD_NUMBER: _builtins.int
+    TASK_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def job(self) -> Global___Job: ...
     @_builtins.property
@@ -2094,16 +2158,23 @@ class GetJobResponse(_message.Message):
     def reused(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReusedTask]:
         """as in Array; only if the request asks for them"""
 
+    @_builtins.property
+    def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The tasks that the job counts, in the order of their indexes, if the request asks for them. Empty if these are just
+        its own tasks.
+        """
+
     def __init__(
         self,
         *,
         job: Global___Job | None = ...,
         read: Global___ReadInfo | None = ...,
         reused: _abc.Iterable[Global___ReusedTask] | None = ...,
+        task_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read", "reused", b"reused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read", "reused", b"reused", "task_ids", b"task_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2395,6 +2466,7 @@ class ListRequest(_message.Message):
 
     STATES_FIELD_NUMBER: _builtins.int
     JOB_ID_FIELD_NUMBER: _builtins.int
+    AS_SUBMITTED_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
@@ -2407,6 +2479,9 @@ class ListRequest(_message.Message):
     SEARCH_FIELD_NUMBER: _builtins.int
     MAX_AGE_MS_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
+    """only the tasks that this job counts: see Job"""
+    as_submitted: _builtins.bool
+    """with job_id: its own tasks instead, whether they were replaced or not"""
     page_size: _builtins.int
     """default 100, at most 1000; a page with large tasks can have fewer"""
     page_token: _builtins.str
@@ -2437,6 +2512,7 @@ class ListRequest(_message.Message):
         *,
         states: _abc.Iterable[Global___TaskState.ValueType] | None = ...,
         job_id: _builtins.str = ...,
+        as_submitted: _builtins.bool = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         options: Global___ReadOptions | None = ...,
@@ -2451,7 +2527,7 @@ class ListRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "max_age_ms", b"max_age_ms", "options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "job_id", b"job_id", "max_age_ms", b"max_age_ms", "name", b"name", "name_pattern", b"name_pattern", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "states", b"states", "task_ids", b"task_ids", "without_runs", b"without_runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "as_submitted", b"as_submitted", "job_id", b"job_id", "max_age_ms", b"max_age_ms", "name", b"name", "name_pattern", b"name_pattern", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "states", b"states", "task_ids", b"task_ids", "without_runs", b"without_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_age_ms: _TypeAlias = _typing.Literal["max_age_ms"]  # noqa: Y015
     _WhichOneofArgType__max_age_ms: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms"]  # noqa: Y015
@@ -2836,6 +2912,7 @@ class JobRow(_message.Message):
     CANCELLED_FIELD_NUMBER: _builtins.int
     LEFT_MS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     task: _builtins.str
     """its name, or else the program and the arguments of its tasks, shortened if they are long"""
@@ -2848,6 +2925,8 @@ class JobRow(_message.Message):
     left_ms: _builtins.int
     """about how long until all tasks have ended; absent = unknown"""
     owner: _builtins.str
+    paused: _builtins.bool
+    """as in Job"""
     def __init__(
         self,
         *,
@@ -2861,10 +2940,11 @@ class JobRow(_message.Message):
         cancelled: _builtins.int = ...,
         left_ms: _builtins.int | None = ...,
         owner: _builtins.str = ...,
+        paused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "left_ms", b"left_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "cancelled", b"cancelled", "failed", b"failed", "job_id", b"job_id", "left_ms", b"left_ms", "owner", b"owner", "pending", b"pending", "running", b"running", "succeeded", b"succeeded", "task", b"task", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "cancelled", b"cancelled", "failed", b"failed", "job_id", b"job_id", "left_ms", b"left_ms", "owner", b"owner", "paused", b"paused", "pending", b"pending", "running", b"running", "succeeded", b"succeeded", "task", b"task", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__left_ms: _TypeAlias = _typing.Literal["left_ms"]  # noqa: Y015
     _WhichOneofArgType__left_ms: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms"]  # noqa: Y015
@@ -2924,6 +3004,7 @@ class StatusResponse(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     NEEDS_MEMORY_FIELD_NUMBER: _builtins.int
     NEEDS_GPUS_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -2941,6 +3022,8 @@ class StatusResponse(_message.Message):
     """whether a task that runs or could start asks for memory"""
     needs_gpus: _builtins.bool
     """the same for GPUs"""
+    paused: _builtins.int
+    """how many of the pending tasks that have records are paused"""
     @_builtins.property
     def quorum(self) -> Global___Quorum: ...
     @_builtins.property
@@ -2993,10 +3076,11 @@ class StatusResponse(_message.Message):
         failures: _abc.Iterable[Global___Task] | None = ...,
         needs_memory: _builtins.bool = ...,
         needs_gpus: _builtins.bool = ...,
+        paused: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quorum", b"quorum", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "paused", b"paused", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3020,7 +3104,7 @@ class WatchRequest(_message.Message):
     to_index: _builtins.int
     """end the stream after all changes up to this log index; 0 = never"""
     without_tasks: _builtins.bool
-    """With job_id: send only the changes of the job itself, such as its end, and not those of its tasks."""
+    """With job_id: send only the changes of the job itself, such as its end, and the ends of its retries and reused tasks."""
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -3057,7 +3141,7 @@ class Change(_message.Message):
     """What has happened: submitted, running, succeeded, failed, cancelled, retrying, stopping, node_up, node_updated,
     node_unreachable, node_lost, node_stopped, node_removed, leader; or to the job that `message` names: job_submitted,
     job_stopping, job_finished; or to the cluster: invited, uninvited, settings, key_replaced, backup.
-    To a schedule: fired, reset, skipped.
+    To a schedule: fired, reset, skipped. After SetPaused: paused, resumed, job_paused, job_resumed.
     """
     node: _builtins.str
     message: _builtins.str

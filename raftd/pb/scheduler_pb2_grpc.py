@@ -69,6 +69,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SetPriorityRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetPriorityResponse.FromString,
                 _registered_method=True)
+        self.SetPaused = channel.unary_unary(
+                '/raftd.v1.Scheduler/SetPaused',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.SetPausedRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetPausedResponse.FromString,
+                _registered_method=True)
         self.KeepAlive = channel.unary_unary(
                 '/raftd.v1.Scheduler/KeepAlive',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.KeepAliveRequest.SerializeToString,
@@ -210,6 +215,13 @@ class SchedulerServicer(object):
 
     def SetPriority(self, request, context):
         """Changes the priority of tasks and jobs that have not ended.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetPaused(self, request, context):
+        """Pauses or resumes tasks, jobs and schedules. A paused task gets no new attempt; a running attempt goes on.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -377,6 +389,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.SetPriority,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetPriorityRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.SetPriorityResponse.SerializeToString,
+            ),
+            'SetPaused': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetPaused,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetPausedRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.SetPausedResponse.SerializeToString,
             ),
             'KeepAlive': grpc.unary_unary_rpc_method_handler(
                     servicer.KeepAlive,
@@ -658,6 +675,33 @@ class Scheduler(object):
             '/raftd.v1.Scheduler/SetPriority',
             raftd_dot_pb_dot_scheduler__pb2.SetPriorityRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.SetPriorityResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetPaused(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Scheduler/SetPaused',
+            raftd_dot_pb_dot_scheduler__pb2.SetPausedRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.SetPausedResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,6 +38,8 @@ class SchedulerStub:
     Cancel: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.CancelRequest, _scheduler_pb2.CancelResponse]
     SetPriority: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SetPriorityRequest, _scheduler_pb2.SetPriorityResponse]
     """Changes the priority of tasks and jobs that have not ended."""
+    SetPaused: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SetPausedRequest, _scheduler_pb2.SetPausedResponse]
+    """Pauses or resumes tasks, jobs and schedules. A paused task gets no new attempt; a running attempt goes on."""
     KeepAlive: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.KeepAliveRequest, _scheduler_pb2.KeepAliveResponse]
     """Reports that a client still runs: see Submission.client."""
     WhoAmI: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.WhoAmIRequest, _scheduler_pb2.WhoAmIResponse]
@@ -137,6 +139,14 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_scheduler_pb2.SetPriorityRequest, _abc.Awaitable[_scheduler_pb2.SetPriorityResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.SetPriorityResponse]:
         """Changes the priority of tasks and jobs that have not ended."""
+
+    @_abc_1.abstractmethod
+    def SetPaused(
+        self,
+        request: _scheduler_pb2.SetPausedRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.SetPausedRequest, _abc.Awaitable[_scheduler_pb2.SetPausedResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.SetPausedResponse]:
+        """Pauses or resumes tasks, jobs and schedules. A paused task gets no new attempt; a running attempt goes on."""
 
     @_abc_1.abstractmethod
     def KeepAlive(

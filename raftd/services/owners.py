@@ -29,7 +29,7 @@ _LIMITED = (Role.SUBMITTER, Role.ATTEMPT)
 _SHOWN = {
     TaskSpec: (
         "kind", "name", "owner", "priority", "require", "slots", "retries", "run_timeout_ms", "needs", "grace_ms",
-        "cron", "zone", "schedule_id", "scheduled_date_ms",
+        "cron", "zone", "schedule_id", "scheduled_date_ms", "paused",
     ),
     Task: (
         "id", "state", "job_id", "array_index", "submitted_at_ms", "not_before_ms", "finished_at_ms", "failures",

@@ -51,6 +51,7 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Scheduler/Cancel": _SUBMITTERS,
     "Scheduler/Purge": _SUBMITTERS,
     "Scheduler/SetPriority": _SUBMITTERS,
+    "Scheduler/SetPaused": _SUBMITTERS,
     "Scheduler/Signal": _SUBMITTERS,
     "Scheduler/ConfirmOutput": _SUBMITTERS,
     "Scheduler/KeepAlive": _SUBMITTERS,

@@ -144,6 +144,16 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         return pb.SetPriorityResponse(replies=[replies[name] for name in request.ids])
 
     @served
+    @on_leader()
+    async def SetPaused(self, request: pb.SetPausedRequest, context: Context) -> pb.SetPausedResponse:
+        """Pause or resume tasks and jobs; see scheduler.proto."""
+        by, named = proved_caller().user, _named(request.ids)
+        wanted = {name: commands.SetPaused(request.paused, *found, by=by) for name, found in named.items()}
+        with self._member.leadership.placing_nothing():
+            replies = await self._affect(wanted, context)
+        return pb.SetPausedResponse(replies=[replies[name] for name in request.ids])
+
+    @served
     @on_leader(repeatable=True)
     async def KeepAlive(self, request: pb.KeepAliveRequest, context: Context) -> pb.KeepAliveResponse:
         """Record that a client still runs; see scheduler.proto."""
@@ -151,7 +161,9 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         return pb.KeepAliveResponse(timeout_ms=timeout_ms)
 
     async def _affect(
-        self, wanted: Mapping[str, commands.Cancel | commands.SetPriority], context: Context
+        self,
+        wanted: Mapping[str, commands.Cancel | commands.SetPriority | commands.SetPaused],
+        context: Context,
     ) -> dict[str, pb.Affected]:
         """Propose a command for each named task and job. Return the answers by name.
 
@@ -206,15 +218,18 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         job = self._member.state.jobs.get(job_id)
         if job is None:
             raise JobNotFound(f"there is no job j{job_id}")
+        lists_ids = request.with_task_ids and (job.reused or job.last_retry_id)
         return pb.GetJobResponse(
             job=self._encode_job(job),
             read=self._view.read_info(request.options.stale),
             reused=map(REUSED.to_message, job.reused if request.with_reused else ()),
+            task_ids=job_progress.current_task_ids(self._member.state, job) if lists_ids else (),
         )
 
     def _encode_job(self, job: Job) -> pb.Job:
         state = self._member.state
-        return encode_job(job, state.dates, owners.shown_spec(job_progress.spec_of(state, job)))
+        spec = owners.shown_spec(job_progress.spec_of(state, job))
+        return encode_job(job_progress.with_retries(state, job), state.dates, spec)
 
     @served
     async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:
@@ -251,6 +266,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             limit=size,
             states=states,
             job_id=job_id,
+            as_submitted=request.as_submitted,
             name=request.name,
             owner=request.owner,
             without_runs=request.without_runs,

@@ -54,6 +54,7 @@ from raftd.scheduler.state.commands import (
     SetDeparting,
     SetEligibility,
     SetLabels,
+    SetPaused,
     SetPriority,
     SetSettings,
     SetWaiting,
@@ -179,6 +180,7 @@ COMMANDS: list[Command] = [
     DropCopies("n1", ("ab" * 32,)),
     SetDeparting("n1", True),
     CountLackingOutput("n1", 2, 1),
+    SetPaused(True, job_id=3, by="anna"),
 ]
 
 

@@ -16,9 +16,9 @@ from tests.support import EFFORT
 COUNT = 40
 LENGTH = 60
 
-REFUSED = {(TaskSpec, name) for name in ("received", "schedule_id", "scheduled_date_ms")} | declared_in(
-    ReceivedFile
-)
+REFUSED = {
+    (TaskSpec, name) for name in ("received", "schedule_id", "scheduled_date_ms", "paused")
+} | declared_in(ReceivedFile)
 """Only rules set these fields. A command with one of them is refused."""
 
 

@@ -372,4 +372,21 @@ NEEDS = (
     ),
 )
 
-MUTANTS = (*DEPENDENCIES_AND_QUEUE, *RESERVATIONS, *OPERATIONS, *NEEDS)
+STEERING = (
+    Mutant(
+        "cancel a job without its retries",
+        "a job includes its retries",
+        (Edit("raftd/scheduler/rules/cancellation.py", " + _stop_retries(ctx, task, reason)", ""),),
+        checks=(TESTS,),
+        tests=("tests/scheduler/test_steering.py",),
+    ),
+    Mutant(
+        "place a paused task",
+        "a paused task gets no attempt, even if the leader has planned one before the pause",
+        (Edit(ATTEMPTS, "if task.spec.paused:", "if False:"),),
+        checks=(TESTS,),
+        tests=("tests/scheduler/test_steering.py",),
+    ),
+)
+
+MUTANTS = (*DEPENDENCIES_AND_QUEUE, *RESERVATIONS, *OPERATIONS, *NEEDS, *STEERING)

@@ -38,7 +38,7 @@ VIEWER = calls(
     Blobs="Get Stat",
 )
 SUBMITTER = VIEWER | calls(
-    Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority Signal ConfirmOutput KeepAlive",
+    Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority SetPaused Signal ConfirmOutput KeepAlive",
     Blobs="Put Record Name",
 )
 OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")

@@ -51,6 +51,7 @@ from raftd.scheduler.state.commands import (
     SetDeparting,
     SetEligibility,
     SetLabels,
+    SetPaused,
     SetPriority,
     SetSettings,
     SetWaiting,
@@ -308,6 +309,7 @@ class Historian:
             self._reserve,
             self._cancel,
             self._prioritize,
+            self._pause,
             self._mark,
             self._register,
             self._register,
@@ -536,6 +538,12 @@ class Historian:
         if random.random() < 0.3:
             return SetPriority(priority, job_id=random.choice((1, 2, _U64, max(state.next_job_id - 1, 0))))
         return SetPriority(priority, self._task_id(state), random.choice((None, None, None, 1)))
+
+    def _pause(self, state: State) -> Command:
+        paused = self._random.random() < 0.5
+        if self._random.random() < 0.6:
+            return SetPaused(paused, job_id=self._random.randint(0, state.next_job_id))
+        return SetPaused(paused, self._task_id(state))
 
     def _mark(self, state: State) -> Command:
         task_id, attempt, token = self._attempt(state)

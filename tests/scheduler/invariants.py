@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
 from raftd.codec.snapshot import encode_snapshot
+from raftd.scheduler.reads.job_progress import current_task_ids, with_retries
 from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
@@ -170,6 +171,13 @@ def never_overbooked(state: State, effects: Sequence[object]) -> None:
             holds = not booked_mib or booked_mib <= parse_memory_mib(labels["mem"])
             holds = holds and {*effect.attempt.gpus} <= {*labels.get("gpus", "").split(",")}
             _require(holds, "NeverOverbooked", "{} has {}, and runs {}", node.name, labels, all_needs)
+
+
+def paused_stay(effects: Sequence[object]) -> None:
+    """PausedStay: no Occupy is applied to a paused task."""
+    for effect in effects:
+        if isinstance(effect, Assigned):
+            _require(not effect.task.spec.paused, "PausedStay", "t{} has got an attempt", effect.task.id)
 
 
 def _check_added_slots(node: Node) -> None:
@@ -423,8 +431,17 @@ def retries_counted(state: State, tasks: Tasks) -> None:
         job_id for task in tasks.values() if not task.state.terminal for job_id in task.counts_in
     )
     for job in state.jobs.values():
-        is_right = job.retrying == retrying[job.id] and job.lacking_count >= 0
+        is_right = (
+            job.retrying == retrying[job.id] and job.lacking_count >= job.cancelled + job.more_cancelled >= 0
+        )
         _require(is_right, "RetriesCounted", "{} has {} retries", job, retrying[job.id])
+        if job.last_retry_id or job.reused:
+            shown = with_retries(state, job)
+            found = Counter(
+                tasks[one].state.public_state for one in current_task_ids(state, job) if one in tasks
+            )
+            is_right = all(count <= getattr(shown, one.name.lower()) for one, count in found.items())
+            _require(is_right, "RetriesCounted", "{} has {}", shown, found)
 
 
 def indexes_derived(state: State, tasks: Tasks) -> None:
@@ -437,11 +454,17 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
             fresh.inputs.count(task, +1)
     for job in state.jobs.values():
         fresh.count_job(job, +1)
+        if job.is_unfinished:
+            fresh.unfinished_jobs.add(job.id)
     for node in state.nodes.values():
         fresh.add_node(node)
         fresh.relabel(None, node)
     kept = state.indexes
     for name in (
+        "counted_others",
+        "counted_singles",
+        "paused",
+        "unfinished_jobs",
         "delayed",
         "dependents",
         "queue_deadlines",

@@ -52,6 +52,7 @@ def test_every_invariant_holds_after_every_entry(seed: int, length: int) -> None
         assert len(outcome.replies) == (len(entry.commands) if isinstance(entry, Batch) else 0)
         token = invariants.check_step(token, machine.state)
         invariants.never_overbooked(machine.state, outcome.effects)
+        invariants.paused_stay(outcome.effects)
         assert removed <= machine.state.removed_stores
         assert tokens_of(machine.state, removed) <= running, "a removed store gets no new attempts"
 

@@ -147,6 +147,7 @@ class SchedulerWorld:
         outcome = self.machine.apply(self.state.applied_index + 1, Batch(header, commands))
         self._last_token = invariants.check_step(self._last_token, self.state)
         invariants.never_overbooked(self.state, outcome.effects)
+        invariants.paused_stay(outcome.effects)
         assert len(outcome.replies) == len(commands)
         self.effects = list(outcome.effects)
         return outcome

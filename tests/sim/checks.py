@@ -412,6 +412,7 @@ class Checks:
         try:
             self.ledger.applied(entry, replies, effects, host.state)
             state_invariants.never_overbooked(host.state, effects)
+            state_invariants.paused_stay(effects)
             if entry.index % STATE_CHECK_EVERY == 0:
                 state_invariants.check(host.state)
         except Broken as error:

@@ -203,7 +203,7 @@ class Watcher:
         about = WatchFilter(job_id=job_id, without_tasks=True)
         async with contextlib.aclosing(self._changes(read, about)) as batches:
             async for batch in batches:
-                if any(change.change == "job_finished" for change in batch.changes):
+                if any(change.change == "job_finished" or change.task for change in batch.changes):
                     await _until_answered(read)
                 if job.ended == job.total:
                     break

@@ -6,7 +6,6 @@ accepts only one. The other one gets the same answer if it has asked for the sam
 
 import asyncio
 import shlex
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 
@@ -160,8 +159,14 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
         while (attempt := earlier[at].last_attempt) and attempt.stopping:  # it may be cancelled, or run again
             await asyncio.sleep(_POLL_S)
             earlier[at] = await client.task(earlier[at].task_id)
-    for job_id, count in Counter(task.job_id for task in earlier if not task.state.terminal).items():
-        if job_id and (job := await client.job(job_id)).kind and job.total - job.ended > count:
+    known = {task.task_id for task in earlier}
+    for job_id in dict.fromkeys(task.job_id for task in earlier if task.job_id and not task.state.terminal):
+        job = await client.job(job_id)
+        if (
+            job.kind
+            and job.task_ids[-1] not in known
+            and job.total - job.ended > await _count_open(client, job_id)
+        ):
             raise CliError(
                 f"{job_id} is so large that some of its tasks cannot be compared yet",
                 f"raftctl wait {job_id}",
@@ -171,11 +176,15 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
     return Comparison(submission, line, earlier, partners)
 
 
+async def _count_open(client: AsyncClient, job_id: str) -> int:
+    """Return how many unfinished tasks of a job have records."""
+    return len([1 async for _ in client.tasks(job_id=job_id, states=[TaskState.PENDING, TaskState.RUNNING])])
+
+
 async def _partners(client: AsyncClient, job_id: str) -> Partners:
     """Return the tasks from which ``--after-each`` takes files, as the cluster would choose them now."""
     reused = await client.reused_tasks(job_id)
-    tasks = [task async for task in client.tasks(job_id=job_id)]
-    tasks += [task async for task in client.tasks(task_ids=list(reused))]
+    tasks = [task async for task in client.tasks(task_ids=[*(await client.job(job_id)).task_ids, *reused])]
     found = {}
     for task in tasks:
         index, newest = reused.get(task.task_id, task.array_index), task

@@ -172,7 +172,12 @@ class Turns:
         if len(self.slots.used) > 1:
             for task in filter(None, map(state.tasks.get, last.holders)):
                 wanted = class_of(task.spec)
-                if wanted in heads and task.id not in skipped and task.state is TaskState.PENDING:
+                if (
+                    wanted in heads
+                    and task.id not in skipped
+                    and task.state is TaskState.PENDING
+                    and not task.spec.paused
+                ):
                     self._holders[wanted] = None
             self._count_used(placing)
             most = max(self.slots.used.values())

@@ -1,11 +1,16 @@
-"""The jobs whose tasks have not all ended, and an estimate of the time that they still need."""
+"""How far jobs are, together with their retries, and an estimate of the time that they still need."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from raftd.scheduler.state.model import Job, TaskSpec
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.reuse import whole_of
+from raftd.scheduler.state.indexes import tasks_under
+from raftd.scheduler.state.model import Job, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.values import array_title
 
@@ -15,6 +20,7 @@ class UnfinishedJob:
     """A job whose tasks have not all ended.
 
     Attributes:
+        job: see ``with_retries``.
         spec: see ``spec_of``.
         left_ms: about how long it takes until all of its tasks have ended; None if that cannot be estimated yet.
     """
@@ -24,10 +30,64 @@ class UnfinishedJob:
     left_ms: int | None
 
 
+def with_retries(state: State, job: Job) -> Job:
+    """Return a job as users see it: the counts include reused tasks, and each task is replaced by its newest retry.
+
+    It is ``paused`` if any of these tasks is. Do not use ``task_ids`` of the result.
+    """
+    occupants = (state.tasks[task_id] for node in state.nodes.values() for task_id in node.occupants)
+    running = sum(job.id in task.counts_in for task in occupants) if job.retrying else 0
+    cancelled = job.cancelled + job.more_cancelled
+    return replace(
+        job,
+        total=job.total + len(job.reused),
+        pending=job.pending + job.retrying - running,
+        running=job.running + running,
+        succeeded=job.succeeded + job.repaired,
+        failed=job.lacking_count - cancelled,
+        cancelled=cancelled,
+        stopping=job.stopping and not (job.finished_at_ms and job.retrying),
+        finished_at_ms=0 if job.retrying else job.finished_at_ms,
+        paused=_is_paused(state, job),
+    )
+
+
+def _is_paused(state: State, job: Job) -> bool:
+    return bool(tasks_under(state.indexes.paused, job.id, limit=1))
+
+
+def current_task_ids(state: State, job: Job) -> list[int]:
+    """Return the tasks that ``with_retries`` counts, in the order of their indexes. Some may have no record."""
+
+    def newest(task_id: int) -> int:
+        while (task := state.tasks.get(task_id)) is not None and task.replaced_by is not None:
+            task_id = task.replaced_by
+        return task_id
+
+    task_ids = list(job.task_ids)
+    for one in state.tasks.summaries(job.task_ids) if job.last_retry_id else ():
+        if one.state in (TaskState.FAILED, TaskState.CANCELLED):
+            task_ids[one.id - job.first_task_id] = newest(one.id)
+    if not job.reused:
+        return task_ids
+    task_ids += [newest(one.task_id) if job.last_retry_id else one.task_id for one in job.reused]
+    indexes = [one.index or 0 for one in whole_of(state, job)]
+    return [task_id for _, task_id in sorted(zip(indexes, task_ids, strict=True))]
+
+
+def with_bars(state: State) -> Iterator[Job]:
+    """Yield the unfinished jobs, oldest first, except those whose remaining tasks all belong to other jobs."""
+    for job in map(state.jobs.__getitem__, state.indexes.unfinished_jobs):
+        if not job.finished_at_ms or tasks_under(state.indexes.counted_singles, job.id, limit=1):
+            yield job
+
+
 def unfinished(state: State, now_ms: int, limit: int) -> tuple[UnfinishedJob, ...]:
-    """Return the oldest unfinished jobs. `now_ms` is the cluster time."""
-    jobs = [state.jobs[job_id] for job_id in islice(state.indexes.unfinished_jobs, limit)]
-    return tuple(UnfinishedJob(job, spec_of(state, job), _left_ms(state, job, now_ms)) for job in jobs)
+    """Return the first jobs of ``with_bars``. `now_ms` is the cluster time."""
+    return tuple(
+        UnfinishedJob(with_retries(state, job), spec_of(state, job), _left_ms(state, job, now_ms))
+        for job in islice(with_bars(state), limit)
+    )
 
 
 def spec_of(state: State, job: Job) -> TaskSpec:
@@ -46,11 +106,19 @@ def _left_ms(state: State, job: Job, now_ms: int) -> int | None:
     """Estimate the rest from the rate since the first task started. Running tasks count as half done.
 
     The estimate is None before a task has ended, and for graphs, because their tasks can differ in any way.
+    It is also None during a pause, and if only retries are left.
     """
     ended = job.succeeded + job.failed + job.cancelled
     first = state.tasks.get(job.first_task_id)
     began_ms = first.attempts[0].occupied_at_ms if first is not None and first.attempts else 0
-    if not ended or not job.kind or job.stopping or not began_ms:
+    if (
+        not ended
+        or not job.kind
+        or job.stopping
+        or not began_ms
+        or job.finished_at_ms
+        or _is_paused(state, job)
+    ):
         return None
     done = ended + job.running / 2
-    return round((now_ms - began_ms) * (job.total - done) / done)
+    return round((now_ms - began_ms) * (job.total + job.retrying - done) / done)

@@ -21,7 +21,7 @@ from raftd.scheduler.rules.returned_files import files_of
 from raftd.scheduler.rules.schedules import has_open_run
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.dates import utc_text
-from raftd.scheduler.state.indexes import TaskClass, blob_key, class_of, task_of
+from raftd.scheduler.state.indexes import TaskClass, blob_key, class_of, task_of, tasks_under
 from raftd.scheduler.state.model import (
     WHOLE_GPU,
     Attempt,
@@ -182,6 +182,7 @@ def task_page(
     limit: int = 100,
     states: Collection[TaskState] = (),
     job_id: int | None = None,
+    as_submitted: bool = False,
     name: str = "",
     owner: str = "",
     task_ids: Collection[int] = (),
@@ -196,7 +197,8 @@ def task_page(
         after: ``next_after`` of the previous page; 0 for the first page.
         limit: maximum number of tasks.
         states: only tasks in these states; empty means all.
-        job_id: only tasks of this job.
+        job_id: only the tasks of this job and those that it reuses, each replaced by its newest retry.
+        as_submitted: only the job's own tasks, whether they were replaced or not.
         name, owner: only tasks with this name, and of this owner; empty means all.
         task_ids: only these tasks; empty means all.
         without_runs: leave out the tasks that schedules have created.
@@ -205,11 +207,15 @@ def task_page(
         newest_first: in descending order.
     """
     ids = range(1, state.next_task_id)
+    reused: set[int] = set()
     if job_id is not None:
         found = state.jobs.get(job_id)
         if found is None:
             return TaskPage((), None)
         ids = found.task_ids
+        if not as_submitted:
+            reused = {one.task_id for one in found.reused}
+            ids = range(min(reused, default=ids.start), max(ids.stop, found.last_retry_id + 1))
     ids = _rest(ids, after, newest_first)
     tasks: list[Task] = []
     scanned = 0
@@ -221,7 +227,7 @@ def task_page(
         scanned += 1
         if (
             (not states or candidate.state in states)
-            and (job_id is None or candidate.job_id == job_id)
+            and (job_id is None or as_submitted or _counts_in(candidate, job_id, reused))
             and (not name or candidate.spec.name == name)
             and (not owner or candidate.spec.owner == owner)
             and not (without_runs and candidate.spec.schedule_id)
@@ -232,6 +238,10 @@ def task_page(
             if is_found:
                 tasks.append(candidate)
     return TaskPage(tuple(tasks), None)
+
+
+def _counts_in(task: Task, job_id: int, reused: set[int]) -> bool:
+    return not task.replaced_by and (task.job_id == job_id or job_id in task.counts_in or task.id in reused)
 
 
 def job_page(
@@ -274,14 +284,15 @@ def _rest(ids: range, after: int, newest_first: bool) -> range:
 
 
 def next_pending(state: State, limit: int) -> tuple[Task, ...]:
-    """Return the first pending tasks: first those in the queue, in its order, then delayed ones."""
+    """Return the first pending tasks: first those in the queue, in its order, then delayed and paused ones."""
     heads: list[int] = []
     for keys in state.indexes.queue.values():
         heads += islice(keys, limit)
     heads.sort()
     heads = heads[:limit]
     heads += islice(state.indexes.delayed, limit - len(heads))
-    return tuple(state.tasks[task_of(key)] for key in heads)
+    paused = tasks_under(state.indexes.paused, 0, limit=limit - len(heads))
+    return tuple(state.tasks[task_id] for task_id in (*map(task_of, heads), *paused))
 
 
 def recently_ended(state: State, limit: int) -> tuple[Task, ...]:
@@ -445,7 +456,7 @@ def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
     """Explain a schedule. The verdicts of the nodes are those that a run would get."""
     task = as_pending.task
     assert task.schedule is not None
-    waits = [f"its next date, {utc_text(task.schedule.next_date_ms)}"]
+    waits = [*_pause(state, task), f"its next date, {utc_text(task.schedule.next_date_ms)}"]
     if has_open_run(state, task.schedule):
         waits.append(f"its last run t{task.schedule.last_run} to end")
     if state.awaits_uncordon:
@@ -488,7 +499,7 @@ def _explain_pending(
     state: State, task: Task, now_ms: int, silent: frozenset[str], last: LastPlan | None
 ) -> Explanation:
     wanted = class_of(task.spec)
-    waits = [_dependency(state, task, one) for one in task.after[:MAX_NAMED]]
+    waits = _pause(state, task) + [_dependency(state, task, one) for one in task.after[:MAX_NAMED]]
     if len(task.after) > MAX_NAMED:
         waits.append(f"{len(task.after) - MAX_NAMED} more dependencies")
     if task.not_before_ms > now_ms:
@@ -526,6 +537,15 @@ def _explain_pending(
         )
         summary += f"; {ahead} task{'s are' if ahead > 1 else ' is'} before it in the queue"
     return Explanation(task, summary, tuple(waits), ahead, verdicts)
+
+
+def _pause(state: State, task: Task) -> list[str]:
+    """Return the words after "waits for" if a task is paused."""
+    if not task.spec.paused:
+        return []
+    jobs = filter(None, map(state.jobs.get, (task.job_id or 0, *task.counts_in)))
+    name = next((f"j{job.id}" for job in jobs if job.paused and job.first_task_id <= task.id), f"t{task.id}")
+    return [f"`raftctl resume {name}`, because it is paused"]
 
 
 def _dependency(state: State, task: Task, one: Dependency) -> str:

@@ -263,6 +263,8 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         return _refuse_for_now(
             f"task t{task.id} depends on {len(task.after)} tasks or jobs that have not ended"
         )
+    if task.spec.paused:
+        return _refuse_for_now(f"task t{task.id} is paused")
     if task.not_before_ms > ctx.now_ms:
         return _refuse_for_now(f"task t{task.id} must not start before cluster time {task.not_before_ms}")
     node = state.nodes.get(command.node)

@@ -50,14 +50,14 @@ stays cancelled."""
 
 
 def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
-    """Cancel a task or all tasks of a job. Tasks that have ended do not change, and the command still succeeds."""
+    """Cancel a task, or a job with its retries. Tasks that have ended do not change, and the command still succeeds."""
     reason = command.reason[:MAX_REASON_CHARS] or f"cancelled by {command.by}".removesuffix(" by ")
     task = find_task_or_job(ctx.state, command.task_id, command.job_id)
     if isinstance(task, Refused):
         return task
     _keep_cancelled(ctx.state, task)
     if isinstance(task, Job):
-        return Affected(stop_job(ctx, task, reason), None)
+        return Affected(stop_job(ctx, task, reason) + _stop_retries(ctx, task, reason), None)
     state = TaskState.CANCELLED if task.state in _WITHOUT_ATTEMPT else task.state
     return Affected(int(_cancel(ctx, task, reason)), state)
 
@@ -66,8 +66,9 @@ def _keep_cancelled(state: State, named: Task | Job) -> None:
     """Make sure that no retry brings back these tasks, if a dependency has cancelled them before the user did."""
     task_ids = named.task_ids if isinstance(named, Job) else range(named.id, named.id + 1)
     found = state.tasks.summaries(task_ids) if state.indexes.revivable else ()
-    for task in [state.tasks[one.id] for one in found if one.state is TaskState.CANCELLED]:
-        if task.revivable:
+    for task_id in [one.id for one in found if one.state in (TaskState.FAILED, TaskState.CANCELLED)]:
+        task = state.in_place_of(task_id)
+        if task is not None and task.revivable:
             state.amend_task(task, replace(task, revivable=False))
 
 
@@ -133,6 +134,17 @@ def stop_job(ctx: ApplyContext, job: Job, reason: str) -> int:
     return count
 
 
+def _stop_retries(ctx: ApplyContext, job: Job, reason: str, *, singles_only: bool = False) -> int:
+    """Cancel ``State.unfinished_retries``. Return how many tasks this has changed."""
+    task_ids = ctx.state.unfinished_retries(job, singles_only=singles_only)
+    return sum([_cancel(ctx, ctx.state.tasks[task_id], reason) for task_id in task_ids])
+
+
+def withdraw(ctx: ApplyContext, task: Task, reason: str) -> None:
+    """Ask the node of a reserved task to give it back. The node may have started it already."""
+    _mark(ctx, task, StopReason.WITHDRAWN, reason)
+
+
 def _cancel(ctx: ApplyContext, task: Task, reason: str) -> bool:
     """Cancel a pending task, or ask its attempt to stop. Return whether the task has changed."""
     if task.state in _WITHOUT_ATTEMPT:
@@ -145,7 +157,20 @@ def _cancel(ctx: ApplyContext, task: Task, reason: str) -> bool:
 def enforce_max_failures(ctx: ApplyContext, job: Job) -> None:
     """Stop a job if it has reached its limit of failed tasks."""
     if job.max_failures and job.failed >= job.max_failures:
-        stop_job(ctx, job, f"job j{job.id} has reached its limit of {job.max_failures} failed tasks")
+        if not job.stopping:  # otherwise, the user has asked for the retries after the stop
+            _stop_retries(ctx, job, _limit_reason(job), singles_only=True)
+        stop_job(ctx, job, _limit_reason(job))
+
+
+def count_failed_retry(ctx: ApplyContext, job: Job) -> None:
+    """Count the failure of a retry without a job of its own. At ``max_failures``, stop all such retries."""
+    ctx.state.put_job(replace(job, failed_again=(job.failed_again + 1) % job.max_failures))
+    if job.failed_again + 1 == job.max_failures:
+        _stop_retries(ctx, job, _limit_reason(job), singles_only=True)
+
+
+def _limit_reason(job: Job) -> str:
+    return f"job j{job.id} has reached its limit of {job.max_failures} failed tasks"
 
 
 def end_pending(

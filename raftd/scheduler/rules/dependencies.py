@@ -19,12 +19,12 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.cancellation import end_pending, stop_job
+from raftd.scheduler.rules.cancellation import count_failed_retry, end_pending, stop_job
 from raftd.scheduler.rules.returned_files import ReturnedFiles, refuse_source, sources_of
 from raftd.scheduler.state.indexes import dependency_key, task_of
 from raftd.scheduler.state.model import Condition, Dependency, Job, Task, TaskSpec, TaskState, Value
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Refused, TaskChange
+from raftd.scheduler.state.replies import JobChange, Refused, TaskChange
 
 MAX_EDGES = 100_000
 """The maximum number of dependencies of one submission: the sum over all of its tasks."""
@@ -203,7 +203,7 @@ def _count_retries(ctx: ApplyContext) -> None:
     state, retries, ctx.ended_retries = ctx.state, ctx.ended_retries, []
     for task in retries:
         for job in filter(None, map(state.jobs.get, task.counts_in)):
-            state.put_job(replace(job, retrying=job.retrying - 1, repaired=job.repaired + _succeeded(task)))
+            _count_retry(ctx, job, task)
     for job_id in dict.fromkeys([job_id for task in retries for job_id in task.counts_in]):
         if job_id in state.jobs:
             ctx.ended.append(state.jobs[job_id])
@@ -214,6 +214,22 @@ def _count_retries(ctx: ApplyContext) -> None:
             end_pending(ctx, task, TaskState.CANCELLED, reason)
         for large_id in sorted({task.job_id or 0 for task in waiting} & state.arrays.keys()):
             stop_job(ctx, state.jobs[large_id], reason)
+
+
+def _count_retry(ctx: ApplyContext, job: Job, task: Task) -> None:
+    job = replace(
+        job,
+        retrying=job.retrying - 1,
+        repaired=job.repaired + _succeeded(task),
+        more_cancelled=job.more_cancelled + (task.state is TaskState.CANCELLED),
+        finished_at_ms=job.finished_at_ms and ctx.now_ms,
+        changed_index=ctx.index,
+    )
+    ctx.state.put_job(job)
+    if not job.is_unfinished:
+        ctx.job_changed(JobChange.FINISHED, job)
+    elif job.max_failures and task.state is TaskState.FAILED and task.job_id is None:
+        count_failed_retry(ctx, job)
 
 
 def _update_dependents_of(ctx: ApplyContext, ended: Task | Job) -> None:

@@ -54,9 +54,10 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
     refusal = refuse_sizes((spec,), settings) or refuse_priority(spec.priority)
     if refusal is not None:
         return refusal
-    if spec.received or spec.schedule_id is not None or spec.scheduled_date_ms:
+    if spec.received or spec.schedule_id is not None or spec.scheduled_date_ms or spec.paused:
         return Refused(
-            "invalid_request", "only the cluster can set the schedule of a task, or its received files"
+            "invalid_request",
+            "only the cluster can set the schedule of a task, its pause, or its received files",
         )
     if not 0 <= spec.retries <= MAX_RETRIES:
         return Refused("invalid_request", f"retries {spec.retries} is not within 0 to {MAX_RETRIES}")

@@ -47,7 +47,8 @@ from raftd.scheduler.rules.retention import forget_old, purge
 from raftd.scheduler.rules.retries import retry
 from raftd.scheduler.rules.schedules import fire
 from raftd.scheduler.rules.settings import set_settings, use_format
-from raftd.scheduler.rules.submission import set_priority, submit, submit_graph
+from raftd.scheduler.rules.steering import set_paused, set_priority
+from raftd.scheduler.rules.submission import submit, submit_graph
 from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
@@ -76,6 +77,7 @@ from raftd.scheduler.state.commands import (
     SetDeparting,
     SetEligibility,
     SetLabels,
+    SetPaused,
     SetPriority,
     SetSettings,
     SetWaiting,
@@ -115,6 +117,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     Vacate: vacate,
     Cancel: cancel,
     SetPriority: set_priority,
+    SetPaused: set_paused,
     MarkStopping: mark_stopping,
     NodeLost: node_lost,
     DeclareDead: declare_dead,

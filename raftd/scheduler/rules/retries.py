@@ -45,6 +45,7 @@ from raftd.scheduler.rules.partners import with_at_once
 from raftd.scheduler.rules.request_ids import answer_known, record_request
 from raftd.scheduler.rules.returned_files import ReturnedFiles, sources_of, with_sources
 from raftd.scheduler.rules.reuse import reuse, whole_of
+from raftd.scheduler.rules.steering import pause_task
 from raftd.scheduler.state.commands import Retry
 from raftd.scheduler.state.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import (
@@ -84,7 +85,10 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
     state, job_id = ctx.state, None
     first_task_id, job = state.next_task_id, state.jobs.get(command.job_id or 0)
     if isinstance(tasks, LargeArray):
-        job_id = add_array(ctx, command.request_id, tasks.spec, tasks.array, tasks.after)
+        spec = replace(retrying.detached(tasks.spec), paused=tasks.spec.paused)
+        job_id = add_array(ctx, command.request_id, spec, tasks.array, tasks.after)
+        if spec.paused:
+            retrying.paused_jobs.add(job_id)
     else:
         if job is not None:
             job_id = add_job(
@@ -110,7 +114,7 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
         task_id
         for old_id, index in indexes.items()
         if index in new
-        for task_id in _replace(state, old_id, new[index])
+        for task_id in _replace(retrying, old_id, new[index])
     ]
     _revive(retrying, command.request_id, dependents, state.tasks[first_task_id].spec.owner)
     revived_count = state.next_task_id - new_ids.stop
@@ -126,22 +130,36 @@ class _Retrying:
 
     Attributes:
         left_out: why some of them cannot, by id.
+        paused_jobs: the jobs from which new tasks have got a pause.
     """
 
     def __init__(self, ctx: ApplyContext) -> None:
         self.ctx = ctx
         self.left_out: dict[int, Refused] = {}
+        self.paused_jobs: set[int] = set()
+        self._detached: dict[TaskSpec, TaskSpec] = {}
         self._returned: dict[tuple[bool, int], ReturnedFiles] = {}
         self._accepted: dict[tuple[tuple[Dependency, ...], tuple[str, ...]], Resolution] = {}
 
     @property
     def note(self) -> str:
-        """The text for the user about the tasks that were left out."""
-        if not self.left_out:
-            return ""
-        (task_id, refusal), *others = self.left_out.items()
-        more = f" and {len(others)} more" if others else ""
-        return f"left out t{task_id}{more}: {refusal.message}; try: {refusal.try_ or 'submit it again'}"
+        """The text for the user about the tasks that are paused or were left out."""
+        notes = []
+        if paused := " ".join([f"j{job_id}" for job_id in sorted(self.paused_jobs)]):
+            notes.append(f"retries of a paused job are paused, too; to start them: raftctl resume {paused}")
+        if self.left_out:
+            (task_id, refusal), *others = self.left_out.items()
+            more = f" and {len(others)} more" if others else ""
+            notes.append(
+                f"left out t{task_id}{more}: {refusal.message}; try: {refusal.try_ or 'submit it again'}"
+            )
+        return "; ".join(notes)
+
+    def detached(self, spec: TaskSpec) -> TaskSpec:
+        """Return the spec for a retry. The client of the old task neither keeps it alive nor reads its output."""
+        if spec not in self._detached:
+            self._detached[spec] = replace(spec, received=(), client="", complete_output=False, paused=False)
+        return self._detached[spec]
 
     def resolve(self, old: Task) -> ResolvedTask | Refused:
         """Return the new task for an ended one, with replacements as its dependencies and inputs, or a refusal."""
@@ -152,8 +170,7 @@ class _Retrying:
         others = {one: newest.target for one, newest in pairs if not one.job}
         if refusal := _refuse_left_out_of_backup(old.spec, f"t{old.id}"):
             return refusal
-        spec = replace(old.spec, received=()) if old.spec.received else old.spec
-        task = self.ctx.shared(with_sources(spec, others)), old.array_index, old.values
+        task = self.ctx.shared(with_sources(self.detached(old.spec), others)), old.array_index, old.values
         # As in a submission, only the first of the tasks with the same dependencies and inputs is checked.
         key = tuple(after), task[0].inputs
         resolution = self._accepted.get(key) or resolve_task(state, after, *task, self._returned)
@@ -173,8 +190,9 @@ def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]
     ]
 
 
-def _replace(state: State, old_id: int, new_id: int) -> list[int]:
+def _replace(retrying: _Retrying, old_id: int, new_id: int) -> list[int]:
     """Let a new task count in place of an old one, unless another retry does. Return the tasks that may come back."""
+    state = retrying.ctx.state
     old = state.in_place_of(old_id)
     if old is None or old.state not in _UNSUCCESSFUL:
         return []
@@ -182,11 +200,22 @@ def _replace(state: State, old_id: int, new_id: int) -> list[int]:
     dependents = state.indexes.dependents_of(old.id, False, revivable=True)
     jobs = list(filter(None, map(state.jobs.get, (*old.counts_in, old.job_id or 0))))
     for job in jobs:
-        state.put_job(replace(job, retrying=job.retrying + 1))
-        if not state.jobs[job.id].lacking_count:
+        counted = replace(
+            job,
+            retrying=job.retrying + 1,
+            last_retry_id=max(job.last_retry_id, new_id),
+            more_cancelled=job.more_cancelled - (old.state is TaskState.CANCELLED),
+            failed_again=job.failed_again if job.retrying else 0,
+            changed_index=retrying.ctx.index,
+        )
+        state.put_job(counted)
+        if not counted.lacking_count:
             dependents += state.indexes.dependents_of(job.id, True, revivable=True)
     new = state.tasks[new_id]
     state.amend_task(new, replace(new, counts_in=tuple([job.id for job in jobs])))
+    if paused_jobs := {job.id for job in jobs if job.paused}:
+        retrying.paused_jobs |= paused_jobs
+        pause_task(retrying.ctx, state.tasks[new_id], True)
     return dependents
 
 
@@ -220,7 +249,7 @@ def _revive(retrying: _Retrying, request_id: str, task_ids: Sequence[int], owner
             continue
         retrying.left_out.pop(task_id, None)
         add_resolved(ctx, request_id, (new,), None)
-        for dependent in _replace(state, task_id, state.next_task_id - 1):
+        for dependent in _replace(retrying, task_id, state.next_task_id - 1):
             heappush(waiting, dependent)
 
 

@@ -1,6 +1,6 @@
 """Jobs that continue earlier work: ``--resume`` and ``retry --failed`` create only the missing tasks of an array.
 
-The new job *reuses* the other tasks. They are not counted in its progress. But for the tasks that depend on it, they
+The new job *reuses* the other tasks. For its progress and for the tasks that depend on it, they
 are part of it, in the same way as retries are (``retries``). Otherwise, a film that is made from the frames of a
 resumed animation would have only the frames that were missing.
 """
@@ -47,7 +47,7 @@ def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
 
 def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
     """Let earlier tasks, or the retries that have replaced them, count as the rest of a new job."""
-    retrying = repaired = 0
+    retrying = repaired = cancelled = 0
     newest = []
     for one in reused:
         task = state.in_place_of(one.task_id)
@@ -58,8 +58,15 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
             repaired += 1
         else:
             retrying += not task.state.terminal
+            cancelled += task.state is TaskState.CANCELLED
             state.amend_task(task, replace(task, counts_in=(*task.counts_in, job_id)))
-    job = replace(state.jobs[job_id], reused=tuple(newest), retrying=retrying, repaired=repaired)
+    job = replace(
+        state.jobs[job_id],
+        reused=tuple(newest),
+        retrying=retrying,
+        repaired=repaired,
+        more_cancelled=cancelled,
+    )
     state.put_job(replace(job, size_bytes=job.size_bytes + encoded_bytes(job.reused)))
 
 

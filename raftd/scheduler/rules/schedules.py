@@ -92,6 +92,8 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
         used_ms = tuple(dict.fromkeys((*old.used_dates_ms, old.run_date_ms)))[-_USED_KEPT:]
         message = f"its last date {utc_text(old.last_date_ms)} is ahead of the leader's clock; it goes on from {date}"
         _change(ctx, task, replace(new, used_dates_ms=used_ms), TaskChange.RESET, message)
+    elif task.spec.paused:
+        _change(ctx, task, new, TaskChange.SKIPPED, f"{date} has no run, because the schedule is paused")
     elif command.date_ms in old.used_dates_ms:
         _change(ctx, task, new, TaskChange.SKIPPED, f"{date} has had its run before the schedule was reset")
     else:

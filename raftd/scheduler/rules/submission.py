@@ -1,4 +1,4 @@
-"""Submit, SubmitGraph and SetPriority: accept a whole request, or refuse all of it."""
+"""Submit and SubmitGraph: accept a whole request, or refuse all of it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.blob_records import record_holders, refuse_files
-from raftd.scheduler.rules.cancellation import end_pending, find_task_or_job
+from raftd.scheduler.rules.cancellation import end_pending
 from raftd.scheduler.rules.creation import (
     ResolvedTask,
     add_array,
@@ -33,7 +33,6 @@ from raftd.scheduler.rules.limits import (
     refuse_kind,
     refuse_max_failures,
     refuse_named_limits,
-    refuse_priority,
     refuse_queue,
     refuse_sizes,
     refuse_spec,
@@ -52,17 +51,16 @@ from raftd.scheduler.rules.returned_files import (
 )
 from raftd.scheduler.rules.reuse import refuse_reused, reuse
 from raftd.scheduler.rules.schedules import refuse_schedule
-from raftd.scheduler.state.commands import GraphTask, Retry, SetPriority, Submit, SubmitGraph
+from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import (
     ArraySpec,
     Condition,
     Dependency,
-    Task,
     TaskSpec,
     TaskState,
 )
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Accepted, Affected, Merged, Refused, Reply
+from raftd.scheduler.state.replies import Accepted, Merged, Refused, Reply
 
 _NOT_MERGED = Refused("invalid_request", "these submissions must be checked one by one")
 
@@ -393,44 +391,3 @@ def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused |
     else:
         checked = refuse_retry_before_log(ctx, command)
     return checked if isinstance(checked, Refused) else None
-
-
-def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
-    """Change the priority of a task, or of all tasks of a job that have not ended. Idempotent.
-
-    A running task continues. Its new priority counts if it returns to the queue.
-    """
-    refusal = refuse_priority(command.priority)
-    if refusal is not None:
-        return refusal
-    found = find_task_or_job(ctx.state, command.task_id, command.job_id)
-    if isinstance(found, Refused):
-        return found
-    if isinstance(found, Task):
-        if _change_priority(ctx, found, command.priority):
-            return Affected(1, found.state)
-        return Refused("rejected", f"the priority of t{found.id} cannot change: it has ended")
-    count = sum(
-        _change_priority(ctx, ctx.state.tasks[task_id], command.priority)
-        for task_id in ctx.state.tasks.unfinished(found.task_ids)
-    )
-    large = ctx.state.arrays.get(found.id)
-    if large is not None and not found.stopping:
-        spec = ctx.shared(replace(large.spec, priority=command.priority))
-        ctx.state.arrays[found.id] = replace(large, spec=spec)
-        count += found.uncreated
-    if not count:
-        return Refused("rejected", f"the priority of j{found.id} cannot change: all of its tasks have ended")
-    return Affected(count, None)
-
-
-def _change_priority(ctx: ApplyContext, task: Task, priority: int) -> bool:
-    """Change the priority of a task. Return False if it has ended."""
-    if task.state.terminal:
-        return False
-    if task.spec.priority != priority:
-        # To save memory, the tasks of an array share one spec object. ``shared`` returns the same new object for all of
-        # them.
-        spec = ctx.shared(replace(task.spec, priority=priority))
-        ctx.state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
-    return True

@@ -331,6 +331,15 @@ class SetPriority(Record, tag=18):
     job_id: int | None = None
 
 
+class SetPaused(Record, tag=39):
+    """Pause or resume either one task or all tasks of a job, if they have not ended. ``by`` is as in ``Cancel``."""
+
+    paused: bool
+    task_id: int | None = None
+    job_id: int | None = None
+    by: str = ""
+
+
 class MarkStopping(Record, tag=6):
     """Ask an attempt to stop. Its slot stays occupied until ``Vacate`` ends the attempt, or the node is lost."""
 
@@ -539,6 +548,7 @@ Command: TypeAlias = (
     | Vacate
     | Cancel
     | SetPriority
+    | SetPaused
     | MarkStopping
     | Expire
     | Fire

@@ -140,7 +140,11 @@ class Indexes:
         ended_by_owner: the same keys for each owner who has any.
         ended_sizes: the size of the records of these tasks.
         schedules: the schedules that have not ended, sorted by their next date.
-        unfinished_jobs: ids of the jobs with tasks that have not ended, in ascending order.
+        unfinished_jobs: ids of the jobs with tasks, retries or reused tasks that have not ended.
+        counted_singles: the unfinished tasks without a job, by each job in their ``Task.counts_in``.
+        counted_others: the same for the tasks that have a job.
+        paused: the unfinished paused tasks, by each job in which they count. The pending ones also have a key for the
+            job 0. They are not in ``queue``, ``delayed`` or ``queue_deadlines``.
         free: nodes that can get another task, for each set of task kinds that they offer, sorted by (load, name).
         labelled: names of the nodes that have a label, for each (name, value) of a label.
         reserving: names of the nodes with reserved tasks.
@@ -163,6 +167,8 @@ class Indexes:
         "blobs_by_holders",
         "classes",
         "clients",
+        "counted_others",
+        "counted_singles",
         "delayed",
         "dependents",
         "ended",
@@ -176,6 +182,7 @@ class Indexes:
         "limits_of",
         "now_ms",
         "occupied",
+        "paused",
         "queue",
         "queue_deadlines",
         "reserving",
@@ -199,7 +206,10 @@ class Indexes:
         self.ended_by_owner: dict[str, OrderedKeys[int]] = {}
         self.ended_sizes = EndedSizes()
         self.schedules: OrderedKeys[int] = OrderedKeys()
-        self.unfinished_jobs: dict[int, None] = {}
+        self.unfinished_jobs: OrderedKeys[int] = OrderedKeys()
+        self.counted_singles: OrderedKeys[int] = OrderedKeys()
+        self.counted_others: OrderedKeys[int] = OrderedKeys()
+        self.paused: OrderedKeys[int] = OrderedKeys()
         self.free: dict[tuple[str, ...], OrderedKeys[tuple[int, str]]] = {}
         self.labelled: dict[tuple[str, str], dict[str, None]] = {}
         self.reserving: OrderedKeys[str] = OrderedKeys()
@@ -262,6 +272,9 @@ class Indexes:
         if task.spec.needs is not None and not state.terminal:
             self._count_limits(task, task.spec.needs, count)
         self._counts[state] += count
+        if task.counts_in or task.spec.paused:
+            for keys, job_id in self._by_job(task):
+                keys.add(task_key(job_id, task.id), count)
         if state is TaskState.PENDING:
             if task.after:
                 for one in task.after:
@@ -287,6 +300,9 @@ class Indexes:
         if task.spec.needs is not None and not state.terminal:
             self._count_limits(task, task.spec.needs, -1)
         self._counts[state] -= 1
+        if task.counts_in or task.spec.paused:
+            for keys, job_id in self._by_job(task):
+                keys.remove(task_key(job_id, task.id))
         if state is TaskState.PENDING:
             if task.after:
                 for one in task.after:
@@ -303,6 +319,18 @@ class Indexes:
         elif task.schedule is not None:
             self.schedules.remove(task_key(task.schedule.next_date_ms, task.id))
             _remove_from(self.schedules_of, task.spec.owner, task.id)
+
+    def _by_job(self, task: Task) -> Iterator[tuple[OrderedKeys[int], int]]:
+        """Yield the indexes that list a task under a job, each with the id of this job."""
+        if task.state.terminal:
+            return
+        for job_id in task.counts_in:
+            yield self.counted_singles if task.job_id is None else self.counted_others, job_id
+        if task.spec.paused:
+            for job_id in filter(None, (task.job_id, *task.counts_in)):
+                yield self.paused, job_id
+            if task.state is TaskState.PENDING:
+                yield self.paused, 0
 
     def _add_ended(self, task: Task) -> None:
         key, own = task_key(task.finished_at_ms, task.id), self.ended_by_owner.get(task.spec.owner)
@@ -446,6 +474,8 @@ class Indexes:
                 self.labelled.setdefault(label, {})[new.name] = None
 
     def _add_ready(self, task: Task, count: int = 1) -> None:
+        if task.spec.paused:
+            return
         if task.not_before_ms > self.now_ms:
             self.delayed.add(task_key(task.not_before_ms, task.id), count)
         else:
@@ -455,6 +485,8 @@ class Indexes:
             self.queue_deadlines.add(task_key(deadline_ms, task.id), count)
 
     def _remove_ready(self, task: Task) -> None:
+        if task.spec.paused:
+            return
         if task.not_before_ms > self.now_ms:
             self.delayed.remove(task_key(task.not_before_ms, task.id))
         else:
@@ -476,6 +508,15 @@ class Indexes:
             keys = self.queue[wanted] = OrderedKeys()
             self.classes.setdefault(wanted.owner, {})[wanted] = None
         keys.add(self.queue_key(task), count)
+
+
+def tasks_under(
+    keys: OrderedKeys[int], job_id: int, first_task_id: int = 0, limit: int | None = None
+) -> list[int]:
+    """Return the ids from ``first_task_id`` on that an index lists under a job."""
+    return list(
+        map(task_of, keys.between(task_key(job_id, first_task_id), task_key(job_id, _ID_MASK), limit))
+    )
 
 
 def _remove_from(groups: dict[str, set[int]], name: str, task_id: int) -> None:
@@ -518,10 +559,10 @@ def blobs_of(task: Task) -> list[int]:
 def queue_deadline_ms(task: Task) -> int | None:
     """Return the cluster time at which the queue timeout of a pending task passes.
 
-    None if the task has no queue timeout or has already started once. A reserved attempt that ended before its slot
-    became free does not count as a start.
+    None if the task has no queue timeout, is paused, or has already started once. A reserved attempt that ended before
+    its slot became free does not count as a start.
     """
-    if not task.spec.queue_timeout_ms:
+    if not task.spec.queue_timeout_ms or task.spec.paused:
         return None
     if any(attempt.occupied_at_ms or attempt.started_at_ms for attempt in task.attempts):
         return None

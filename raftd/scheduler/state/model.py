@@ -298,6 +298,7 @@ class TaskSpec(SparseRecord, cache_hash=True):
         cron, zone: of a schedule, when it runs (``raftd.base.cron``).
         schedule_id, scheduled_date_ms: of a run, its schedule and its date in Unix milliseconds.
         stdout, stderr: files on the node that get the output of a program; empty for none.
+        paused: the task gets no new attempt; a schedule skips its dates.
     """
 
     kind: str
@@ -330,6 +331,7 @@ class TaskSpec(SparseRecord, cache_hash=True):
     scheduled_date_ms: int = 0
     stdout: str = ""
     stderr: str = ""
+    paused: bool = False
 
 
 class Dependency(Record):
@@ -636,6 +638,10 @@ class Job(Record):
         reused: see ``ArraySpec``.
         owner: the owner of its tasks.
         size_bytes: the encoded size of its name, ``returned``, ``reused`` and its ``LargeArray``.
+        paused: retries of its tasks begin paused.
+        last_retry_id: the highest id of a retry that counts in it; 0 if there is none.
+        more_cancelled: what to add to ``cancelled`` to count reused tasks, and retries in place of what they replace.
+        failed_again: how many of its retries without a job have failed. They have their own ``max_failures``.
     """
 
     id: JobId
@@ -663,6 +669,15 @@ class Job(Record):
     reused: tuple[ReusedTask, ...] = ()
     owner: str = ""
     size_bytes: int = 0
+    paused: bool = False
+    last_retry_id: int = 0
+    more_cancelled: int = 0
+    failed_again: int = 0
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether any of its tasks, their retries or the tasks that it reuses has not ended."""
+        return not self.finished_at_ms or self.retrying > 0
 
     @property
     def lacking_count(self) -> int:
@@ -689,6 +704,7 @@ class LargeArray(Record):
         after: dependencies of the tasks that had not ended when the array was submitted.
         values_bytes: the size that the values of its unfinished tasks can have at one time.
         released_at_ms: when the last of these dependencies ended; 0 if there were none, or if they have not all ended.
+            The queue timeout begins then, so resuming the job can set it, too.
     """
 
     job_id: JobId

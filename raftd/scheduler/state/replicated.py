@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from raftd.base.formats import BASE_FORMAT
 from raftd.scheduler.state.dates import Dates
-from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of, task_of
+from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of, task_of, tasks_under
 from raftd.scheduler.state.members import Genesis, MemberRecord
 from raftd.scheduler.state.model import (
     BlobName,
@@ -285,6 +285,14 @@ class State:
             task = self.tasks.get(task.replaced_by)
         return task
 
+    def unfinished_retries(self, job: Job, *, singles_only: bool = False) -> list[int]:
+        """Return the retries in a job that have not ended, or only those that have no job of their own.
+
+        The tasks that the job reuses have lower ids, and are left out: they belong to an earlier job.
+        """
+        others = [] if singles_only else tasks_under(self.indexes.counted_others, job.id, job.first_task_id)
+        return others + tasks_under(self.indexes.counted_singles, job.id, job.first_task_id)
+
     def remove_dependency(self, new: Task, target: int, job: bool) -> None:
         """Replace the record of a pending task by ``new``, which no longer depends on the task or job ``target``."""
         self.tasks.put(new.id, new)
@@ -311,17 +319,19 @@ class State:
                 self.indexes.count_job(old, -1)
             self.indexes.count_job(job, +1)
         self.jobs.put(job.id, job)
-        if not job.finished_at_ms:
-            self.indexes.unfinished_jobs[job.id] = None
-        else:
-            self.indexes.unfinished_jobs.pop(job.id, None)
+        was_unfinished = old is not None and old.is_unfinished
+        if job.is_unfinished and not was_unfinished:
+            self.indexes.unfinished_jobs.add(job.id)
+        elif was_unfinished and not job.is_unfinished:
+            self.indexes.unfinished_jobs.remove(job.id)
 
     def forget_job(self, job: Job) -> None:
         """Delete the record of a job."""
         self._release_blobs([blob_key(one.digest) for one in job.returned])
         self.indexes.count_job(job, -1)
         self.jobs.remove(job.id)
-        self.indexes.unfinished_jobs.pop(job.id, None)
+        if job.is_unfinished:
+            self.indexes.unfinished_jobs.remove(job.id)
 
     def keep_returned(self, job: Job, files: Sequence[ReceivedFile]) -> None:
         """Keep files that a task of an unfinished job has returned, although the record of the task is deleted."""

@@ -228,7 +228,9 @@ class TaskChange(StrEnum):
     RESET = "reset"
     """A schedule goes on from now, because its last date was far ahead of the leader's clock."""
     SKIPPED = "skipped"
-    """After a reset, a schedule has reached a date that has had its run."""
+    """A schedule has reached a date while it is paused, or one that has had its run before a reset."""
+    PAUSED = "paused"
+    RESUMED = "resumed"
     RUNNING = "running"
     RETRYING = "retrying"
     """The task is pending again after an attempt."""
@@ -268,8 +270,10 @@ class JobChange(StrEnum):
     SUBMITTED = "submitted"
     STOPPING = "stopping"
     """The job was cancelled or has reached its max_failures."""
+    PAUSED = "paused"
+    RESUMED = "resumed"
     FINISHED = "finished"
-    """All tasks of the job have ended."""
+    """All of the job's own tasks have ended. It comes again when its retries and reused tasks have ended later."""
 
 
 class ClusterChange(StrEnum):

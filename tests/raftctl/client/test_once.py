@@ -31,6 +31,7 @@ SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "Uninvite": lambda client: client.admin.uninvite("anna"),
     "RenewKey": lambda client: client.admin.renew_key(),
     "SetSettings": lambda client: client.admin.set_settings({"max_queue": 7}),
+    "SetPaused": lambda client: client.pause("t1"),
     "SetPriority": lambda client: client.set_priority("t1", priority=5),
     "Signal": lambda client: client.signal("t1", "INT"),
     "Purge": lambda client: client.purge(older_than_ms=1_000),

@@ -1,0 +1,89 @@
+"""SetPriority and SetPaused: change the specs of tasks that have not ended. A job includes its retries."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.cancellation import find_task_or_job, withdraw
+from raftd.scheduler.rules.limits import refuse_priority
+from raftd.scheduler.state.commands import SetPaused, SetPriority
+from raftd.scheduler.state.model import Job, Task, TaskState
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import Affected, JobChange, Refused, Reply, TaskChange
+
+
+def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
+    """Change the priority of a task, or of all tasks of a job that have not ended. Idempotent.
+
+    A running task continues. Its new priority counts if it returns to the queue.
+    """
+    state, priority = ctx.state, command.priority
+    found = refuse_priority(priority) or find_task_or_job(state, command.task_id, command.job_id)
+    if isinstance(found, Refused):
+        return found
+    tasks, affected = _unfinished(state, found)
+    if not affected.count:
+        if isinstance(found, Task):
+            return Refused("rejected", f"the priority of t{found.id} cannot change: it has ended")
+        return Refused("rejected", f"the priority of j{found.id} cannot change: all of its tasks have ended")
+    for task in tasks:
+        if task.spec.priority != priority:
+            # To save memory, the tasks of an array share one spec object.
+            spec = ctx.shared(replace(task.spec, priority=priority))
+            state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
+    if isinstance(found, Job) and not found.stopping and (large := state.arrays.get(found.id)):
+        state.arrays[found.id] = replace(large, spec=ctx.shared(replace(large.spec, priority=priority)))
+    return affected
+
+
+def set_paused(ctx: ApplyContext, command: SetPaused) -> Reply:
+    """Pause or resume a task, or all tasks of a job that have not ended. Idempotent.
+
+    A running task continues. It is marked, too, so that it does not start again after a failure.
+    """
+    state, paused = ctx.state, command.paused
+    found = find_task_or_job(state, command.task_id, command.job_id)
+    if isinstance(found, Refused):
+        return found
+    tasks, affected = _unfinished(state, found)
+    changed = [task for task in tasks if task.spec.paused != paused]
+    for task in changed:
+        pause_task(ctx, task, paused)
+    if isinstance(found, Task):
+        if changed:
+            ctx.task_changed(TaskChange.PAUSED if paused else TaskChange.RESUMED, state.tasks[found.id])
+    # A job that has ended can be resumed, so that its retries do not begin paused.
+    elif changed or (found.paused != paused and (tasks or not paused)):
+        _pause_job(ctx, found, paused)
+    return affected
+
+
+def pause_task(ctx: ApplyContext, task: Task, paused: bool) -> None:
+    """Pause or resume a task that has not ended. Its queue timeout begins again."""
+    new = replace(task, spec=ctx.shared(replace(task.spec, paused=paused)), changed_index=ctx.index)
+    if task.spec.queue_timeout_ms:
+        new = replace(new, not_before_ms=max(task.not_before_ms, ctx.now_ms))
+    ctx.state.replace_task(task, new)
+    if paused and new.state is TaskState.RESERVED:
+        withdraw(ctx, new, "it is paused")
+
+
+def _pause_job(ctx: ApplyContext, job: Job, paused: bool) -> None:
+    """Pause or resume the tasks of a job that do not exist yet: retries, and the rest of a large array."""
+    job = replace(job, paused=paused, changed_index=ctx.index)
+    ctx.state.put_job(job)
+    ctx.job_changed(JobChange.PAUSED if paused else JobChange.RESUMED, job)
+    if large := ctx.state.arrays.get(job.id):
+        if large.spec.queue_timeout_ms and (large.released_at_ms or not large.after):
+            large = replace(large, released_at_ms=ctx.now_ms)
+        ctx.state.arrays[job.id] = replace(large, spec=ctx.shared(replace(large.spec, paused=paused)))
+
+
+def _unfinished(state: State, named: Task | Job) -> tuple[list[Task], Affected]:
+    """Return the records that a command changes, and its reply, which also counts tasks without a record."""
+    if isinstance(named, Task):
+        tasks = [] if named.state.terminal else [named]
+        return tasks, Affected(len(tasks), named.state)
+    task_ids = state.tasks.unfinished(named.task_ids) + state.unfinished_retries(named)
+    count = len(task_ids) + (0 if named.stopping else named.uncreated)
+    return [state.tasks[task_id] for task_id in task_ids], Affected(count, None)
