@@ -15,7 +15,7 @@ from typing import Any, Never, Self, TypeVar
 from msgspec.structs import replace
 
 from raftctl.base.identifiers import is_job
-from raftctl.client import errors, wire
+from raftctl.client import errors, names, wire
 from raftctl.client import models as m
 from raftctl.client.administration import Administration
 from raftctl.client.blobs.files import FileTransfers, naming_task
@@ -40,6 +40,7 @@ from raftd.pb import scheduler_pb2 as pb
 
 T = TypeVar("T")
 ListRequest = TypeVar("ListRequest", bound=pb.ListRequest | pb.ListJobsRequest)
+ChangeRequest = TypeVar("ChangeRequest", bound=pb.SetPriorityRequest | pb.SetPausedRequest)
 Page = TypeVar("Page", bound=pb.ListResponse | pb.ListJobsResponse)
 
 PAGE_COUNT = 500
@@ -89,11 +90,14 @@ class AsyncClient(Caller, FileTransfers):
 
     async def close(self) -> None:
         """Close the connections. Futures that have not ended fail with `ClientClosed`; their tasks continue."""
+        self._save_last()
+        await self._calls.close()
+        await self._router.close()
+
+    def _save_last(self) -> None:
         if self._calls.latest != self._noted:
             self._noted = self._calls.latest
             last.note(self.place, *self._noted)
-        await self._calls.close()
-        await self._router.close()
 
     def _note(self, accepted: m.Accepted) -> m.Accepted:
         """Note what was submitted last: the first submission at once, the others when the client is closed."""
@@ -175,7 +179,8 @@ class AsyncClient(Caller, FileTransfers):
         Tasks of the same owner that were cancelled because of the failure come back, too (`Accepted.revived`).
 
         Args:
-            ident: a task (``t17``) or a job (``j3``). The tasks of the new job have the same array indexes.
+            ident: a task (``t17``), a job (``j3``), or a name for the newest one. The tasks of the new job have the
+                same array indexes. A schedule gets a run now.
             failed_only: of a job, run only the tasks that failed or were cancelled. The others need not have ended.
 
         Raises:
@@ -183,6 +188,7 @@ class AsyncClient(Caller, FileTransfers):
             Rejected: it has not ended, a dependency of it has failed, or `failed_only` finds no failed task.
             RaftdError: the errors of `submit`.
         """
+        ident = await names.find_one(self, ident, own=True)
         item = pb.RetryItem(request_id=request_id or new_request_id(), failed_only=failed_only)
         if is_job(ident):
             item.job_id = ident
@@ -220,20 +226,25 @@ class AsyncClient(Caller, FileTransfers):
         Pending tasks end at once. Running ones get SIGTERM, and SIGKILL if they do not end.
 
         Args:
-            work: ids of tasks (``t17``) and jobs (``j3``), or futures that `call` returned.
+            work: tasks (``t17``), jobs (``j3``), names, or futures that `call` returned.
+
+        Raises:
+            UnknownName: you have nothing with such a name.
+            Rejected: a program keeps submitting work with such a name.
         """
-        ids = [one if isinstance(one, str) else one.task_id for one in work]
-        unsent = {id(one): one.cancel() for one in work if not isinstance(one, str) and one.task_id is None}
-        request = pb.CancelRequest(ids=[one for one in ids if one is not None])
-        replies = iter(
-            (await self._sender.call(lambda s: s.scheduler.Cancel, request)).replies if request.ids else ()
-        )
-        return [
-            m.Affected("", m.TaskState.CANCELLED, int(unsent[id(one)]), None)
-            if id(one) in unsent
-            else wire.affected(next(replies))
+
+        async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
+            answer = await self._sender.call(lambda s: s.scheduler.Cancel, pb.CancelRequest(ids=ids))
+            return map(wire.affected, answer.replies)
+
+        words = [one if isinstance(one, str) else one.task_id for one in work]
+        unsent = {
+            id(one): [m.Affected("", m.TaskState.CANCELLED, int(one.cancel()), None)]
             for one in work
-        ]
+            if not isinstance(one, str) and one.task_id is None
+        }
+        replies = iter(await names.cancel(self, [one for one in words if one is not None], send))
+        return [reply for one in work for reply in unsent.get(id(one)) or next(replies)]
 
     async def set_priority(self, *ids: str, priority: int) -> list[m.Affected]:
         """Change the priority of tasks and jobs that have not ended. Return for each how many tasks were changed.
@@ -241,36 +252,38 @@ class AsyncClient(Caller, FileTransfers):
         Running tasks continue. Their new priority counts if they return to the queue.
 
         Args:
-            ids: tasks (``t17``) and jobs (``j3``).
+            ids: tasks (``t17``), jobs (``j3``) and names.
             priority: tasks with a higher priority start first.
 
         Raises:
-            InvalidRequest: an id is malformed, or the priority needs more than 32 bits.
+            InvalidRequest: the priority needs more than 32 bits.
         """
         try:
-            request = pb.SetPriorityRequest(ids=ids, priority=priority)
+            request = pb.SetPriorityRequest(priority=priority)
         except ValueError as error:
             raise errors.InvalidRequest(f"{priority} is not a possible priority: {error}") from None
-        answer = await self._sender.call_once(
-            lambda s: s.scheduler.SetPriority, request, look="raftctl task list"
-        )
-        return [wire.affected(reply) for reply in answer.replies]
+        return await self._change(lambda s: s.scheduler.SetPriority, request, ids)
 
     async def pause(self, *ids: str) -> list[m.Affected]:
         """Pause tasks, jobs and schedules. Return for each how many of its tasks have not ended.
 
         Within a moment, no further task starts. Running tasks go on. A schedule skips its times.
         """
-        return await self._set_paused(ids, True)
+        return await self._change(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=True), ids)
 
     async def resume(self, *ids: str) -> list[m.Affected]:
         """End the pause of tasks, jobs and schedules. Return for each how many of its tasks have not ended."""
-        return await self._set_paused(ids, False)
+        return await self._change(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=False), ids)
 
-    async def _set_paused(self, ids: Sequence[str], paused: bool) -> list[m.Affected]:
-        request = pb.SetPausedRequest(ids=ids, paused=paused)
-        answer = await self._sender.call_once(lambda s: s.scheduler.SetPaused, request, look="raftctl status")
-        return [wire.affected(reply) for reply in answer.replies]
+    async def _change(
+        self, pick: Pick[ChangeRequest, Any], request: ChangeRequest, words: Iterable[str]
+    ) -> list[m.Affected]:
+        async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
+            request.ids[:] = ids
+            answer = await self._sender.call_once(pick, request, look="raftctl task list")
+            return map(wire.affected, answer.replies)
+
+        return await names.change(self, words, send)
 
     async def signal(self, task_id: str, name: str) -> None:
         """Send a signal to the program of a running `shell` task, and to the processes that it has started.
@@ -559,7 +572,7 @@ class AsyncClient(Caller, FileTransfers):
 
     async def wait(
         self,
-        task_ids: Iterable[str],
+        task_ids: str | Iterable[str],
         *,
         job_id: str = "",
         timeout_s: float | None = None,
@@ -571,29 +584,67 @@ class AsyncClient(Caller, FileTransfers):
         With `job_id`, the result lacks those tasks of a cancelled job that had no record yet (`Job`).
 
         Args:
-            task_ids: the tasks.
+            task_ids: one or more tasks, jobs and names. A name means your newest submission with it, and all others
+                that have not ended. Older ones that are being cancelled are not in the result.
             job_id: a job that has all of them in `Job.task_ids`. The cluster then sends fewer messages.
             timeout_s: how long to wait, in seconds; None waits forever.
-            on_ended: called with each task when it ends.
+            on_ended: called with each task when it ends; for a job in `task_ids`, when the job has ended.
             on_interruption: called with the reason when the connection to the cluster is lost. The client connects
                 again, and the wait continues.
 
         Raises:
             WaitTimedOut: not all have ended in time; they continue.
-            TaskNotFound: one of them does not exist.
+            TaskNotFound, JobNotFound, UnknownName: one of them does not exist.
         """
         wire.refuse_accepted(task_ids, "wait")
-        ids = tuple(wire.canonical_id(task_id, "t") for task_id in task_ids)
-        read = partial(self._tasks_at, job_id)
+        words = [task_ids] if isinstance(task_ids, str) else list(task_ids)
+
+        async def wait_tasks(given: Iterable[str]) -> list[m.Task]:
+            ids, read = (
+                [wire.canonical_id(task_id, "t") for task_id in given],
+                partial(self._tasks_at, job_id),
+            )
+            ended = await self._watcher.wait_tasks(ids, job_id, read, on_ended, on_interruption)
+            return [ended[task_id] for task_id in ids if task_id in ended]
+
         try:
             async with asyncio.timeout(timeout_s):
-                ended = await self._watcher.wait_tasks(ids, job_id, read, on_ended, on_interruption)
+                if all(map(names.is_task_id, words)):
+                    return await wait_tasks(words)
+                if job_id:
+                    raise errors.InvalidRequest(
+                        "with job_id, wait takes only ids of tasks", "leave out job_id"
+                    )
+                awaited, found = names.Awaited(self, await names.find(self, words, runs=True)), {}
+                while ids := await awaited.next():
+                    found |= {
+                        task.task_id: [task] for task in await wait_tasks(filter(names.is_task_id, ids))
+                    }
+                    found |= {
+                        ident: await self._ended_tasks(ident, on_ended) for ident in ids if is_job(ident)
+                    }
         except TimeoutError:
-            what = ids[0] if len(ids) == 1 else f"{len(ids)} tasks"
+            what = words[0] if len(words) == 1 else f"{len(words)} tasks"
             raise errors.WaitTimedOut(
-                f"{what} did not end within {timeout_s:g} s", f"raftctl wait {ids[0]}"
+                f"{what} did not end within {timeout_s:g} s", f"raftctl wait {words[0]}"
             ) from None
-        return [ended[task_id] for task_id in ids if task_id in ended]
+        return list({task.task_id: task for ident in awaited.counted for task in found[ident]}.values())
+
+    async def _ended_tasks(self, job_id: str, on_ended: Callable[[m.Task], None] | None) -> list[m.Task]:
+        """Wait for a job, and return its tasks in the order of their indexes."""
+        while True:  # a retry can begin between the requests
+            job = await self.wait_job(job_id)
+            ids = await self.current_task_ids(job_id)
+            found = {task.task_id: task async for task in self.tasks(job_id=job_id)}
+            if found.keys() <= set(ids) and all(task.state.terminal for task in found.values()):
+                break
+        if len(found) < job.total:  # a shorter list could look like a success
+            message = f"{job_id} has ended, but the cluster keeps only {len(found)} of its {job.total} tasks"
+            raise errors.TaskNotFound(message, f"wait_job({job_id!r}), which returns the counts")
+        if on_ended is not None:
+            for task in found.values():
+                on_ended(task)
+        return [found[task_id] for task_id in ids]
 
     async def wait_job(self, job_id: str, *, timeout_s: float | None = None) -> m.Job:
         """Wait until all tasks of a job have ended, with retries and reused tasks; return the job.
@@ -619,7 +670,7 @@ class AsyncClient(Caller, FileTransfers):
         """Wait until a task has ended, and return the bytes of its result.
 
         Args:
-            task: the task or its id.
+            task: the task, its id, or a name for the newest one.
             timeout_s: how long to wait, in seconds; None waits forever.
 
         Raises:
@@ -630,6 +681,11 @@ class AsyncClient(Caller, FileTransfers):
             NotInBackup: the cluster was made from a backup without this result.
         """
         wire.refuse_accepted(task, "result")
+        if isinstance(task, str) and is_job(task := await names.find_one(self, task, runs=True)):
+            raise errors.InvalidRequest(
+                f"{task} is a job, and each of its tasks has its own result",
+                f"[client.result(task) for task in client.wait({task!r})]",
+            )
         found = await self.task(task) if isinstance(task, str) else task
         wire.refuse_hidden(found)
         if not found.state.terminal:

@@ -139,6 +139,7 @@ class Submission(Record):
         zone: the time zone of `cron`, such as ``"Europe/Berlin"``; by default that of this machine.
         stdout, stderr: files on the node that get the whole output of a program, such as ``logs/{}.log``. A relative
             path begins at the task's directory; the task fails if that is deleted afterwards.
+        replace: with `cron`, end your schedule with the same name, and take over its open run and its pause.
     """
 
     kind: str
@@ -174,6 +175,7 @@ class Submission(Record):
     zone: str = ""
     stdout: str = ""
     stderr: str = ""
+    replace: bool = False
 
 
 class Needs(Record):
@@ -276,6 +278,7 @@ class Attempt(Record, kw_only=True):
         usage: what it has used. None if it has not ended, has crashed or was killed, or is a function without ``mem``.
         gpus: the names of the GPUs of the node that it has, wholly or in part.
         silent: whether it is known to have ended without any output.
+        cancelling: whether it is stopping because its task was cancelled.
     """
 
     number: int
@@ -295,6 +298,7 @@ class Attempt(Record, kw_only=True):
     gpus: tuple[str, ...] = ()
     usage: Usage | None = None
     silent: bool = False
+    cancelling: bool = False
 
 
 class TaskResult(Record):
@@ -327,9 +331,12 @@ class Schedule(Record):
 
     Attributes:
         next_at_ms: its next date. This is in the past if its last run has not ended in time.
-        last_run, last_run_at_ms: the task that it has created last, and the date of this task.
+        last_run: the task that it has created last.
+        last_run_at_ms: the last of its times that has got a run.
         submitted_by: the person, user or task that has submitted it.
         submitted_on: if a task has submitted it, the node of this attempt.
+        last_run_state: ``succeeded``, ``failed`` or ``cancelled``; None if that run is open, or outlived the schedule.
+        last_run_by_hand: whether `retry` has created that run.
     """
 
     next_at_ms: int
@@ -337,6 +344,8 @@ class Schedule(Record):
     last_run_at_ms: int | None
     submitted_by: str | None = None
     submitted_on: str | None = None
+    last_run_state: str | None = None
+    last_run_by_hand: bool = False
 
 
 class Task(Answer):

@@ -19,6 +19,7 @@ from raftctl.client.models import (
     Explanation,
     Job,
     ReadInfo,
+    Schedule,
     Task,
     Usage,
 )
@@ -60,7 +61,7 @@ def line(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
     )
     columns = list(zip(_COLUMNS, cells, strict=True))
     if task.schedule is not None and not task.state.terminal:  # its dates take the place of the attempt
-        run = f", last {task.schedule.last_run}" if task.schedule.last_run else ""
+        run = f", last {_run_with_state(task.schedule)}" if task.schedule.last_run else ""
         room = sum(column for _, column in _COLUMNS[2:])
         columns[2:] = [(("", room), f"next {next_date(task)}{run}")]
     out = Text()
@@ -89,10 +90,16 @@ def _submitter(task: Task) -> str:
 
 
 def last_run(task: Task) -> str:
-    """Return the last run of a schedule with its date; empty if there is none."""
-    if task.schedule is None or task.schedule.last_run_at_ms is None:
+    """Return the last run of a schedule, how it has ended, and its date; empty if there is none."""
+    one = task.schedule
+    if one is None or one.last_run is None:
         return ""
-    return f"{task.schedule.last_run} for {date_text(task.schedule.last_run_at_ms, task.zone)}"
+    when = "by hand" if one.last_run_by_hand else date_text(one.last_run_at_ms or 0, task.zone)
+    return f"{_run_with_state(one)} ({when})"
+
+
+def _run_with_state(schedule: Schedule) -> str:
+    return f"{schedule.last_run} {schedule.last_run_state or ''}".rstrip()
 
 
 def output_files(tasks: Sequence[Task], count: int = 0) -> str:

@@ -34,6 +34,7 @@ from raftd.scheduler.state.model import (
     Node,
     ReusedTask,
     Schedule,
+    StopReason,
     Task,
     TaskSpec,
     TaskState,
@@ -91,7 +92,7 @@ _SUBMISSION = Mirror(
     TaskSpec,
     pb.Submission,
     only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms", "paused"],
-    only_message=["request_id", "request_age_ms", "array", "after"],
+    only_message=["request_id", "request_age_ms", "array", "after", "replace"],
 )
 # The message Attempt has the fields of both the record Attempt and its ``measured``.
 _MEASURED = Mirror(Measured, pb.Attempt, only_record=["killed_after_grace"], only_message=None)
@@ -100,7 +101,7 @@ _ATTEMPT = Mirror(
     pb.Attempt,
     names={"token": "fencing_token"},
     only_record=["stopping", "seal", "measured"],
-    only_message=[*_MEASURED.paths, "stopping", "reserved"],
+    only_message=[*_MEASURED.paths, "stopping", "cancelling", "reserved"],
 )
 Mirror(
     Schedule,
@@ -164,7 +165,7 @@ def decode_submission(submission: pb.Submission, created_ms: int) -> Submit:
     args, payload = tuple(submission.args[:]), submission.payload
     digest = request_digest(replace(identifying, args=args, payload=payload), array, after)
     spec = replace(spec, args=args, payload=payload)
-    return Submit(submission.request_id, digest, created_ms, spec, array, after)
+    return Submit(submission.request_id, digest, created_ms, spec, array, after, replaces=submission.replace)
 
 
 @lru_cache(
@@ -192,6 +193,8 @@ def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:
         submission = task.submission
         if submission.request_id or submission.HasField("array"):
             raise InvalidRequest(f"task {number} of the graph must not have its own request id or array")
+        if submission.replace:
+            raise InvalidRequest(f"task {number} of the graph cannot replace a schedule")
         edges = tuple(map(_EDGE.from_message, task.after))
         tasks.append(GraphTask(_decode_spec(submission), edges, _decode_dependencies(submission.after)))
     digest = graph_digest(graph.name, tasks, graph.max_failures)
@@ -388,6 +391,7 @@ def encode_attempt(attempt: Attempt, dates: Dates, *, reserved: bool = False) ->
         attempt,
         **_MEASURED.values(attempt.measured),
         stopping=stopping,
+        cancelling=stopping and attempt.stopping is StopReason.CANCELLED,
         reserved=reserved,
         occupied_at_ms=dates.date_ms(attempt.occupied_at_ms),
         started_at_ms=started_at_ms,

@@ -495,6 +495,7 @@ class Submission(_message.Message):
     GRACE_MS_FIELD_NUMBER: _builtins.int
     CRON_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
+    REPLACE_FIELD_NUMBER: _builtins.int
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
@@ -542,6 +543,8 @@ class Submission(_message.Message):
     """
     zone: _builtins.str
     """the time zone of `cron`, such as Europe/Berlin; empty = UTC"""
+    replace: _builtins.bool
+    """with `cron`: end the schedule with the same owner and name, if there is one"""
     stdout: _builtins.str
     """Files on the node that get the whole output of a program. A relative path begins at the task's directory."""
     stderr: _builtins.str
@@ -613,12 +616,13 @@ class Submission(_message.Message):
         grace_ms: _builtins.int = ...,
         cron: _builtins.str = ...,
         zone: _builtins.str = ...,
+        replace: _builtins.bool = ...,
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "needs", b"needs", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -1482,6 +1486,7 @@ class Attempt(_message.Message):
     GPUS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
+    CANCELLING_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     node: _builtins.str
     slot: _builtins.int
@@ -1502,6 +1507,8 @@ class Attempt(_message.Message):
     """How its program ended, as a shell shows it: 128 + N after signal N, and 126 or 127 if it could not be started."""
     silent: _builtins.bool
     """it has ended without any output, so Logs has nothing for it"""
+    cancelling: _builtins.bool
+    """it is stopping because its task was cancelled"""
     @_builtins.property
     def fencing_token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -1536,10 +1543,11 @@ class Attempt(_message.Message):
         gpus: _abc.Iterable[_builtins.str] | None = ...,
         usage: Global___Usage | None = ...,
         silent: _builtins.bool = ...,
+        cancelling: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "cancelling", b"cancelling", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reserved", b"reserved", "silent", b"silent", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -1846,16 +1854,22 @@ class Schedule(_message.Message):
     LAST_RUN_AT_MS_FIELD_NUMBER: _builtins.int
     SUBMITTED_BY_FIELD_NUMBER: _builtins.int
     SUBMITTED_ON_FIELD_NUMBER: _builtins.int
+    LAST_RUN_STATE_FIELD_NUMBER: _builtins.int
+    LAST_RUN_BY_HAND_FIELD_NUMBER: _builtins.int
     next_at_ms: _builtins.int
     """its next date; this is in the past while its last run keeps it waiting"""
     last_run: _builtins.str
     """the task that it has created last"""
     last_run_at_ms: _builtins.int
-    """the date of that task"""
+    """the last of its times that has got a run"""
     submitted_by: _builtins.str
     """the person, user or task that has submitted it"""
     submitted_on: _builtins.str
     """if a task has submitted it: the node of this attempt"""
+    last_run_state: _builtins.str
+    """succeeded, failed or cancelled; empty if the schedule has not seen the end of that run"""
+    last_run_by_hand: _builtins.bool
+    """Retry has created that run"""
     def __init__(
         self,
         *,
@@ -1864,10 +1878,12 @@ class Schedule(_message.Message):
         last_run_at_ms: _builtins.int = ...,
         submitted_by: _builtins.str = ...,
         submitted_on: _builtins.str = ...,
+        last_run_state: _builtins.str = ...,
+        last_run_by_hand: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_run", b"last_run", "last_run_at_ms", b"last_run_at_ms", "next_at_ms", b"next_at_ms", "submitted_by", b"submitted_by", "submitted_on", b"submitted_on"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_run", b"last_run", "last_run_at_ms", b"last_run_at_ms", "last_run_by_hand", b"last_run_by_hand", "last_run_state", b"last_run_state", "next_at_ms", b"next_at_ms", "submitted_by", b"submitted_by", "submitted_on", b"submitted_on"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

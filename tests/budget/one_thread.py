@@ -124,6 +124,6 @@ def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
 
     replace(LoopThread, __init__=use_the_loop, run=lambda _, coroutine: loop.run_until_complete(coroutine))
     replace(Completer, run=lambda _, step: loop.call_soon(step))
-    replace(Future, bind_to_thread=lambda _: None)
+    replace(Future, _bind_to_thread=lambda _: None)
     replace(threading.Condition, wait=wait)
     replace(threading.Thread, start=refuse)

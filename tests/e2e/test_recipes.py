@@ -42,11 +42,42 @@ def test_a_nightly_job_has_a_lock_and_runs_by_hand_once_a_day(
     follow([schedule, by_hand, by_hand], one.home, tmp_path)
     failed = wait_until(lambda: one.tasks("--name", "backup", "--state", "failed"), 60, "a run has failed")
     assert "the disk is full" in failed[0]["reason"]
-    one.run("cancel", "backup")
+    one.run("cancel", "t1")  # the name would also cancel an open run
     one.run("cluster", "wait", "--for", "idle")
     follow([runs, replace(logs, output="the disk is full\n")], one.home, tmp_path)
     assert (tmp_path / "by_hand").read_text() == "once\n"
     assert not (tmp_path / "overlap").exists()
+
+
+def write_script(path: Path, text: str) -> None:
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
+def test_a_mail_says_how_a_job_or_a_run_has_failed(
+    cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    one = cluster(1, name="default")
+    write_script(tmp_path / "mail", 'cat > "$2.part" && mv "$2.part" "$2.mail"')
+    write_script(tmp_path / "backup.sh", "echo the disk is full >&2; exit 1")
+    job = Command("raftctl run -dq --name conv --array 1-3 test {} != 2", "j1\n")
+    follow([job, *recipe("A mail when work ends")], one.home, tmp_path)
+    wait_until(lambda: len(list(tmp_path.glob("*.mail"))) == 2, 120, "both mails")
+    assert "2 succeeded, 1 failed" in (tmp_path / "conv.mail").read_text()
+    assert "the disk is full" in (tmp_path / "backup.mail").read_text()
+    assert one.tasks("--state", "scheduled")[0]["schedule"]["last_run_state"] == "failed"
+
+
+def test_the_rest_of_a_job_runs_with_another_command(cluster: ClusterFactory, tmp_path: Path) -> None:
+    one = cluster(1, "--slots", "1", name="default")
+    script = "case $1 in --safe) echo $2 >> safe;; b) exit 1;; c) touch hangs; exec sleep 600;; esac"
+    write_script(tmp_path / "convert.sh", script)
+    job = Command("raftctl run -dq --name conv --each file=a,b,c,d ./convert.sh {file}", "j1\n")
+    follow([job], one.home, tmp_path)
+    wait_until((tmp_path / "hangs").exists, 60, "the third task")
+    follow(recipe("Correcting the rest of a job"), one.home, tmp_path)
+    assert sorted((tmp_path / "safe").read_text().split()) == ["b", "c", "d"]
 
 
 def test_a_colleague_gets_one_gpu_for_each_task(

@@ -17,6 +17,7 @@ from raftd.scheduler.state.commands import (
     GraphTask,
     Invite,
     Purge,
+    SetPaused,
     SetSettings,
     Submit,
     Uninvite,
@@ -256,3 +257,47 @@ def test_an_owner_has_a_quarter_of_the_schedules(monkeypatch: pytest.MonkeyPatch
     refusal = world.do(schedule_of("anna"))
     assert isinstance(refusal, Refused)
     assert f"t{ids['ada']} of ada" in refusal.message
+
+
+def replacement(cron: str, date_ms: int = NOON, **fields: Any) -> Submit:
+    return replace(
+        new_schedule(cron, date_ms, **{"name": "backup"} | fields), request_id="new", replaces=True
+    )
+
+
+def test_an_owner_has_one_schedule_with_each_name() -> None:
+    world = Scheduled(new_schedule("* * * * *", name="backup"))
+    assert world.refused(replace(replacement("0 * * * *"), replaces=False)) == "rejected"
+    assert world.refused(replacement("0 * * * *", name="")) == "invalid_request"
+    assert world.refused(replacement("0 * * * *", delay_ms=1)) == "invalid_request"
+    world.accept(replacement("0 * * * *", owner="sam"))
+    assert [task.id for task, _ in world.state.schedules()] == [1, 2]
+
+
+@pytest.mark.parametrize(("cron", "next_ms"), [("* * * * *", NOON + MINUTE), ("0 * * * *", NOON + HOUR)])
+def test_a_replacement_takes_over_the_run_the_pause_and_a_due_time(cron: str, next_ms: int) -> None:
+    world = Scheduled(new_schedule("* * * * *", name="backup"))
+    world.do(SetPaused(True, 1))
+    world.accept(resubmission("now", 1))
+    assert not world.state.tasks[2].spec.paused
+    for _ in range(2):
+        assert world.accept(replacement(cron, NOON + MINUTE)).first_task_id == 3
+    assert world.state.tasks[1].reason == "replaced by t3"
+    assert world.refused(resubmission("again", 3)) == "rejected"
+    world.cancel(2)
+    world.do(Purge((2,)))
+    [(task, schedule)] = world.state.schedules()
+    assert (task.spec.paused, schedule.next_date_ms, schedule.last_run_state) == (True, next_ms, "cancelled")
+
+
+def test_a_retry_of_a_schedule_moves_no_date_and_needs_its_invitation() -> None:
+    world = Scheduled(new_schedule("* * * * *"))
+    for _ in range(2):
+        assert world.accept(resubmission("now", 1)).first_task_id == 2
+    assert not world.due(NOON + MINUTE)
+    world.cancel(2)
+    world.tick(NOON + MINUTE)
+    assert world.dates == [NOON + MINUTE]
+    assert (
+        Scheduled(new_schedule("* * * * *", invitation="gone")).refused(resubmission("now", 1)) == "rejected"
+    )

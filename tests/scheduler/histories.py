@@ -389,11 +389,14 @@ class Historian:
         if not known or random.random() < 0.2:
             spec = TaskSpec("noop", owner="anna", cron="* * * * *", payload_ref=random.choice(_PAYLOADS))
             first = Schedule(START_MS, START_MS + 1, random.choice(("", "", "", "gone")))
-            command = submission(f"s{random.randrange(9)}", spec)
+            command = submission(f"s{random.randrange(9)}", replace(spec, name=random.choice(("", "a", "a"))))
+            command = replace(command, replaces=random.random() < 0.4)
             return replace(
                 command, payload_holders=("n1",), schedule=first if random.random() < 0.9 else None
             )
         task, schedule = random.choice(known)
+        if random.random() < 0.2:
+            return resubmission(f"now{random.randrange(9)}", task.id)
         date_ms = max(0, schedule.last_date_ms + random.choice((1, 1, 1, 0, -1, -(10**8))))
         return Fire(
             task.id if random.random() < 0.9 else self._task_id(state),

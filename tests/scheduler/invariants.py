@@ -126,6 +126,13 @@ def slots_run_in_turn(tasks: Tasks) -> None:
 
 def runs_in_turn(tasks: Tasks) -> None:
     """RunsInTurn: a schedule never starts, and creates a run only when its earlier ones have ended."""
+    live = [task for task in tasks.values() if task.state is TaskState.SCHEDULED]
+    named = [(task.spec.owner, task.spec.name) for task in live if task.spec.name]
+    _require(len(named) == len(set(named)), "RunsInTurn", "two schedules have one name: {}", named)
+    for task in live:
+        if task.schedule and (run := tasks.get(task.schedule.last_run or 0)):
+            is_noted = task.schedule.last_run_state == run.state.name.lower() * run.state.terminal
+            _require(is_noted, "RunsInTurn", "t{} has a wrong state of its last run", task.id)
     for task in tasks.values():
         is_schedule = task.state is TaskState.SCHEDULED or (task.state.terminal and bool(task.spec.cron))
         is_right = is_schedule == (task.schedule is not None) and not (is_schedule and task.attempts)

@@ -37,7 +37,7 @@ _LARGE_CALL = (
     "function, or do more in each call"
 )
 
-_NO_OPTIONS = frozenset({"kind", "args", "payload", "array", "request_id", "cron", "zone"})
+_NO_OPTIONS = frozenset({"kind", "args", "payload", "array", "request_id", "cron", "zone", "replace"})
 """The fields of `Submission` that `Caller` sets for each call, and those of schedules, which have no result."""
 
 _SHARED_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace_ms")

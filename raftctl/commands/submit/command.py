@@ -151,7 +151,7 @@ async def _submit_file(
     `request_id` is for submissions that contain no request id. If there are several, ``-0``, ``-1``, ... is appended.
     If the user repeats the command with this ``--request-id``, no task is submitted twice.
     """
-    found = await from_file(path, EarlierWork(client), asked.given_timeout_s)
+    found = await from_file(path, EarlierWork(asked, client), asked.given_timeout_s)
     work: Work
     if isinstance(found, Graph):
         work = replace(found, request_id=found.request_id or request_id)

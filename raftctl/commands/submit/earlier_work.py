@@ -4,8 +4,11 @@ import contextlib
 import re
 from collections.abc import Iterable
 
-from raftctl.cli.ids import UnknownName, Want, named
+from raftctl.cli.ids import note_meanings
+from raftctl.cli.options import Invocation
+from raftctl.client import names
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import UnknownName
 from raftctl.client.models import Condition, Dependency
 from raftctl.errors import UsageError
 
@@ -16,9 +19,10 @@ class EarlierWork:
     Each word is looked up only once, because thousands of submissions in a file can contain it.
     """
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, asked: Invocation, client: AsyncClient) -> None:
+        self._asked = asked
         self._client = client
-        self._found: dict[tuple[str, Want], list[str]] = {}
+        self._found: dict[tuple[str, bool], list[names.Meaning]] = {}
 
     async def dependencies(self, texts: Iterable[str], each: Iterable[str] = ()) -> tuple[Dependency, ...]:
         """Read values of ``--after``, such as ``map``, ``t1,t4:any`` (both may fail) and ``t1:any,t4`` (only t1).
@@ -37,35 +41,33 @@ class EarlierWork:
         parts += [(word, Condition.EACH) for word in each]
         found = []
         for word, condition in parts:
-            # These two conditions need the job. A list of its tasks and their retries would mean something else.
-            want = Want.ORIGINAL if condition in (Condition.EACH, Condition.FAILED) else Want.DEPENDENCY
-            found += [Dependency(ident, condition) for ident in await self._ids(word, want)]
+            # With several, ``:failed`` would need all of them to fail, so an alarm would miss a failure.
+            only_newest = condition in (Condition.EACH, Condition.FAILED)
+            for meant in await self._find(word, only_newest=only_newest):
+                ids = [meant.newest] if only_newest else meant.ids
+                found += [
+                    Dependency(one, Condition.ANY if one in meant.ignored else condition) for one in ids
+                ]
         return tuple(found)
 
-    async def files(self, text: str, after: Iterable[Dependency]) -> list[str]:
+    async def files(self, text: str) -> list[str]:
         """Return the `Submission.inputs` for ``map:*.csv``, or for ``map``, which means all files of these tasks.
-
-        Args:
-            after: the dependencies of the submission.
 
         Raises:
             UnknownName: no task or job has such a name.
         """
-        partners = {one.id for one in after if one.condition is Condition.EACH}
         # A name can contain colons, too. So try the text before each colon, and the whole text.
         first, *others = [found.start() for found in re.finditer(r":|\Z", text)]
         for end in (first, *others):
             with contextlib.suppress(UnknownName):
-                ids = await self._ids(text[:end], Want.ORIGINAL) if partners else []
-                if partners.isdisjoint(ids):
-                    ids = await self._ids(text[:end], Want.DEPENDENCY)
-                return [ident + text[end:] for ident in ids]
-        raise UnknownName(text[:first])
+                return [one.newest + text[end:] for one in await self._find(text[:end], only_newest=True)]
+        raise names.unknown(text[:first])
 
-    async def _ids(self, word: str, want: Want) -> list[str]:
-        if (word, want) not in self._found:
-            self._found[word, want] = await named(self._client, [word], want)
-        return self._found[word, want]
+    async def _find(self, word: str, *, only_newest: bool) -> list[names.Meaning]:
+        if (key := (word, only_newest)) not in self._found:
+            self._found[key] = await names.find(self._client, [word])
+            note_meanings(self._asked, self._found[key], only_newest=only_newest)
+        return self._found[key]
 
 
 def split_condition(text: str) -> tuple[str, Condition]:

@@ -20,12 +20,12 @@ from msgspec.structs import replace
 
 from raftctl.base.text import printable
 from raftctl.cli import interrupts, output
-from raftctl.cli.ids import UnknownName
 from raftctl.cli.input_files import FREE_BYTES, MAX_STREAM_BYTES, beginning, pieces
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, input_names, special_below
-from raftctl.client.models import Dependency, Submission
+from raftctl.client.errors import UnknownName
+from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill, refuse_escape
 from raftctl.commands.submit.earlier_work import EarlierWork
 from raftctl.commands.submit.task_options import TaskOptions
@@ -49,7 +49,7 @@ async def with_files(
         InvalidRequest: the task cannot run in the directory that the user has chosen.
     """
     _refuse_mistakes(submission, options)
-    local, returned = await _split_inputs(earlier, options.inputs or (), submission.after)
+    local, returned = await _split_inputs(earlier, options.inputs or ())
     submission = replace(submission, inputs=tuple(returned))
     names = input_names(local, submission.array)
     if submission.kind == "shell":
@@ -155,9 +155,7 @@ def _is_local(text: str) -> bool:
     return bool(os.path.lexists(text) or _PATH.fullmatch(text) or glob.glob(text))
 
 
-async def _split_inputs(
-    earlier: EarlierWork, inputs: Iterable[str], after: Sequence[Dependency]
-) -> tuple[list[str], list[str]]:
+async def _split_inputs(earlier: EarlierWork, inputs: Iterable[str]) -> tuple[list[str], list[str]]:
     """Separate local files from files of earlier tasks, such as ``t17:model.bin`` and ``map:*.csv``."""
     local: list[str] = []
     returned: list[str] = []
@@ -166,7 +164,7 @@ async def _split_inputs(
             local.append(text)
             continue
         try:
-            returned += await earlier.files(text, after)
+            returned += await earlier.files(text)
         except UnknownName:
             if ":" in text and "{" not in text:
                 raise

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from raftctl.base.identifiers import is_job, number_of
 from raftctl.base.text import printable
 from raftctl.cli import output
-from raftctl.cli.ids import tasks_with_name
+from raftctl.cli.ids import Want, named
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
+from raftctl.client import names
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import files_for, inputs_of
 from raftctl.client.models import (
@@ -286,7 +287,8 @@ async def _point_to_earlier(asked: Invocation, client: AsyncClient, name: str, f
     newest = (originals or found.earlier)[-1]
     last.note(client.place, newest.task_id, newest.request_id)
     wanted = [f"t{one.task_id}" for one in sorted(found.reused, key=lambda one: one.index or 0)]
-    meant = await tasks_with_name(client, name) if len(found.earlier) <= MAX_REUSED else wanted
+    latest = names.id_of(await names.newest(client, name, newest.owner) or newest)
+    meant = await named(client, [latest], Want.TASKS) if len(found.earlier) <= MAX_REUSED else wanted
     work = {task.task_id: (task.state, task.args, _inputs(task.files, task.inputs)) for task in found.earlier}
     if [*map(work.get, meant)] != [*map(work.get, wanted)]:
         output.say(

@@ -39,7 +39,7 @@ async def new_submission(
     _check_numbers(options)
     if options.cron == "":  # usually a shell variable that is not set; the task must not run at once
         raise UsageError("--cron is empty", "--cron '30 2 * * *'")
-    earlier = EarlierWork(client)
+    earlier = EarlierWork(asked, client)
     submission = Submission(
         kind=kind,
         args=tuple(args),
@@ -55,6 +55,7 @@ async def new_submission(
         slots=options.slots,
         cron=options.cron or "",
         zone=options.zone,
+        replace=options.replace,
         mem=options.mem,
         gpus=options.gpus,
         limits=limits(options.limit or ()),

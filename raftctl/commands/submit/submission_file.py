@@ -186,7 +186,7 @@ async def _task(document: Any, positions: Mapping[str, int], earlier: EarlierWor
         if word in positions:
             inputs.append(f"#{positions[word]}{colon}{pattern}")
         else:
-            inputs += [text] if text.startswith("#") else await earlier.files(text, after)
+            inputs += [text] if text.startswith("#") else await earlier.files(text)
     submission = replace(
         plain,
         args=tuple(map(_text, written.args)),

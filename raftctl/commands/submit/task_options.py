@@ -163,6 +163,9 @@ class TaskOptions(Record, kw_only=True):
     zone: Annotated[
         str, _option("--zone", "Europe/Berlin", "The time zone of --cron; the default is yours.")
     ] = ""
+    replace: Annotated[
+        bool, typer.Option("--replace", help="With --cron: replace your schedule with this --name.")
+    ] = False
     run_timeout: Annotated[
         str, _option("--run-timeout", "5m", "Stop an attempt that runs longer than this.")
     ] = ""

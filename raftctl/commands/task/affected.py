@@ -1,7 +1,6 @@
 """Commands that change several tasks and jobs at once, such as ``task cancel``."""
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
 from raftctl import views
 from raftctl.base.identifiers import is_job, number_of
@@ -10,8 +9,7 @@ from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState
-from raftctl.commands.waiting.messages import say_continues
-from raftd.errors import RaftdError, Refused
+from raftd.errors import Refused
 
 _TOGETHER = 1_000  # how many tasks or jobs one request cancels
 
@@ -48,17 +46,6 @@ async def cancel_everything(asked: Invocation, client: AsyncClient, *, all_owner
         )
 
 
-async def note_open_runs(asked: Invocation, client: AsyncClient, ids: Sequence[str]) -> None:
-    """Print a note for each schedule among these cancelled tasks whose last run goes on."""
-    with suppress(RaftdError):  # they are cancelled in any case
-        cancelled = client.tasks(task_ids=[ident for ident in ids if not is_job(ident)], stale=True)
-        runs = [
-            task.schedule.last_run async for task in cancelled if task.schedule and task.schedule.last_run
-        ]
-        going_on = client.tasks(task_ids=runs, states=[TaskState.PENDING, TaskState.RUNNING], stale=True)
-        say_continues(asked, [run.task_id async for run in going_on if run.task_id not in ids])
-
-
 def show_cancelled(asked: Invocation, replies: Sequence[Affected]) -> None:
     """Print what a cancellation did to each task and job, then raise the first error."""
     show_affected(asked, replies, "cancelled_count", _cancelled_line)
@@ -73,6 +60,7 @@ def show_affected(
         count: how ``-o json`` names the number of affected tasks, for example ``changed_count``.
         line: returns the text for one task or job.
     """
+    replies = list({reply.id: reply for reply in replies}.values())  # several words can mean the same
     output.emit(
         asked,
         output.one_or_all([views.data.affected(reply, count) for reply in replies]),

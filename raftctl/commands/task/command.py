@@ -12,13 +12,14 @@ from raftctl.base.identifiers import is_job
 from raftctl.base.text import count_of
 from raftctl.cli import interrupts, output
 from raftctl.cli.commands import Commands
-from raftctl.cli.ids import LAST, Want, named
+from raftctl.cli.ids import Want, named, newest_named
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import stop_when_stdout_closes
+from raftctl.client import names
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.wire import refuse_hidden, refuse_schedule
-from raftctl.commands.task.affected import cancel_everything, note_open_runs, show_affected, show_cancelled
+from raftctl.commands.task.affected import cancel_everything, show_affected, show_cancelled
 from raftctl.commands.task.listing import (
     DEFAULT_LIMIT,
     Mine,
@@ -32,7 +33,7 @@ from raftctl.commands.task.results import print_results, save_outputs
 from raftctl.commands.waiting.following import follow_several
 from raftctl.commands.waiting.messages import submitted_text
 from raftctl.commands.waiting.printing import print_output, print_several, with_last_runs
-from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
+from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_named
 from raftctl.errors import CliError, UsageError
 
 app = Commands("List, explain, wait for, retry and cancel tasks.")
@@ -128,7 +129,7 @@ async def wait(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl wait last --timeout 10m
     """
-    ended = await wait_for(asked, client, await named(client, ids))
+    ended = await wait_for_named(asked, client, await names.find(client, ids, runs=True))
     await emit_tasks(asked, client, ended)
     exit_if_failed(ended)
 
@@ -156,6 +157,7 @@ async def result(
       raftctl result last
       raftctl result j3 --into frames
     """
+    ids = await newest_named(asked, client, ids, runs=True)
     tasks = [await client.task(task_id) for task_id in await named(client, ids, Want.TASKS)]
     refuse_hidden(*tasks)
     for task in tasks:
@@ -206,11 +208,12 @@ async def retry(
 
     Your tasks that were cancelled because of the failure come back, too. Their names then mean the new tasks.
 
+    A schedule gets a run now.
+
     Examples:
       raftctl retry j1 --failed && raftctl wait last
     """
-    # Retrying both a job and an earlier retry of one of its tasks would run this task twice.
-    chosen = await named(client, ids, Want.ORIGINAL)
+    chosen = await newest_named(asked, client, ids, own=True)
     if failed and (tasks := [ident for ident in chosen if not is_job(ident)]):
         raise UsageError(f"--failed is for jobs, and {tasks[0]} is a task", "raftctl retry j1 --failed")
     accepted: dict[str, Accepted] = {}
@@ -267,7 +270,7 @@ async def purge(
         raise UsageError("give either task ids or --older-than", "raftctl task purge --older-than 1h")
     states = _states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
-    chosen = await named(client, ids or (), Want.ALL)
+    chosen = await named(client, ids or (), own=True)
     count, began_s = 0, time.monotonic()
     while True:  # one request deletes only some of the old records
         # Leave out tasks that have ended since the command began. Otherwise, the loop might never end.
@@ -317,7 +320,7 @@ async def logs(
             "--failed cannot be combined with --follow or --attempt", "raftctl logs last --failed"
         )
     async with stop_when_stdout_closes():
-        chosen = await with_last_runs(client, await named(client, ids or [LAST], Want.ALL))
+        chosen = await with_last_runs(client, await named(client, ids or [names.LAST], runs=True))
         if follow:
             await follow_several(asked, client, await named(client, chosen, Want.TASKS), attempt, tail)
         elif failed or len(chosen) > 1 or is_job(chosen[0]):
@@ -352,9 +355,7 @@ async def cancel(
     if mine or all_owners or is_all:
         await cancel_everything(asked, client, all_owners=all_owners)
     else:
-        chosen = await named(client, ids or (), Want.ALL)
-        show_cancelled(asked, await client.cancel(*chosen))
-        await note_open_runs(asked, client, chosen)
+        show_cancelled(asked, await client.cancel(*ids or ()))
 
 
 @app.command(context_settings={"ignore_unknown_options": True})  # a negative N looks like an option
@@ -380,5 +381,5 @@ async def priority(
             return f"{reply.id}: {count_of(reply.count, 'task')} changed to priority {number}"
         return f"{reply.id} has priority {number}"
 
-    replies = await client.set_priority(*await named(client, ids, Want.ALL), priority=number)
+    replies = await client.set_priority(*ids, priority=number)
     show_affected(asked, replies, "changed_count", line)

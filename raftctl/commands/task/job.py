@@ -11,11 +11,12 @@ from raftctl.cli import output
 from raftctl.cli.commands import Commands
 from raftctl.cli.ids import Want, named
 from raftctl.cli.options import Invocation
+from raftctl.client import names
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, now_ms
 from raftctl.commands.task.affected import show_cancelled
 from raftctl.commands.task.listing import Mine, Owner, chosen_owner
-from raftctl.commands.waiting.wait import exit_if_failed, failures_of, wait_for
+from raftctl.commands.waiting.wait import exit_if_failed, failures_of, wait_for_named
 
 app = Commands("List, wait for and cancel arrays and graphs of tasks.")
 
@@ -89,10 +90,12 @@ async def wait(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job wait last --timeout 1h
     """
-    chosen = await named(client, ids, Want.JOBS)
-    ended = await wait_for(asked, client, chosen)
+    found = []
+    for one in await names.find(client, ids, runs=True, about_jobs=True):
+        found += [one] if one.name else await names.find(client, await named(client, one.ids, Want.JOBS))
+    ended = await wait_for_named(asked, client, found)
     if asked.machine or asked.quiet:
-        await _emit(asked, client, chosen, ended)
+        await _emit(asked, client, list(map(names.id_of, ended)), ended)
     exit_if_failed(ended)
 
 
@@ -105,4 +108,5 @@ async def cancel(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job cancel last
     """
-    show_cancelled(asked, await client.cancel(*await named(client, ids, Want.ALL, about_jobs=True)))
+    replies = await names.cancel(client, ids, lambda found: client.cancel(*found), about_jobs=True)
+    show_cancelled(asked, [reply for of_word in replies for reply in of_word])

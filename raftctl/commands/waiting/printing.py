@@ -18,12 +18,13 @@ from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
+from raftctl.client.names import last_run
 from raftctl.client.reads.task_output import stdout_in_record
 from raftctl.client.wire import refuse_hidden
 from raftctl.commands.waiting.downloads import Downloads
 from raftctl.commands.waiting.transcript import streams_in_files
 from raftctl.errors import CliError
-from raftd.errors import ExitCode, LogsGone, RaftdError
+from raftd.errors import LogsGone, RaftdError
 
 READS_AT_ONCE = 16
 """The output of this many tasks is fetched at the same time. Each has at most 1 MiB."""
@@ -72,15 +73,12 @@ def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
 
 
 async def with_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str]:
-    """Return these ids, with the last run in the place of each schedule. Raises CliError if one has had no run."""
+    """Return these ids, with the last run in the place of each schedule. Raises NotFound if one has had no run."""
     runs = {}
     # A stale read, because output can be read while the cluster has no leader.
     async for task in client.tasks(task_ids=[one for one in ids if not is_job(one)], stale=True):
         if task.schedule is not None:
-            if task.schedule.last_run is None:
-                message = f"the schedule {task.task_id} has not run yet"
-                raise CliError(message, f"raftctl task info {task.task_id}", ExitCode.NOT_FOUND)
-            runs[task.task_id] = task.schedule.last_run
+            runs[task.task_id] = last_run(task)
     return list(dict.fromkeys(runs.get(one, one) for one in ids))
 
 

@@ -55,7 +55,7 @@ def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task |
         jobs = [await client.job(ident) for ident in ids if ident not in task_ids]
         rows = (await client.status(recent_count=0)).executing if task_ids else ()
         running = {row.task_id for row in rows} & task_ids - ended.keys()
-        tasks = [one for one in ended.values() if isinstance(one, Task)]
+        tasks = [one for one in ended.values() if isinstance(one, Task) and one.task_id in task_ids]
         total = len(task_ids) + sum(job.total for job in jobs)
         line = line or TaskProgress(ids[0] if len(ids) == 1 else count_of(total, "task"), total)
         line.update(

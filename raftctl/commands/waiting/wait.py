@@ -1,17 +1,19 @@
 """`wait_for`: the one way in which commands wait until tasks and jobs have ended, and print how they have ended."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import typer
 
 from raftctl import views
-from raftctl.base.identifiers import is_job
+from raftctl.base.identifiers import is_job, number_of
 from raftctl.base.text import count_of
 from raftctl.cli import output
+from raftctl.cli.ids import note_meanings
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
+from raftctl.client import names
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
 from raftctl.commands.waiting.downloads import Downloads
@@ -29,6 +31,43 @@ MAX_FAILURES = 10_000
 """How many failed tasks of a job are read at most, to keep the answer fast."""
 
 
+async def wait_for_named(
+    asked: Invocation, client: AsyncClient, found: Sequence[names.Meaning]
+) -> list[Task | Job]:
+    """Wait for all that some words mean. Return the tasks and jobs whose outcome counts."""
+    note_meanings(asked, found)
+    for meant in found:
+        if meant.name:
+            await _note_older_failure(asked, client, meant)
+    awaited = names.Awaited(client, found)
+    ended = {
+        names.id_of(one): one
+        for one in await wait_for(asked, client, await awaited.next(), more=awaited.next)
+    }
+    return [ended[ident] for ident in awaited.counted]
+
+
+async def _note_older_failure(asked: Invocation, client: AsyncClient, meant: names.Meaning) -> None:
+    failed = client.tasks(
+        name=meant.name,
+        owner=meant.owner,
+        states=[TaskState.FAILED],
+        without_runs=True,
+        newest_first=True,
+        limit=1,
+    )
+    async for task in failed:
+        is_older = number_of(task.task_id) < meant.last_task and {task.task_id, task.job_id}.isdisjoint(
+            meant.ids
+        )
+        if is_older and not task.replaced_by:
+            output.say(
+                asked,
+                f"note: the older task {task.task_id} with this name has failed, which does not count here; "
+                "to get one outcome for several tasks, submit them as an array",
+            )
+
+
 async def wait_for(
     asked: Invocation,
     client: AsyncClient,
@@ -38,6 +77,7 @@ async def wait_for(
     cancel: bool = False,
     submitted: Sequence[tuple[Submission, str]] = (),
     downloads: Downloads | None = None,
+    more: Callable[[], Awaitable[list[str]]] | None = None,
 ) -> list[Task | Job]:
     """Wait until tasks and jobs have ended, and return them. Show the progress, and print a summary of each.
 
@@ -48,6 +88,7 @@ async def wait_for(
         submitted: if this command has submitted the work, its tasks, as for `note_problems`. An error then says that
             the work was submitted.
         downloads: with `follow`, it fetches the files of each task of a job when the task has ended.
+        more: returns further ids to wait for. It is called whenever all have ended, until it returns none.
 
     Raises:
         WaitTimedOut: the work has not ended within ``--timeout``.
@@ -66,8 +107,11 @@ async def wait_for(
             await (
                 _follow(asked, client, ids, ended, downloads) if follow else _watch(asked, client, ids, ended)
             )
+            while more is not None and (new := await more()):
+                ids = [*ids, *new]
+                await _watch(asked, client, new, ended)
     except TimeoutError:
-        first, *others = left() or ids
+        first, *others = left() or ids or ["the work"]
         raise timed_out(first, timeout_s, others=len(others), follows=follow) from None
     # `head` closes the pipe when it has read enough.
     except (asyncio.CancelledError, BrokenPipeError) as reason:
@@ -184,7 +228,7 @@ async def emit_tasks(asked: Invocation, client: AsyncClient, ended: Sequence[Tas
             output.say(
                 asked, f"note: the cluster keeps only {len(found)} of the {one.total} tasks of {one.job_id}"
             )
-        tasks |= {task.task_id: task for task in found}
+        tasks |= {task.task_id: task for task in sorted(found, key=lambda task: task.array_index or 0)}
     output.emit(
         asked, output.one_or_all([views.data.task(task) for task in tasks.values()]), tasks, lambda: ""
     )

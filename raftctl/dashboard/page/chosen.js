@@ -198,6 +198,7 @@ function describeTask(task) {
     ['Values', Object.entries(task.values ?? {}).map(([name, value]) => `${name}=${value}`).join(' ')],
     ['Job', task.job_id && link(task.job_id)],
     ['Schedule', task.cron ? `${task.cron} (${task.zone ?? 'UTC'})` : task.schedule_id && link(task.schedule_id)],
+    ['Last run', task.schedule?.last_run && `${task.schedule.last_run} ${task.schedule.last_run_state ?? ''}`],
     ['Owner', task.owner],
     ...times.map(([name, time]) => [name, time && date(time)]),
     ['Asks for', task.slots && [`${task.slots} slot${task.slots > 1 ? 's' : ''}`, task.resources, ...required].filter(Boolean).join(', ')],

@@ -37,6 +37,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import BLOB_BUCKETS, State, reserved_on
 from raftd.scheduler.state.resources import MIB
 from raftd.scheduler.state.room import can_run, why_unfit
+from raftd.scheduler.state.tables import TaskSummary
 from raftd.scheduler.state.values import fill_all, fill_one, task_args
 
 MAX_SCANNED = 4_000
@@ -218,12 +219,15 @@ def task_page(
             ids = range(min(reused, default=ids.start), max(ids.stop, found.last_retry_id + 1))
     ids = _rest(ids, after, newest_first)
     tasks: list[Task] = []
-    scanned = 0
+    scanned = 0.0
     for candidate in _candidates(state, ids, task_ids, states, newest_first):
         if candidate.id not in ids:
             break
         if len(tasks) == limit or scanned >= MAX_SCANNED:
             return TaskPage(tuple(tasks), candidate.id + (1 if newest_first else -1))
+        if not isinstance(candidate, Task):
+            scanned += 0.25  # only a few of its fields were decoded
+            continue
         scanned += 1
         if (
             (not states or candidate.state in states)
@@ -361,11 +365,11 @@ def assignments(
 
 def _candidates(
     state: State, ids: range, named: Collection[int], states: Collection[TaskState], newest_first: bool
-) -> Iterator[Task]:
+) -> Iterator[Task | TaskSummary]:
     """Return at least those tasks with these ids that are in one of these states, in the order of the page.
 
     The caller must check the states, because tasks in other states may be included. If ``named`` is not empty,
-    return no other tasks than these.
+    return no other tasks than these. A summary stands for a task in another state.
     """
     if named:
         found = [task_id for task_id in named if task_id in ids and task_id in state.tasks]
@@ -380,6 +384,8 @@ def _candidates(
     if states and ended.keys() >= set(states) and sum(len(ended[one]) for one in states) <= MAX_SORTED:
         found = [task_id for one in states for task_id in map(task_of, ended[one]) if task_id in ids]
         return (state.tasks[task_id] for task_id in sorted(found, reverse=newest_first))
+    if states and not newest_first:
+        return (state.tasks[one.id] if one.state in states else one for one in state.tasks.summaries(ids))
     return state.tasks.down_from(ids.stop - 1) if newest_first else state.tasks.from_key(ids.start)
 
 

@@ -45,6 +45,7 @@ from raftd.scheduler.rules.partners import with_at_once
 from raftd.scheduler.rules.request_ids import answer_known, record_request
 from raftd.scheduler.rules.returned_files import ReturnedFiles, sources_of, with_sources
 from raftd.scheduler.rules.reuse import reuse, whole_of
+from raftd.scheduler.rules.schedules import refuse_run_now, run_now
 from raftd.scheduler.rules.steering import pause_task
 from raftd.scheduler.state.commands import Retry
 from raftd.scheduler.state.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
@@ -54,6 +55,7 @@ from raftd.scheduler.state.model import (
     Dependency,
     Job,
     LargeArray,
+    Schedule,
     Task,
     TaskSpec,
     TaskState,
@@ -73,7 +75,7 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
     """Submit an ended task, or the ended tasks of an array, again.
 
     Those of an array form a new job with the same indexes and limits. Unless the array is large, this job reuses the
-    other tasks.
+    other tasks. A schedule gets a run.
     """
     answer = answer_known(ctx, command)
     if answer is not None:
@@ -82,6 +84,8 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
     tasks = _check_retry(retrying, command)
     if isinstance(tasks, Refused):
         return tasks
+    if isinstance(tasks, tuple):
+        return record_request(ctx, command, run_now(ctx, *tasks, command.request_id), 1)
     state, job_id = ctx.state, None
     first_task_id, job = state.next_task_id, state.jobs.get(command.job_id or 0)
     if isinstance(tasks, LargeArray):
@@ -267,13 +271,18 @@ def _revived(retrying: _Retrying, old: Task) -> ResolvedTask | Refused:
     return refusal or _refuse_old_inputs(state, (old.spec,)) or retrying.resolve(old)
 
 
-def _check_retry(retrying: _Retrying, command: Retry) -> list[ResolvedTask] | LargeArray | Refused:
-    """Return the new tasks, or why the retry is refused. For a large array, return the new array."""
+def _check_retry(
+    retrying: _Retrying, command: Retry
+) -> list[ResolvedTask] | LargeArray | tuple[Task, Schedule] | Refused:
+    """Return the new tasks, or why the retry is refused. Return a new large array, or a schedule, as a whole."""
     state = retrying.ctx.state
     large = state.arrays.get(command.job_id or 0)
     if large is not None:
         return _large_again(state, large, failed_only=command.failed_only)
     if command.job_id is None:
+        if (task := state.tasks.get(command.task_id)) and task.schedule:
+            refusal = refuse_run_now(retrying.ctx, task, task.schedule)
+            return refusal or _refuse_left_out_of_backup(task.spec, f"t{task.id}") or (task, task.schedule)
         ended = _find_task(state, command.task_id)
     else:
         ended = _find_ended(retrying, command.job_id, failed_only=command.failed_only)
@@ -339,12 +348,6 @@ def _find_task(state: State, task_id: int) -> list[Task] | Refused:
     old = state.tasks.get(task_id)
     if old is None:
         return no_task(task_id)
-    if old.spec.cron:
-        return Refused(
-            "rejected",
-            f"t{old.id} is a schedule: only its runs can be retried",
-            f"submit it again, or retry its last run: raftctl task info t{old.id}",
-        )
     if not old.state.terminal:
         return Refused(
             "rejected",

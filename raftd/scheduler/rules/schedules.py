@@ -13,7 +13,7 @@ from raftd.scheduler.rules.creation import add_task
 from raftd.scheduler.rules.limits import OWNER_SHARES, largest_share, with_owner
 from raftd.scheduler.state.commands import Fire, Submit
 from raftd.scheduler.state.dates import utc_text
-from raftd.scheduler.state.model import MAX_REASON_CHARS, Schedule, Task, TaskState
+from raftd.scheduler.state.model import MAX_REASON_CHARS, Schedule, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, Refused, Reply, TaskChange
 
@@ -35,6 +35,12 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
     spec = command.spec
     if bool(spec.cron) != (command.schedule is not None) or (spec.zone and not spec.cron):
         return Refused("invalid_request", "--zone is only for schedules", "add --cron '30 2 * * *'")
+    if command.replaces and not (spec.cron and spec.name):
+        return Refused(
+            "invalid_request",
+            "--replace is only for schedules with a name",
+            "--name backup --cron '30 2 * * *'",
+        )
     if (first := command.schedule) is None:
         return None
     if min(first.last_date_ms, first.next_date_ms, first.run_date_ms) < 0:
@@ -49,6 +55,11 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
             return Refused(
                 "invalid_request", f"--cron cannot be combined with {what}", f"raftctl run -d {instead}"
             )
+    if same := _with_same_name(state, spec):
+        message = f"there is already a schedule with the name {spec.name!r}: t{same[0].id}"
+        return (
+            None if command.replaces else Refused("rejected", message, "add --replace, or use another name")
+        )
     schedules_of, share = state.indexes.schedules_of, MAX_SCHEDULES // OWNER_SHARES
     if len(schedules_of.get(spec.owner, ())) >= share:
         return Refused(
@@ -64,6 +75,67 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
             "ask their owners or an operator to cancel some: raftctl task list --state scheduled",
         )
     return None
+
+
+def _with_same_name(state: State, spec: TaskSpec) -> tuple[Task, Schedule] | None:
+    own = state.schedules_of(spec.owner) if spec.name else []
+    return next((one for one in own if one[0].spec.name == spec.name), None)
+
+
+def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedule) -> None:
+    """Create a schedule. If its owner has one with this name, end that one, and take over its last run and pause."""
+    ctx.by = f"{new.submitted_by} on {new.submitted_on}".removesuffix(" on ")
+    if same := _with_same_name(ctx.state, spec):
+        task, old = same
+        # With the same times, keep the dates. Otherwise, a time that is due now would get no run.
+        dates = old if (spec.cron, spec.zone) == (task.spec.cron, task.spec.zone) else new
+        new = replace(
+            old,
+            last_date_ms=dates.last_date_ms,
+            next_date_ms=dates.next_date_ms,
+            invitation=new.invitation,
+            submitted_by=new.submitted_by,
+            submitted_on=new.submitted_on,
+        )
+        spec = replace(spec, paused=task.spec.paused)
+    added = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=new)
+    ctx.state.next_task_id += 1
+    if same:
+        end_pending(ctx, same[0], TaskState.CANCELLED, f"replaced by t{added.id}")
+
+
+def refuse_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Refused | None:
+    """Return why a schedule cannot get a run outside of its times, or None."""
+    if task.state.terminal or _is_uninvited(ctx, schedule):
+        return Refused("rejected", f"the schedule t{task.id} has ended", "submit it again")
+    if has_open_run(ctx.state, schedule):
+        run = f"t{schedule.last_run}"
+        message = f"the schedule t{task.id} has one run at a time, and {run} has not ended"
+        return Refused("rejected", message, f"raftctl wait {run}, or raftctl cancel {run}", retryable=True)
+    return None
+
+
+def run_now(ctx: ApplyContext, task: Task, schedule: Schedule, request_id: str) -> int:
+    """Create a run of a schedule, also of a paused one, and return its id. No date of the schedule changes."""
+    date_ms = max(0, ctx.state.dates.date_ms(ctx.now_ms))
+    return _add_run(
+        ctx, task, replace(schedule, last_run_by_hand=True), request_id, date_ms, "because of a retry"
+    )
+
+
+def _add_run(ctx: ApplyContext, task: Task, new: Schedule, request_id: str, date_ms: int, why: str) -> int:
+    run_id = ctx.state.next_task_id
+    ctx.state.next_task_id += 1
+    _change(
+        ctx, task, replace(new, last_run=run_id, last_run_state=""), TaskChange.FIRED, f"t{run_id} runs {why}"
+    )
+    spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_date_ms=date_ms, paused=False)
+    add_task(ctx, spec, request_id, run_id)
+    return run_id
+
+
+def _is_uninvited(ctx: ApplyContext, schedule: Schedule) -> bool:
+    return bool(schedule.invitation) and schedule.invitation not in ctx.state.valid_invitations(ctx.now_ms)
 
 
 def has_open_run(state: State, schedule: Schedule) -> bool:
@@ -97,16 +169,12 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     elif command.date_ms in old.used_dates_ms:
         _change(ctx, task, new, TaskChange.SKIPPED, f"{date} has had its run before the schedule was reset")
     else:
-        run_id = ctx.state.next_task_id
-        ctx.state.next_task_id += 1
-        message = f"t{run_id} runs for {date}"
+        why = f"for {date}"
         if command.merged:
-            message += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_MERGED)}"
-        new = replace(new, last_run=run_id, run_date_ms=command.date_ms)
-        _change(ctx, task, new, TaskChange.FIRED, message)
-        spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_date_ms=command.date_ms)
+            why += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_MERGED)}"
+        new = replace(new, run_date_ms=command.date_ms, last_run_by_hand=False)
         # With the request id of the schedule, deleting a run would let the cluster forget that id.
-        add_task(ctx, spec, f"{task.request_id}@{date}", run_id)
+        _add_run(ctx, task, new, f"{task.request_id}@{date}", command.date_ms, why)
     return Affected(1, TaskState.SCHEDULED)
 
 
@@ -121,7 +189,7 @@ def _why_refused(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
         return "" if schedule.last_date_ms > command.date_ms + WRONG_CLOCK_MS else "its last date is near"
     if command.date_ms <= schedule.last_date_ms:
         return "the date is not later than its last one"
-    if schedule.invitation and schedule.invitation not in ctx.state.valid_invitations(ctx.now_ms):
+    if _is_uninvited(ctx, schedule):
         return "its invitation has ended"
     return "its last run has not ended" if has_open_run(ctx.state, schedule) else ""
 

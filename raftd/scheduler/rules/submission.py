@@ -50,7 +50,7 @@ from raftd.scheduler.rules.returned_files import (
     with_task_ids,
 )
 from raftd.scheduler.rules.reuse import refuse_reused, reuse
-from raftd.scheduler.rules.schedules import refuse_schedule
+from raftd.scheduler.rules.schedules import add_schedule, refuse_schedule
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import (
     ArraySpec,
@@ -108,10 +108,9 @@ def _create_tasks(
     state, (spec, request_id) = ctx.state, new[0]
     _record_payload(state, spec, command.payload_holders)
     if command.schedule is not None:
-        ctx.by = f"{command.schedule.submitted_by} on {command.schedule.submitted_on}".removesuffix(" on ")
-    task = add_task(
-        ctx, spec, request_id, state.next_task_id, after=resolution.unmet, schedule=command.schedule
-    )
+        add_schedule(ctx, spec, request_id, command.schedule)
+        return
+    task = add_task(ctx, spec, request_id, state.next_task_id, after=resolution.unmet)
     if len(new) > 1:
         add_copies(ctx, task, new[1:])
     state.next_task_id += len(new)

@@ -100,6 +100,7 @@ class Submit(Record, tag=2):
         payload_holders: the nodes that have stored the payload, if it is a blob.
         schedule: for a spec with ``cron``, what the leader has found: its first dates and its invitation.
         variants: further submissions. Each is accepted or refused by itself, and the reply is a ``Merged``.
+        replaces: the new schedule ends the one with the same owner and name, if there is one.
     """
 
     request_id: str
@@ -111,6 +112,7 @@ class Submit(Record, tag=2):
     payload_holders: tuple[str, ...] = ()
     schedule: Schedule | None = None
     variants: tuple[Variant, ...] = ()
+    replaces: bool = False
 
     @property
     def requests(self) -> tuple[Submit | Variant, ...]:
@@ -194,7 +196,7 @@ class OccupyNew(Record, tag=10):
 
 
 class Retry(Record, tag=11):
-    """Submit an ended task again, or the ended tasks of a job as a new job.
+    """Submit an ended task again, or the ended tasks of a job as a new job. For a schedule, create a run.
 
     Attributes:
         task_id: the task; 0 for a job.

@@ -543,10 +543,13 @@ class Schedule(Record):
         last_date_ms: no time up to this date gets a run any more.
         next_date_ms: its first time after that.
         invitation: the id of the invitation with which it ends; empty if there is none.
-        last_run, run_date_ms: the task that it has created last, and the date of this task.
+        last_run: the task that it has created last.
+        run_date_ms: the last of its times that has got a run.
         used_dates_ms: for each of the latest times that ``last_date_ms`` went back, the date of the last run before.
         submitted_by: the person, user or task that has submitted it (``commands.Cancel``).
         submitted_on: if a task has submitted it, the node of this attempt. That node had the token of the attempt.
+        last_run_state: how its last run has ended, as a word, or empty. It outlasts the record of that run.
+        last_run_by_hand: whether Retry has created its last run.
     """
 
     last_date_ms: int
@@ -557,6 +560,8 @@ class Schedule(Record):
     used_dates_ms: tuple[int, ...] = ()
     submitted_by: str = ""
     submitted_on: str = ""
+    last_run_state: str = ""
+    last_run_by_hand: bool = False
 
 
 class Task(Record):

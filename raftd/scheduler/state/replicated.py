@@ -208,6 +208,11 @@ class State:
             assert task.schedule is not None
             yield task, task.schedule
 
+    def schedules_of(self, owner: str) -> list[tuple[Task, Schedule]]:
+        """Return the schedules of one owner that have not ended, the oldest first."""
+        tasks = [self.tasks[task_id] for task_id in sorted(self.indexes.schedules_of.get(owner, ()))]
+        return [(task, task.schedule) for task in tasks if task.schedule is not None]
+
     def valid_invitations(self, now_ms: int) -> dict[str, Invitation]:
         """Return the invitations that have neither expired nor been withdrawn, by id."""
         return {one.id: one for one in self.invitations if one.is_valid(now_ms)}
@@ -580,6 +585,15 @@ class ApplyContext:
                 self.ended.append(task)
             if task.counts_in:
                 self.ended_retries.append(task)
+            if task.spec.schedule_id:
+                self._note_end_of_run(task)
+
+    def _note_end_of_run(self, run: Task) -> None:
+        # The schedule that has created the run may have been replaced by another one.
+        for task, schedule in self.state.schedules_of(run.spec.owner):
+            if schedule.last_run == run.id:
+                noted = replace(schedule, last_run_state=run.state.name.lower())
+                self.state.amend_task(task, replace(task, schedule=noted, changed_index=self.index))
 
     def change_node(self, change: NodeChange, node: Node) -> None:
         """Add or replace the record of a node, and report the change."""

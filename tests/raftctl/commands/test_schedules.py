@@ -8,6 +8,7 @@ import pytest
 
 from raftctl import Client, Submission
 from raftd.errors import InvalidRequest, Refused
+from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Fire
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -44,25 +45,39 @@ def test_a_schedule_is_shown_with_its_dates_and_is_not_pending(
     assert "RAFTD_SCHEDULED_AT" in cluster.start("t2").environment({})
 
 
-def test_its_name_means_the_schedule_but_for_logs_its_last_run(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
+def test_its_name_means_the_schedule_or_its_runs(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--name", "backup", "--cron", RARE)
     assert shell("logs", "backup").code == 3
     for run in ("t2", "t3"):
         fire(cluster)
         cluster.write(run, f"from {run}\n".encode())
-        cluster.end(run)
+        cluster.end(run, inline=run.encode())
     assert shell("logs", "backup").out == shell("logs", "-f", "t1").out == "from t3\n"
     for command in ("wait", "result"):
-        ran = shell(command, "backup")
+        assert shell(command, "backup").out.startswith("t3")
+        ran = shell(command, "t1")
         assert (ran.code, "t3" in ran.err) == (2, True)
     fire(cluster)
     assert "raftctl cancel t1" in shell("cancel", "all").err
     assert shell("task", "list", "--state", "cancelled", "-q").out == "t4\n"
     fire(cluster)
-    ran = shell("cancel", "backup")
-    assert (ran.out, "raftctl cancel t5" in ran.err) == ("t1 cancelled\n", True)
+    assert shell("submit", "noop", "--after", "backup").code == 2
+    assert shell("cancel", "backup").out == "t5 cancelled\nt1 cancelled\n"
+
+
+def test_a_schedule_is_tried_and_replaced_by_its_name(shell: Shell, cluster: ThreadedCluster) -> None:
+    words = ("submit", "noop", "--name", "backup", "--cron", RARE)
+    shell(*words)
+    assert "--replace" in shell(*words).err
+    shell(*words[:4])
+    assert shell("retry", "backup", "-q").out == "t3\n"
+    assert shell(*words, "--replace", "-q").out == "t4\n"
+    assert "t3 has not ended" in shell("retry", "backup").err
+    cluster.end("t2")
+    cluster.end("t3", pb.TASK_STATE_FAILED)
+    assert shell("wait", "backup").code == 5
+    for command in ("task list --state scheduled", "task info backup", "status"):
+        assert "t3 failed" in shell(*command.split()).out, command
 
 
 def test_a_call_cannot_be_a_schedule_because_its_future_would_never_end(cluster: ThreadedCluster) -> None:
