@@ -27,6 +27,7 @@ from raftd.scheduler.state.commands import (
     Retry,
     SetEligibility,
     SetLabels,
+    SetPaused,
     SetSettings,
     Submit,
     SubmitGraph,
@@ -98,6 +99,7 @@ class _Task:
     costs: tuple[int, int, int] = (0, 0, 0)
     ended_ms: int = 0
     purged: bool = False
+    paused: bool = False
 
 
 @dataclass(slots=True)
@@ -107,7 +109,13 @@ class _Job:
     limited: bool
     ended_ms: int = 0
     retries: list[_Task] = field(default_factory=list)
-    """The retries that replace its failed tasks. If there are any, its dependents may or may not be cancelled."""
+    """Its retries and reused tasks. If there are any, its dependents may or may not be cancelled."""
+    reused_count: int = 0
+
+    @property
+    def reached_ids(self) -> list[int]:
+        """The tasks that a command for the job changes: all but the reused ones."""
+        return [*self.task_ids, *(task.id for task in self.retries if task.id >= self.task_ids.stop)]
 
 
 @dataclass(slots=True)
@@ -283,8 +291,10 @@ class Books:
     def _command(self, command: Command, reply: Reply, replies: Sequence[Reply], state: State) -> None:
         if isinstance(command, Submit | SubmitGraph | Retry):
             self._submission(command, reply)
-            if isinstance(command, Retry) and isinstance(reply, Accepted) and not reply.duplicate:
-                self._retried(reply, state)
+            if isinstance(reply, Accepted) and not reply.duplicate:
+                self._reused(reply, state)
+                if isinstance(command, Retry):
+                    self._retried(reply, state)
         elif isinstance(command, Occupy | OccupyNew):
             if isinstance(reply, Occupied):
                 self._placed(command, reply, replies)
@@ -308,6 +318,10 @@ class Books:
                 for name in command.remove:
                     labels.pop(name, None)
                 self._trace.count("labels set")
+            case SetPaused() if not isinstance(reply, Refused):
+                for task_id in self._reached_by(command):
+                    self._tasks[task_id].paused = command.paused
+                    self._trace.count("tasks paused", command.paused and not self._tasks[task_id].ended_ms)
             case SetSettings():
                 if isinstance(reply, SettingsSet):
                     changes: dict[str, Any] = dict(command.changes)
@@ -317,6 +331,9 @@ class Books:
                 self._trace.count("settings set" if isinstance(reply, SettingsSet) else "settings refused")
             case _:
                 pass
+
+    def _reached_by(self, command: Cancel | SetPaused) -> list[int]:
+        return [command.task_id or 0] if command.job_id is None else self._jobs[command.job_id].reached_ids
 
     def _submission(self, command: Submit | SubmitGraph | Retry, reply: Reply) -> None:
         if isinstance(command, SubmitGraph):
@@ -333,8 +350,13 @@ class Books:
         self, command: Submit | SubmitGraph | Retry, reply: Accepted
     ) -> tuple[bool, list[tuple[TaskSpec, tuple[Dependency, ...]]]]:
         """Return whether failed tasks end the job, and a list of its tasks with their dependencies."""
+        # tests/scheduler checks how partners and the tasks of a retry are chosen.
+        made = [(task.spec, task.after) for task in map(self._tasks.__getitem__, reply.task_ids)]
         if isinstance(command, Submit):
             limited = command.array is not None and command.array.max_failures > 0
+            if any(one.condition is Condition.EACH for one in command.after):
+                self._trace.count("arrays paired")
+                return limited, [(command.spec, after) for _, after in made]
             return limited, [(command.spec, command.after)] * reply.count
         if isinstance(command, SubmitGraph):
             self._trace.count("graph accepted")
@@ -344,11 +366,23 @@ class Books:
                 within = [Dependency(first + edge.position, False, edge.condition) for edge in task.after]
                 parts.append((task.spec, (*task.after_others, *within)))
             return command.max_failures > 0, parts
+        if command.job_id is not None:
+            self._trace.count("job retried")
+            return self._jobs[command.job_id].limited, made
         self._trace.count("submitted again")
         old = self._tasks[command.task_id]
+        if old.spec.cron:
+            return False, made
         if not old.state.terminal or old.purged:
             raise Broken("TasksConserved", f"t{old.id} was resubmitted although it is {old.state.name}")
         return False, [(old.spec, self._tasks[reply.first_task_id].after)]
+
+    def _reused(self, reply: Accepted, state: State) -> None:
+        if (record := state.jobs.get(reply.job_id or 0)) and record.reused:
+            job = self._jobs[record.id]
+            job.retries += [self._tasks[one.task_id] for one in record.reused]
+            job.reused_count = len(record.reused)
+            self._trace.count("tasks reused")
 
     def _retried(self, reply: Accepted, state: State) -> None:
         """Record the tasks that a retry has brought back. tests/scheduler checks which ones these must be."""
@@ -357,7 +391,8 @@ class Books:
             if task_id not in reply.task_ids:
                 self._made(task_id, task.spec, task.after, None)
             for job_id in record.counts_in if (record := state.tasks.get(task_id)) else ():
-                self._jobs[job_id].retries.append(task)
+                if job_id in self._jobs:  # otherwise, a later command of this entry reuses the task
+                    self._jobs[job_id].retries.append(task)
 
     def _made(self, task_id: int, spec: TaskSpec, after: tuple[Dependency, ...], job_id: int | None) -> None:
         task = self._tasks[task_id]
@@ -399,6 +434,8 @@ class Books:
                 raise Broken(
                     "PlacedAfterSubmit", f"t{task.id} was placed, but its submission was answered by {made}"
                 )
+        if task.paused:
+            raise Broken("PausedStay", f"t{task.id} was placed while it was paused")
         slots = {command.slot, *command.extra_slots}
         if len(slots) != task.spec.slots:
             raise Broken("PlacedAsRequired", f"t{task.id} got the slots {slots}, but needs {task.spec.slots}")
@@ -422,8 +459,8 @@ class Books:
         if self._now_ms < task.submitted_ms + task.spec.delay_ms:
             raise Broken("DependenciesHold", f"t{task.id} was placed before its delay had passed")
         for one in task.after:
-            ended = self._ended_ms(one)
-            if not ended or (one.condition is Condition.OK and not self._has_succeeded(one)):
+            self._trace.count("ran after a failure", one.condition is Condition.FAILED)
+            if not self._ended_ms(one) or self._has_wrong_end(one):
                 raise Broken(
                     "DependenciesHold", f"t{task.id} was placed before its dependency {one} was fulfilled"
                 )
@@ -487,10 +524,10 @@ class Books:
     def _require_cause(self, task: _Task, answered: Answered) -> None:
         asked = any(
             isinstance(command, Cancel)
-            and (command.task_id == task.id or (task.job_id is not None and command.job_id == task.job_id))
+            and task.id in self._reached_by(command)
             for command, _ in answered
         )
-        limited = task.job_id is not None and self._jobs[task.job_id].limited
+        limited = any(job.limited and task.id in job.reached_ids for job in self._jobs.values())
         if not asked and not limited and not self._cannot_run(task) and not self._waits_for_retries(task):
             raise Broken("DependenciesHold", f"t{task.id} was cancelled without a reason")
 
@@ -499,9 +536,14 @@ class Books:
 
     def _cannot_run(self, task: _Task) -> bool:
         return any(
-            one.condition is Condition.OK and self._ended_ms(one) and not self._has_succeeded(one)
+            self._ended_ms(one) and self._has_wrong_end(one)
             for one in task.after
         )
+
+    def _has_wrong_end(self, one: Dependency) -> bool:
+        if one.condition is Condition.FAILED:  # a job may have been repaired after its failure
+            return self._has_succeeded(one) and not (one.job and self._jobs[one.target].retries)
+        return one.condition is Condition.OK and not self._has_succeeded(one)
 
     def _ended_ms(self, one: Dependency) -> int:
         """Return the time at which the dependency ended, or 0 if it has not ended."""
@@ -511,7 +553,7 @@ class Books:
         if one.job:
             job = self._jobs[one.target]
             tasks = (*map(self._tasks.__getitem__, job.task_ids), *job.retries)
-            return sum(task.state is TaskState.SUCCEEDED for task in tasks) == len(job.task_ids)
+            return sum(task.state is TaskState.SUCCEEDED for task in tasks) == len(job.task_ids) + job.reused_count
         return self._tasks[one.target].state is TaskState.SUCCEEDED
 
     def _is_forgotten(self, one: Dependency) -> bool:

@@ -25,6 +25,7 @@ from raftd.scheduler.state.commands import (
     GraphTask,
     Purge,
     Retry,
+    SetPaused,
     Submit,
     SubmitGraph,
 )
@@ -35,11 +36,14 @@ from raftd.scheduler.state.model import (
     Condition,
     Dependency,
     Needs,
+    ReusedTask,
+    Schedule,
     TaskSpec,
     TaskState,
 )
 from raftd.scheduler.state.replies import Accepted, Refused, Reply
 from tests.sim.books import Broken
+from tests.sim.clock import EPOCH_MS
 from tests.sim.loop import sleep
 from tests.sim.network import Host
 from tests.sim.steward import LABELS
@@ -97,7 +101,9 @@ class Client:
 
     async def _ask_something(self) -> None:
         what = self._random.randrange(10)
-        if self._world.plan.orders and self._random.random() < 0.3:
+        if self._world.plan.steers and self._random.random() < 0.35:
+            await self._steer_something()
+        elif self._world.plan.orders and self._random.random() < 0.3:
             await self._order_something()
         elif what < 1:
             await self._submit_similar()
@@ -124,6 +130,54 @@ class Client:
             await self._submit(retry, patient=False)
         else:
             await self._propose(self._new_purge(), patient=False)
+
+    async def _steer_something(self) -> None:
+        """Pause, retry or continue a recent job, or submit an array or a schedule."""
+        random = self._random
+        jobs = [(answer.job_id, answer.task_ids) for _, answer in self._accepted if answer.job_id]
+        what = random.randrange(12)
+        if what < 2 or not jobs:
+            await self._submit_new(ArraySpec(0, 2, random.choice((0, 0, 2))))
+            return
+        job_id, task_ids = random.choice(jobs[-4:])
+        if what < 4:
+            await self._pause(SetPaused(True, job_id=job_id))
+        elif what < 5:
+            await self._pause(SetPaused(True, self._accepted[-1][1].first_task_id))
+        elif what < 8:
+            failed_only = random.random() < 0.8
+            digest = retry_digest(0, job_id, failed_only)
+            await self._submit(Retry(0, self._new_id(), digest, 0, job_id, failed_only), patient=False)
+        elif what < 9:
+            await self._submit_new(ArraySpec(0, len(task_ids) - 1), Dependency(job_id, True, Condition.EACH))
+        elif what < 10:
+            target, is_job = random.choice(((job_id, True), (task_ids[0], False)))
+            await self._submit_new(None, Dependency(target, is_job, Condition.FAILED))
+        elif what < 11:
+            await self._submit_new(ArraySpec(1, 2, reused=(ReusedTask(task_ids[0], 0),)))
+        else:
+            await self._schedule()
+
+    async def _submit_new(self, array: ArraySpec | None, *after: Dependency) -> None:
+        spec = self._new_spec()
+        await self._submit(Submit(self._new_id(), request_digest(spec, array, after), 0, spec, array, after))
+
+    async def _pause(self, command: SetPaused) -> None:
+        """Pause work, and mostly resume it soon. The steward resumes the rest at the end."""
+        await self._propose(command)
+        if self._random.random() < 0.8:
+            await sleep(self._random.choice((0.0, 0.2, 1.5)))
+            await self._propose(replace(command, paused=False))
+
+    async def _schedule(self) -> None:
+        """Submit a schedule that runs every second, and pause some of them."""
+        spec = replace(self._new_spec(), cron="* * * * * *", zone="UTC", delay_ms=0)
+        date_ms = EPOCH_MS + int(self._world.loop.time()) * 1000
+        schedule = Schedule(last_date_ms=date_ms, next_date_ms=date_ms + 1000)
+        command = Submit(self._new_id(), request_digest(spec, None, ()), 0, spec, schedule=schedule)
+        self._note(command, reply := await self._propose(command))
+        if isinstance(reply, Accepted) and self._random.random() < 0.5:
+            await self._pause(SetPaused(True, reply.first_task_id))
 
     # Requests.
 

@@ -191,6 +191,9 @@ class Ledger:
                 raise Broken("TablesPartition", f"t{task.id} runs although another attempt is next")
             self._trace.count("promoted")
         self._returned += before is TaskState.RUNNING and task.state is TaskState.PENDING
+        if effect.change in (TaskChange.FIRED, TaskChange.SKIPPED):
+            self._returned += effect.change is TaskChange.FIRED  # a run is created even if the queue is full
+            self._trace.count(f"schedule {effect.change}")
         self._move(task.id, task.state)
 
     def _replies(

@@ -87,6 +87,7 @@ class Plan:
         orders: whether clients use dependencies, delays, required labels and several slots, and resubmit or purge ended
             tasks.
         shared: whether tasks need memory, GPUs and named limits, and each client is another owner.
+        steers: whether clients pause work, retry jobs, reuse tasks, pair arrays, wait for failures and use schedules.
         setting_change_every_s: the mean time between two changes of settings by the steward; 0 for no changes.
     """
 
@@ -103,6 +104,7 @@ class Plan:
     blobs: float = 0.0
     orders: bool = False
     shared: bool = False
+    steers: bool = False
     setting_change_every_s: float = 0.0
     tick_ms: int = 50
     election_ticks: int = 8
@@ -262,6 +264,7 @@ def _with_orders(plan: Plan) -> Plan:
         setting_change_every_s=random.choice((0.0, 0.3, 1.0, 3.0)),
         slots=random.choice((plan.slots, 2, 3)),
         shared=random.random() < 0.5,
+        steers=random.random() < 0.6,
     )
 
 

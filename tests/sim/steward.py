@@ -9,7 +9,8 @@ from random import Random
 from typing import TYPE_CHECKING, cast
 
 from raftd.errors import RaftdError
-from raftd.scheduler.state.commands import Command, SetEligibility, SetLabels, SetSettings
+from raftd.scheduler.state.commands import Cancel, Command, SetEligibility, SetLabels, SetPaused, SetSettings
+from raftd.scheduler.state.indexes import tasks_under
 from raftd.scheduler.state.model import Eligibility, Health, Node, Placement
 from raftd.scheduler.state.replicated import State
 from tests.sim.loop import sleep
@@ -50,11 +51,13 @@ class Steward:
                 await self._say((self._something(state),))
 
     async def release(self) -> None:
-        """Make every node accept all tasks, until the run has ended."""
+        """Make every node accept all tasks, resume all tasks and cancel all schedules, until the run has ended."""
         while not self._world.clients_stopped:
             state = self._state()
             if state is not None:
                 words = [word for node in state.nodes.values() for word in self._releasing(state, node)]
+                words += [SetPaused(False, task_id) for task_id in tasks_under(state.indexes.paused, 0, limit=20)]
+                words += [Cancel(task.id) for task, _ in state.schedules()][:20]
                 if words:
                     await self._say(tuple(words))
             await sleep(0.5)

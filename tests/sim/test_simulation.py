@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,7 @@ def test_no_seed_breaks_an_invariant(seed: int) -> None:
 @pytest.mark.ci
 def test_seed_10227() -> None:
     """A reordering network and a large window of small appends once caused an endless storm of messages."""
-    run(plan_of(10227)).check()
+    run(replace(plan_of(10227), steers=False)).check()
 
 
 @pytest.mark.ci
@@ -38,13 +39,13 @@ def test_seed_510325() -> None:
 
     The state then contains the value of the second command. The simulator must not compare it with that of the first.
     """
-    run(plan_of(510325)).check()
+    run(replace(plan_of(510325), steers=False)).check()
 
 
 @pytest.mark.ci
 def test_seed_124879663() -> None:
     """A member was replaced although the log was too full to record the new copies of its blobs."""
-    run(plan_of(124879663)).check()
+    run(replace(plan_of(124879663), steers=False)).check()
 
 
 def test_a_seed_gives_the_same_trace_in_every_process() -> None:

@@ -225,7 +225,7 @@ class SimulatedWorld:
         if leader is None:
             return False
         indexes = leader.state.indexes
-        open_states = (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING)
+        open_states = (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING, TaskState.SCHEDULED)
         return not any(indexes.count(state) for state in open_states)
 
     def _agreed(self) -> bool:
