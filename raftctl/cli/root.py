@@ -69,11 +69,13 @@ _MORE = {
     "events": Word("status.events", "Print what happens to tasks, jobs and nodes, and elections"),
     "isolate": Word("node.chaos", "Cut a node off from all others", "isolate"),
     "kinds": Word("kinds", "Explain the kinds of tasks and their arguments"),
+    "pause": Word("task.command", "Start no further tasks of a job or schedule", "pause"),
     "pool": Word("pool.command", "Start workers in Slurm or Kubernetes while tasks wait"),
     "raft": Word("raft", "Show terms, logs and members; transfer leadership"),
     "record": Word("dashboard.recording", "Record what the web page shows to a file", "record"),
     "render": Word("render.command", "Render a picture, with one task per tile"),
     "replay": Word("dashboard.recording", "Play a recording on a web page", "replay"),
+    "resume": Word("task.command", "Let a paused job or schedule go on", "resume"),
     "settings": Word("settings", "Show or change limits, retention and leases"),
     "version": Word("version", "Show the versions of raftctl and of the nodes"),
 }

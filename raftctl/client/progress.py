@@ -63,14 +63,16 @@ class TaskProgress:
         self._total = total
         self._now_s = now_s
         self._ended = self._running = self._failed = 0
+        self._paused = False
         # The time of the first update, and how many tasks had ended by then.
         self._first: tuple[float, int] | None = None
         self._latest_s = 0.0  # when the number of ended tasks changed last
 
-    def update(self, *, ended: int, running: int, failed: int) -> None:
+    def update(self, *, ended: int, running: int, failed: int, paused: bool = False) -> None:
         """Set how many tasks have ended in any way, how many run now, and how many have failed."""
         now_s = self._now_s()
-        if self._first is None:
+        self._paused = paused
+        if self._first is None or paused:  # the time of a pause says nothing about the speed
             self._first = now_s, ended
         if ended != self._ended:
             self._latest_s = now_s
@@ -92,7 +94,9 @@ class TaskProgress:
         line.append(f" {self._ended}/{self._total}, {self._running} running, ")
         line.append(f"{self._failed} failed", style="red" if self._failed else "")
         left_s = self._left_s()
-        if left_s is not None and self._ended < self._total:
+        if self._paused:
+            line.append(", paused", style="yellow")
+        elif left_s is not None and self._ended < self._total:
             line.append(f", {rough_time(left_s)} left")
         return line
 

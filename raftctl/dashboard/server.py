@@ -23,7 +23,7 @@ from starlette.types import ASGIApp
 from raftctl.base.identifiers import is_job
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
-from raftctl.client.models import Accepted, TaskState
+from raftctl.client.models import Accepted, Affected, TaskState
 from raftctl.dashboard.access import Access
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.one_file import PAGE
@@ -81,7 +81,9 @@ class Dashboard:
             Route("/tasks/{id}/output", self._output),
             Route("/tasks/{id}/result", self._result),
             Route("/nodes/{name}", self._node),
-            Route("/cancel", self._cancel, methods=["POST"]),
+            Route("/cancel", partial(self._affect, self._client.cancel), methods=["POST"]),
+            Route("/pause", partial(self._affect, self._client.pause), methods=["POST"]),
+            Route("/resume", partial(self._affect, self._client.resume), methods=["POST"]),
             Route("/retry", self._retry, methods=["POST"]),
             Route("/nodes/{name}/{action}", self._change_node, methods=["POST"]),
         ]
@@ -106,7 +108,7 @@ class Dashboard:
 
     async def _job(self, request: Request) -> Response:
         job = await self._client.job(request.path_params["id"])
-        return JSONResponse({**job_row(job), "retried": await self._lists.retried_in(job.job_id)})
+        return JSONResponse(job_row(job))
 
     async def _output(self, request: Request) -> Response:
         """Return what a task has written, and continue until it ends."""
@@ -138,9 +140,9 @@ class Dashboard:
     async def _node(self, request: Request) -> Response:
         return JSONResponse(data.plain(await self._client.admin.node_info(request.path_params["name"])))
 
-    async def _cancel(self, request: Request) -> Response:
-        """Cancel the tasks and jobs in the body, a list of ids."""
-        replies = await self._client.cancel(*await _ids(request))
+    async def _affect(self, change: Callable[..., Awaitable[list[Affected]]], request: Request) -> Response:
+        """Cancel, pause or resume the tasks and jobs in the body, a list of ids."""
+        replies = await change(*await _ids(request))
         for reply in replies:
             if reply.error is not None:
                 raise reply.error

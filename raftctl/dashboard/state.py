@@ -69,6 +69,7 @@ def job_row(job: Job) -> Data:
         "kind": job.kind,
         "owner": job.owner,
         "total": job.total,
+        "paused": job.paused,
         "running": job.running,
         "succeeded": job.succeeded,
         "failed": job.failed,

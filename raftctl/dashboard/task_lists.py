@@ -88,6 +88,7 @@ class TaskLists:
             "state": task.state,
             "reason": reasons.brief(task.reason or (last.reason if last else "")),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),
+            "paused": task.paused and task.state in (TaskState.PENDING, TaskState.SCHEDULED),
             "retried": task.replaced_by,
             "owner": task.owner,
             "attempt": last and last.number,
@@ -95,11 +96,6 @@ class TaskLists:
             "started": last and (last.started_at_ms or last.occupied_at_ms),
             "ended": last and last.ended_at_ms,
         }
-
-    async def retried_in(self, job_id: str) -> list[str]:
-        """Return the tasks of a job that have been retried, among the latest that have not succeeded."""
-        ended = self._find(Filter(job=job_id), [TaskState.FAILED, TaskState.CANCELLED], FAILURES_GROUPED)
-        return [task.task_id async for task in ended if task.replaced_by]
 
     async def failures(self, wanted: Filter) -> Data:
         """Return the latest failed tasks in groups with the same reason, and whether there may be earlier ones."""

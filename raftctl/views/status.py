@@ -67,7 +67,8 @@ def summary(view: ClusterView, cluster: str, columns: int | None = None) -> Text
         f"{quorum.up}/{quorum.voters}", style="green" if healthy else "yellow" if quorum.ok else "bold red"
     )
     line.append(*dot).append("queue ", style="dim")
-    line.append(f"{found.pending} pending {found.running} running")
+    paused = f" ({found.paused} paused)" if found.paused else ""
+    line.append(f"{found.pending} pending{paused} {found.running} running")
     whole = line.copy().append(*dot).append("commit ", style="dim").append(str(found.commit_index))
     if columns is None or whole.cell_len <= columns:
         return whole
@@ -103,7 +104,7 @@ def jobs(view: ClusterView) -> Section:
             style.bar((row.total - row.pending - row.running) / row.total),
             f"{row.total - row.pending - row.running:>{len(str(row.total))}}/{row.total}",
             Text(str(row.failed), style="red" if row.failed else "dim"),
-            "-" if row.left_ms is None else about(row.left_ms),
+            style.state("paused") if row.paused else "-" if row.left_ms is None else about(row.left_ms),
             row.owner or "-",
             row.task,
         )
@@ -274,6 +275,8 @@ def pending(view: ClusterView, now: int) -> Section:
 
 
 def _waiting(task: Task, now: int) -> str:
+    if task.paused:
+        return "paused"
     if task.not_before_ms is not None and task.not_before_ms > now:
         what = "retry" if task.attempts else "starts"
         return f"{what} in {format_duration(task.not_before_ms - now)}"
@@ -283,7 +286,16 @@ def _waiting(task: Task, now: int) -> str:
 def schedules(view: ClusterView) -> Section:
     """Return the table of the schedules that are due next."""
     tasks = view.status.schedules
-    rows = [(one.task_id, next_date(one), last_run(one) or "-", one.owner or "-", one.title) for one in tasks]
+    rows = [
+        (
+            one.task_id,
+            "paused" if one.paused else next_date(one),
+            last_run(one) or "-",
+            one.owner or "-",
+            one.title,
+        )
+        for one in tasks
+    ]
     columns = {"ID": "", "NEXT": "", "LAST RUN": ""} | _last(tasks)
     return Section("Scheduled", columns, rows, _shown_of(view.status.scheduled))
 

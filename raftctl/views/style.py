@@ -21,6 +21,7 @@ from raftctl.views.steady import Steady
 
 STATE_STYLES = {
     "pending": "yellow",
+    "paused": "yellow",
     "scheduled": "blue",
     "running": "cyan",
     "succeeded": "green",

@@ -53,7 +53,7 @@ def line(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
     last = task.last_attempt
     cells = (
         task.task_id,
-        str(task.state),
+        "paused" if task.paused and task.state in ("pending", "scheduled") else str(task.state),
         last.node if last is not None else "-",
         str(last.number) if last is not None else "-",
         took(last, now) if last is not None else "-",
@@ -144,6 +144,10 @@ def detail(task: Task, now: int) -> Group:
         ("args", " ".join(task.args) or None),
         ("env", " ".join(task.env_names) or None),
         ("state", style.state(str(task.state))),
+        (
+            "paused",
+            f"until `raftctl resume {task.task_id}`" if task.paused and not task.state.terminal else None,
+        ),
         ("reason", Text(printable(task.reason), style="red") if task.reason else None),
         ("note", None if note in task.reason else note),
         ("retried as", task.replaced_by),
@@ -241,8 +245,8 @@ def jobs(found: Sequence[Job], now: int) -> Table:
         is_cancelled = one.stopping and one.cancelled > 0 and one.ended == one.total
         made.add_row(
             one.job_id,
-            style.state("cancelled")
-            if is_cancelled
+            style.state("paused" if one.paused else "cancelled")
+            if is_cancelled or one.paused
             else style.bar(one.ended / one.total if one.total else 1.0),
             *(str(count) if count else "-" for count in counts),
             ago(one.submitted_at_ms, now),
@@ -260,6 +264,8 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
         if count:
             counts.append(f"{count} {word}  ", style=style.STATE_STYLES[word])
     span = f"{found.task_ids[0]} to {found.task_ids[-1]}" if found.task_ids else None
+    if found.reused_count:
+        span = f"{span}, and {found.reused_count} reused"
     return _fields(
         [
             ("job", Text(found.job_id, style="bold")),
@@ -270,6 +276,7 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
             ("tasks", f"{found.total} ({span})" if span else str(found.total)),
             ("progress", style.bar(found.ended / found.total if found.total else 1.0)),
             ("states", counts),
+            ("paused", f"until `raftctl resume {found.job_id}`" if found.paused else None),
             ("failures", _lines(failures.groups(failed))),
             ("max failures", str(found.max_failures) if found.max_failures else None),
             ("at once", f"at most {count_of(found.max_running, 'task')}" if found.max_running else None),

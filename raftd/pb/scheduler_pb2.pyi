@@ -3039,7 +3039,7 @@ class StatusResponse(_message.Message):
     needs_gpus: _builtins.bool
     """the same for GPUs"""
     paused: _builtins.int
-    """how many of the pending tasks that have records are paused"""
+    """how many of the pending tasks are paused"""
     @_builtins.property
     def quorum(self) -> Global___Quorum: ...
     @_builtins.property

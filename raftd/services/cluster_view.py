@@ -12,9 +12,8 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.ready import Status
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
-from raftd.scheduler.reads.job_progress import title, unfinished, with_bars
+from raftd.scheduler.reads.job_progress import paused_count, title, unfinished, with_bars
 from raftd.scheduler.reads.queries import explain
-from raftd.scheduler.state.indexes import task_key
 from raftd.scheduler.state.model import WHOLE_GPU, Task
 from raftd.scheduler.state.model import Node as Executor
 from raftd.scheduler.state.replicated import State
@@ -76,7 +75,7 @@ class ClusterView(MemberService):
             failures=self._list(queries.recently_failed(state, recent_count)),
             jobs=self._jobs(state, recent_count),
             job_count=sum(1 for _ in with_bars(state)),
-            paused=state.indexes.paused.count_below(task_key(1, 0)),
+            paused=paused_count(state),
             schedules=self._list(task for task, _ in islice(state.schedules(), recent_count)),
             scheduled=len(state.indexes.schedules),
             needs_memory=any(one and one.memory_mib for one in needs),

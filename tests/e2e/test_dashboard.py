@@ -135,6 +135,11 @@ def test_work_goes_on_while_the_leader_is_killed(three: ProcessCluster, page: Pa
 
     three.run("submit", "--array", "0-9", "sleep", "100")
     page.wait("document.querySelector('#job-rows tr:nth-child(2)') !== null", TIMEOUT_S)
+    assert page.press("#job-rows tr:first-child button + button") == "Pause"
+    wait_for_text(page, "#job-rows tr:first-child", "0 of 10, paused")
+    wait_for_text(page, "#notice", "Paused 10 tasks")
+    assert page.press("#job-rows tr:first-child button + button") == "Resume"
+    wait_for_text(page, "#job-rows tr:first-child", "Pause")
     page.press("#job-rows tr:first-child button")
     assert confirm(page) == "Cancel 10 tasks"
     wait_for_text(page, "#job-rows tr:first-child", "10 cancelled")
@@ -328,7 +333,7 @@ def test_buttons_that_would_be_refused_are_not_shown(
         assert server.stdout is not None
         opened.open(server.stdout.readline().strip())
         opened.wait(f"document.querySelector('#job-rows')?.textContent.includes('not-for-{role}')", TIMEOUT_S)
-        buttons = "document.querySelectorAll('#job-rows button:not([hidden])')"
+        buttons = "document.querySelectorAll('#job-rows button:first-child:not([hidden])')"
         labels = opened.run(f"[...{buttons}].map(one => one.ariaLabel)")
         assert [label.rpartition(" ")[0] for label in labels] == expected
         assert opened.errors == []

@@ -100,6 +100,16 @@ def test_a_schedule_does_not_start_or_expire_and_its_run_is_a_copy_with_the_date
     assert queries.assignment(world.task(2)).env == {"RAFTD_SCHEDULED_AT": "2027-01-04T12:30:00Z"}
 
 
+def test_a_paused_schedule_skips_its_times() -> None:
+    world = Scheduled(new_schedule("* * * * *"))
+    world.do(SetPaused(True, 1))
+    world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
+    assert "paused" in queries.explain(world.state, world.task(1), world.now_ms).summary
+    world.do(SetPaused(False, 1))
+    world.tick(NOON + 2 * MINUTE + 5, NOON + 3 * MINUTE)
+    assert (world.dates, world.merged) == ([NOON + 3 * MINUTE], 0)
+
+
 def test_times_that_pass_during_a_run_become_one_run_after_it() -> None:
     world = Scheduled(new_schedule("* * * * *"))
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE, NOON + 3 * MINUTE, ends=False)

@@ -523,9 +523,7 @@ class Books:
 
     def _require_cause(self, task: _Task, answered: Answered) -> None:
         asked = any(
-            isinstance(command, Cancel)
-            and task.id in self._reached_by(command)
-            for command, _ in answered
+            isinstance(command, Cancel) and task.id in self._reached_by(command) for command, _ in answered
         )
         limited = any(job.limited and task.id in job.reached_ids for job in self._jobs.values())
         if not asked and not limited and not self._cannot_run(task) and not self._waits_for_retries(task):
@@ -535,10 +533,7 @@ class Books:
         return any(one.job and self._jobs[one.target].retries for one in task.after)
 
     def _cannot_run(self, task: _Task) -> bool:
-        return any(
-            self._ended_ms(one) and self._has_wrong_end(one)
-            for one in task.after
-        )
+        return any(self._ended_ms(one) and self._has_wrong_end(one) for one in task.after)
 
     def _has_wrong_end(self, one: Dependency) -> bool:
         if one.condition is Condition.FAILED:  # a job may have been repaired after its failure
@@ -553,7 +548,10 @@ class Books:
         if one.job:
             job = self._jobs[one.target]
             tasks = (*map(self._tasks.__getitem__, job.task_ids), *job.retries)
-            return sum(task.state is TaskState.SUCCEEDED for task in tasks) == len(job.task_ids) + job.reused_count
+            return (
+                sum(task.state is TaskState.SUCCEEDED for task in tasks)
+                == len(job.task_ids) + job.reused_count
+            )
         return self._tasks[one.target].state is TaskState.SUCCEEDED
 
     def _is_forgotten(self, one: Dependency) -> bool:

@@ -56,7 +56,9 @@ class Steward:
             state = self._state()
             if state is not None:
                 words = [word for node in state.nodes.values() for word in self._releasing(state, node)]
-                words += [SetPaused(False, task_id) for task_id in tasks_under(state.indexes.paused, 0, limit=20)]
+                words += [
+                    SetPaused(False, task_id) for task_id in tasks_under(state.indexes.paused, 0, limit=20)
+                ]
                 words += [Cancel(task.id) for task, _ in state.schedules()][:20]
                 if words:
                     await self._say(tuple(words))

@@ -27,7 +27,19 @@ app = Commands()
 
 START_TIMEOUT_S = 30.0
 
-_OWN_PATHS = ("page", "messages", "tasks", "failures", "selection", "jobs", "nodes", "cancel", "retry")
+_OWN_PATHS = (
+    "page",
+    "messages",
+    "tasks",
+    "failures",
+    "selection",
+    "jobs",
+    "nodes",
+    "cancel",
+    "retry",
+    "pause",
+    "resume",
+)
 """If a proxy had one of these paths, the server could not tell whether the proxy has removed it from a request."""
 
 _URL = re.compile(

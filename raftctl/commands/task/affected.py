@@ -51,6 +51,23 @@ def show_cancelled(asked: Invocation, replies: Sequence[Affected]) -> None:
     show_affected(asked, replies, "cancelled_count", _cancelled_line)
 
 
+def show_paused(asked: Invocation, replies: Sequence[Affected], word: str) -> None:
+    """Print what was "paused" or "resumed", then raise the first error."""
+
+    def line(reply: Affected) -> str:
+        if not reply.count:
+            return f"{reply.id} has already ended"
+        text = (
+            f"{reply.id}: {count_of(reply.count, 'task')} {word}"
+            if is_job(reply.id)
+            else f"{reply.id} {word}"
+        )
+        may_run = word == "paused" and (is_job(reply.id) or reply.state is TaskState.RUNNING)
+        return f"{text}; running tasks go on" if may_run else text
+
+    show_affected(asked, replies, f"{word}_count", line)
+
+
 def show_affected(
     asked: Invocation, replies: Sequence[Affected], count: str, line: Callable[[Affected], str]
 ) -> None:

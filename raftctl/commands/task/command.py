@@ -19,7 +19,7 @@ from raftctl.client import names
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.wire import refuse_hidden, refuse_schedule
-from raftctl.commands.task.affected import cancel_everything, show_affected, show_cancelled
+from raftctl.commands.task.affected import cancel_everything, show_affected, show_cancelled, show_paused
 from raftctl.commands.task.listing import (
     DEFAULT_LIMIT,
     Mine,
@@ -356,6 +356,28 @@ async def cancel(
         await cancel_everything(asked, client, all_owners=all_owners)
     else:
         show_cancelled(asked, await client.cancel(*ids or ()))
+
+
+@app.command()
+async def pause(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+    """Start no further tasks of jobs until `raftctl resume`.
+
+    This takes effect within a moment. Running tasks go on. A paused schedule skips its times.
+
+    Examples:
+      raftctl pause last
+    """
+    show_paused(asked, await client.pause(*ids), "paused")
+
+
+@app.command()
+async def resume(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+    """Let paused tasks, jobs and schedules go on.
+
+    Examples:
+      raftctl resume last
+    """
+    show_paused(asked, await client.resume(*ids), "resumed")
 
 
 @app.command(context_settings={"ignore_unknown_options": True})  # a negative N looks like an option

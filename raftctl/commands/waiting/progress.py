@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 
 
 LOOK_EVERY_S = 0.5
+LONGEST_LOOK_S = 30.0
+"""Without a terminal, the time between two checks for a pause doubles up to this."""
+MAX_CHECKED = 100
+"""Only this many of the unfinished tasks and jobs are checked for a pause."""
 
 Look = Callable[[], Awaitable["RenderableType"]]
 """Asks the cluster, and returns the line to show."""
@@ -37,12 +41,37 @@ async def showing_progress(
     """Show the progress of tasks and jobs while the block runs. The caller adds those that have ended to `ended`."""
     with output.live_line(asked) as show:
         if show is None:
-            yield
+            async with alongside(_note_pause(asked, client, ids, ended)):
+                yield
             return
         is_one_task = len(ids) == 1 and not is_job(ids[0])
         look = partial(_one_task, client, ids[0]) if is_one_task else _counter(client, ids, ended)
         async with alongside(_keep_showing(look, show)):
             yield
+
+
+async def _note_pause(
+    asked: Invocation, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
+) -> None:
+    """Say once if the work is paused, because the wait would otherwise go on for ever without a word."""
+    delay_s = LOOK_EVERY_S
+    while True:
+        await asyncio.sleep(delay_s := min(2 * delay_s, LONGEST_LOOK_S))
+        with suppress(RaftdError):  # the wait itself gets the same error, and handles it
+            if ident := await _first_paused(client, [one for one in ids if one not in ended]):
+                output.say(asked, f"note: {ident} is paused; to let it go on: raftctl resume {ident}")
+                return
+
+
+async def _first_paused(client: AsyncClient, ids: Sequence[str]) -> str:
+    """Return one of these tasks and jobs that is paused; empty if there is none."""
+    for job_id in filter(is_job, ids[:MAX_CHECKED]):
+        if (await client.job(job_id)).paused:
+            return job_id
+    tasks = client.tasks(
+        task_ids=[one for one in ids[:MAX_CHECKED] if not is_job(one)], states=[TaskState.PENDING]
+    )
+    return min([task.task_id async for task in tasks if task.paused], default="")
 
 
 def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]) -> Look:
@@ -53,7 +82,9 @@ def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task |
     async def look() -> TaskProgress:
         nonlocal line
         jobs = [await client.job(ident) for ident in ids if ident not in task_ids]
-        rows = (await client.status(recent_count=0)).executing if task_ids else ()
+        status = await client.status(recent_count=0) if task_ids else None
+        rows = status.executing if status else ()
+        paused = status and status.paused and await _first_paused(client, sorted(task_ids - ended.keys()))
         running = {row.task_id for row in rows} & task_ids - ended.keys()
         tasks = [one for one in ended.values() if isinstance(one, Task) and one.task_id in task_ids]
         total = len(task_ids) + sum(job.total for job in jobs)
@@ -62,6 +93,7 @@ def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task |
             ended=len(tasks) + sum(job.ended for job in jobs),
             running=len(running) + sum(job.running for job in jobs),
             failed=sum(task.state is TaskState.FAILED for task in tasks) + sum(job.failed for job in jobs),
+            paused=bool(paused) or any(job.paused for job in jobs),
         )
         return line
 

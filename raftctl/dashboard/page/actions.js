@@ -78,6 +78,12 @@ export async function cancel(ids) {
   return [total ? `Cancelled ${tasks(total)}.` : 'Nothing was cancelled: it has ended already.']
 }
 
+/** Pause or resume a job. Return what to tell the user. */
+export async function setPaused(id, paused) {
+  const total = (await act(paused ? '/pause' : '/resume', [id])).count
+  return [paused ? `Paused ${tasks(total)}. Running tasks go on.` : `Resumed ${tasks(total)}.`]
+}
+
 /** Submit tasks and jobs again, and pass the id of the first new one to `open`. Return what to tell the user. */
 export async function retry(ids, open = () => {}) {
   const made = (await inBatches('/retry', ids)).flat()

@@ -1,6 +1,6 @@
 /** The list of the latest jobs. */
 
-import { attempt, cancel, confirmed, retry } from './actions.js'
+import { attempt, cancel, confirmed, retry, setPaused } from './actions.js'
 import { jobColour } from './attempts.js'
 import { get, isLive } from './connection.js'
 import { clickableRow, create, find, go, showList, write } from './elements.js'
@@ -47,19 +47,20 @@ export class Jobs {
     const parts = ['succeeded', 'failed', 'cancelled', 'running'].map(state => create('i', { className: state }))
     progress.append(create('div', { className: 'progress' }, ...parts),
       create('div', {}, create('span', { className: 'bad' }), create('span', { className: 'soft' })))
-    action.append(create('button'))
+    action.append(create('button'), create('button'))
     return row
   }
 
   #fill(row, job) {
-    const [, { firstChild: title }, { children: [bar, text] }, { firstChild: button }] = row.cells
+    const [, { firstChild: title }, { children: [bar, text] }, { children: [button, pause] }] = row.cells
     const ended = endedOf(job)
     const isOpen = ended < job.total
     row.ariaSelected = this.chosen === job.id
     write(title, job.title)
     title.title = `${job.title}, of ${job.owner}`
     for (const part of bar.children) part.style.width = `${100 * job[part.className] / job.total}%`
-    const left = isOpen && ended ? `, ${duration((this.cluster.now() - job.submitted) / ended * (job.total - ended))} left` : ''
+    const left = job.paused ? ', paused'
+      : isOpen && ended ? `, ${duration((this.cluster.now() - job.submitted) / ended * (job.total - ended))} left` : ''
     const time = job.finished ? ` in ${duration(job.finished - job.submitted)}` : ''
     const bad = ['failed', 'cancelled'].filter(state => job[state]).map(state => `${count(job[state])} ${state}, `).join('')
     write(text.firstChild, bad)
@@ -69,15 +70,18 @@ export class Jobs {
     write(button, isOpen ? 'Cancel' : 'Retry')
     button.ariaLabel = `${button.textContent} ${job.title} j${job.id}`
     button.onclick = () => attempt(button, () => this.#change(`j${job.id}`, isOpen))
+    pause.hidden = button.hidden || !isOpen
+    write(pause, job.paused ? 'Resume' : 'Pause')
+    pause.ariaLabel = `${pause.textContent} ${job.title} j${job.id}`
+    pause.onclick = () => attempt(pause, () => setPaused(`j${job.id}`, !job.paused).finally(() => this.choose(this.chosen)))
   }
 
   /** Cancel a job, or retry those of its tasks that have not succeeded. The row may be old, so count them again. */
   async #change(id, cancels) {
     const job = await get(`/jobs/${id}`)
     const number = tasks(cancels ? job.total - endedOf(job) : job.failed + job.cancelled)
-    const again = job.retried.length ? ` Some were retried before, for example ${job.retried[0]}, and may run twice.` : ''
     const isSure = await (cancels ? confirmed(`Cancel ${id}, ${job.title}? This stops all of its tasks that have not ended.`, `Cancel ${number}`)
-      : confirmed(`Submit the failed and cancelled tasks of ${id}, ${job.title}, again?${again}`, `Retry ${number}`))
+      : confirmed(`Submit the failed and cancelled tasks of ${id}, ${job.title}, again?`, `Retry ${number}`))
     if (!isSure) return null
     const told = await (cancels ? cancel : retry)([id])
     await this.choose(this.chosen)

@@ -112,7 +112,7 @@ export class Tasks {
     const isSilent = state === 'running' && this.cluster.absence(task.node, now)
     const reason = state !== 'succeeded' && task.reason
     const word = isSilent ? '↻ node is silent'
-      : `${MARKS[state]} ${reason && state === 'failed' ? reason : `${state}${task.note ? ` ${task.note}` : ''}${reason ? `: ${reason}` : ''}`}`
+      : `${MARKS[state]} ${reason && state === 'failed' ? reason : `${task.paused ? 'paused' : state}${task.note ? ` ${task.note}` : ''}${reason ? `: ${reason}` : ''}`}`
     const texts = [
       `t${task.number}`,
       // A long command line is cut off, so its values come first.

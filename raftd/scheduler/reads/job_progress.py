@@ -9,7 +9,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.reuse import whole_of
-from raftd.scheduler.state.indexes import tasks_under
+from raftd.scheduler.state.indexes import task_key, tasks_under
 from raftd.scheduler.state.model import Job, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.values import array_title
@@ -54,6 +54,14 @@ def with_retries(state: State, job: Job) -> Job:
 
 def _is_paused(state: State, job: Job) -> bool:
     return bool(tasks_under(state.indexes.paused, job.id, limit=1))
+
+
+def paused_count(state: State) -> int:
+    """Return how many pending tasks are paused, also those without records."""
+    large = [state.jobs[job_id] for job_id, array in state.arrays.items() if array.spec.paused]
+    return state.indexes.paused.count_below(task_key(1, 0)) + sum(
+        job.uncreated for job in large if not job.stopping
+    )
 
 
 def current_task_ids(state: State, job: Job) -> list[int]:

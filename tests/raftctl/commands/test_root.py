@@ -88,7 +88,7 @@ def test_global_options_are_accepted_between_group_and_command(capsys: pytest.Ca
     ("words", "message"),
     [
         (["versoin"], "try: raftctl version"),
-        (["pause", "n1"], "try: raftctl node pause n1"),
+        (["drain", "n1"], "try: raftctl node drain n1"),
         (["start"], "try: raftctl cluster start\n"),
         (["version", "--nonsense"], "no such option: --nonsense"),
         (["version", "-o", "xml"], "-o xml is not an output format"),

@@ -188,7 +188,7 @@ async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(
     async with browser_of(cluster) as (browser, _):
         assert (await browser.get("/selection?state=failed")).value["ids"] == ["t2"]
         assert (await browser.get("/tasks/t1")).value["replaced_by"] == "t3"
-        assert (await browser.get("/jobs/j1")).value["retried"] == ["t1"]
+        assert (await browser.get("/jobs/j1")).value["failed"] == 1
 
 
 async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: ThreadedCluster) -> None:
