@@ -51,6 +51,22 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} free space"
 
+      - alert: RaftdTooFewCopies
+        expr: max by (job) (raftd_lacking_blobs{state="too_few_copies"}) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} blobs of {{ $labels.job }} have too few copies"
+
+      - alert: RaftdBlobsLost
+        expr: max by (job) (raftd_lacking_blobs{state="lost"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} blobs of {{ $labels.job }} are lost"
+
       - alert: RaftdSlowDisk
         expr: histogram_quantile(0.99, rate(raftd_log_fsync_seconds_bucket[5m])) > 0.5
         for: 10m

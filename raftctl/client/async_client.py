@@ -72,7 +72,7 @@ class AsyncClient(Caller, FileTransfers):
         self._sender = Sender(self._router, endpoints.timeout_s(timeout_s))
         calls = Calls(self._sender, endpoints.title, max_in_flight, unreachable_timeout_s)
         Caller.__init__(self, calls, ProgramSurroundings(endpoints.state, endpoints.cluster))
-        FileTransfers.__init__(self, self._sender, calls.heard)
+        FileTransfers.__init__(self, self._sender, calls.heard, calls.uploads)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
         self.heading = endpoints.cluster or endpoints.name_in_file  # the same, but also from a join file
@@ -136,10 +136,23 @@ class AsyncClient(Caller, FileTransfers):
             if blobs:
                 await self.calls.shared_blobs.store(blobs)
             answers = await self.calls.submit(messages, self._sender.limit_s(timeout_s))
+            if blobs and errors.BlobNotFound in map(type, answers):  # the environment may be lost
+                self.calls.shared_blobs.forget(blobs)
+                await self.calls.shared_blobs.store(blobs)
+                refused = {
+                    at: one for at, one in enumerate(messages) if type(answers[at]) is errors.BlobNotFound
+                }
+                again = await self.calls.submit(refused.values(), self._sender.limit_s(timeout_s))
+                for at, answer in zip(refused, again, strict=True):
+                    answers[at] = answer
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         for position in sorted(invalid):
             answers.insert(position, invalid[position])
+        if self._uploads.unsubmitted:
+            for submission, answer in zip(submissions, answers, strict=True):
+                if isinstance(answer, m.Accepted):
+                    self._uploads.submitted(submission.files.values())
         for answer in reversed(answers):
             if isinstance(answer, m.Accepted):
                 self._note(answer)
@@ -157,6 +170,7 @@ class AsyncClient(Caller, FileTransfers):
         blobs, failed = self.surroundings.add_to_all(messages, [task.submission for task in graph.tasks])
         for error in failed.values():
             raise error
+        self.calls.shared_blobs.forget(blobs)  # they may be lost, and a graph is too large to send it twice
         try:
             await self.calls.shared_blobs.store(blobs)
         except errors.Unavailable as failure:
@@ -164,7 +178,9 @@ class AsyncClient(Caller, FileTransfers):
         answer = await self._sender.call(
             lambda s: s.scheduler.SubmitGraph, request, timeout_s, lambda request: note_age(request.graph)
         )
-        return self._note(wire.accepted_or_raise(answer.reply))
+        accepted = wire.accepted_or_raise(answer.reply)
+        self._uploads.submitted(digest for task in graph.tasks for digest in task.submission.files.values())
+        return self._note(accepted)
 
     async def retry(self, ident: str, *, failed_only: bool = False, request_id: str = "") -> m.Accepted:
         """Run an ended task again, as a new task, or the tasks of an ended array, as a new job.

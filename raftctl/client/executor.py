@@ -35,7 +35,6 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
 
 REPORT_AGAIN_S = 1.0  # how long to wait if the cluster could not be told that this process still runs
-KEEP_EVERY_S = 60.0  # how often to tell the cluster that the files of a project are still needed
 INTERRUPT_S = 0.8  # how long to wait after Ctrl-C until the cluster has cancelled the calls
 
 
@@ -264,10 +263,10 @@ class _Pool:
             endpoints, unreachable_timeout_s=unreachable_timeout_s, max_in_flight=max_in_flight
         )
         try:
-            self._project: dict[str, str] = {}
             if (project := options.pop("project", None)) is not None:
-                self._project = self._client.upload_project(project)
-                options["files"] = {**options.get("files", {}), **self._project}
+                files = self._client.upload_project(project)
+                self._client.blob_keep(*files.values())
+                options["files"] = {**options.get("files", {}), **files}
             self.caller = self._client.with_options(**options)
         except BaseException:
             self._client.close()
@@ -318,20 +317,18 @@ class _Pool:
             if self._shut:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             self._under_way.add(future)
-            if (self._client_id or self._project) and self._reporting is None:
+            if self._client_id and self._reporting is None:
                 self._reporting = threading.Thread(target=self._report, name="raftctl-alive", daemon=True)
                 self._reporting.start()
         future.on_end(self._forget)
         return future
 
     def _report(self) -> None:
-        """Tell the cluster regularly that this process runs, and that it still needs the files of its project."""
+        """Tell the cluster regularly that this process runs."""
         pause_s = 0.0
         while not self._ended.wait(pause_s):
             try:
-                pause_s = self._client.keep_alive(self._client_id) if self._client_id else KEEP_EVERY_S
-                for digest in self._project.values():
-                    self._client.blob_keep(digest)
+                pause_s = self._client.keep_alive(self._client_id)
             except ClientClosed:
                 return
             except RaftdError:

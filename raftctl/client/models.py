@@ -598,6 +598,8 @@ class Status(Record):
         job_count: how many such jobs there are.
         schedules, scheduled: the schedules that are due next, and the number of all schedules.
         needs_memory, needs_gpus: whether a task that runs or could start asks for memory, or for GPUs.
+        blobs_with_too_few_copies, lost_blobs: how many blobs are on fewer than a majority of the voters, and how many
+            others have no copy at all.
     """
 
     cluster_id: str
@@ -623,6 +625,8 @@ class Status(Record):
     scheduled: int = 0
     needs_memory: bool = False
     needs_gpus: bool = False
+    blobs_with_too_few_copies: int = 0
+    lost_blobs: int = 0
 
 
 class Change(Record):
@@ -685,10 +689,11 @@ class BlobStat(Record):
     """A blob in the cluster.
 
     Attributes:
-        holders: the nodes that have it.
+        holders: the nodes that have it. If there are none, it is lost.
         local: whether the node that answered has it.
         names: its names.
         user_count: how many tasks and names refer to it. If there are none, the cluster deletes the blob after a while.
+        task_ids: up to 10 of these tasks; only for a lost blob in ``blobs(lacking=True)``.
     """
 
     blob: BlobRef
@@ -696,6 +701,7 @@ class BlobStat(Record):
     local: bool
     names: tuple[str, ...] = ()
     user_count: int = 0
+    task_ids: tuple[str, ...] = ()
 
 
 class Purged(Record):

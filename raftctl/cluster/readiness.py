@@ -1,17 +1,21 @@
 """When the nodes of a local cluster are ready: they follow the leader, have applied its log, and can run tasks."""
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import WaitTimedOut
 from raftctl.client.nodes import NodeInfo
+from raftctl.client.polling import Wait
+from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.cluster.ports import is_listening
 from raftctl.discovery.cluster_record import NodeRecord
 from raftd.errors import RaftdError
 from raftd.security.join_file import WORKER
 
 ANSWER_S = 2.0
+REPAIR_S = 5.0
 SILENT = "does not answer"
 NOT_STARTED = "is not started yet"
 _PLURALS = {"does": "do", "has": "have", "is": "are", "knows": "know", "follows": "follow"}
@@ -48,6 +52,21 @@ async def not_serving(client: AsyncClient, nodes: Sequence[NodeRecord]) -> list[
     serving = {*await ask_nodes(client, [node for node in nodes if node not in local_workers])}
     serving |= {node.name for node in local_workers if is_listening(node.port)}
     return [node.name for node in nodes if node.name not in serving]
+
+
+async def after_repairs(look: Callable[[], Awaitable[ClusterView]]) -> ClusterView:
+    """Return a view for a check. Wait briefly if blobs have too few copies, which is normal after ``node add``."""
+    view = await look()
+
+    async def lacks() -> str:
+        nonlocal view
+        view = await look()
+        return view.lacking_blobs if view.status.blobs_with_too_few_copies else ""
+
+    if view.status.blobs_with_too_few_copies and not view.stale:
+        with suppress(WaitTimedOut):  # the caller reports these blobs
+            await Wait(REPAIR_S).until(lacks, pause_s=REPAIR_S / 20)
+    return view
 
 
 def why_not_ready(info: NodeInfo | None, leader: NodeInfo | None, index: int) -> str:

@@ -114,6 +114,9 @@ async def list_(
     unused: Annotated[
         bool, typer.Option("--unused", help="Only blobs that no task and no name refers to.")
     ] = False,
+    lacking: Annotated[
+        bool, typer.Option("--lacking", help="Only blobs that are lost or have too few copies.")
+    ] = False,
 ) -> None:
     """List blobs.
 
@@ -121,7 +124,7 @@ async def list_(
       raftctl blob list
       raftctl blob list data
     """
-    found = await client.blobs(unused=unused, name_prefix=prefix)
+    found = await client.blobs(unused=unused, name_prefix=prefix, lacking=lacking)
     _print_stats(asked, sorted(found, key=lambda one: (not one.names, one.names, one.blob.digest)))
 
 

@@ -9,6 +9,7 @@ import ctypes
 import os
 import platform
 import resource
+import shlex
 import shutil
 import subprocess
 import sys
@@ -29,7 +30,7 @@ from rich.console import Group
 from rich.text import Text
 
 import raftctl
-from raftctl.base.text import size
+from raftctl.base.text import count_of, printable, size
 from raftctl.cli import interrupts, output
 from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation
@@ -40,6 +41,7 @@ from raftctl.client.nodes import NodeInfo
 from raftctl.client.progress import rough_time
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster import ports
+from raftctl.cluster.readiness import after_repairs
 from raftctl.commands.bench.measurements import LATE_MS, SLOW_FSYNC_MS
 from raftctl.discovery.choice import state_home
 from raftctl.discovery.cluster_files import (
@@ -102,7 +104,7 @@ async def _findings(asked: Invocation, client: AsyncClient) -> list[Finding]:
                 return [*found, Finding(OK, error.message, error.try_)]
             return [*found, Finding(ERROR, error.message, error.try_, Situation.RESTORE)]
     try:
-        view = await client.cluster_view(recent_count=0)
+        view = await after_repairs(lambda: client.cluster_view(recent_count=0))
         if view.stale:
             view = structs.replace(view, problem=await client.admin.why_no_leader())
         elif (await client.admin.members()).certificates.count("BEGIN") > 1:
@@ -110,7 +112,11 @@ async def _findings(asked: Invocation, client: AsyncClient) -> list[Finding]:
             found.append(Finding(WARNING, unfinished, "raftctl cluster renew-key"))
     except RaftdError as error:
         return [*found, _finding_of(error)]
-    return [*found, *check_nodes(view, find_endpoints(asked.cluster, asked.address))]
+    return [
+        *found,
+        *check_nodes(view, find_endpoints(asked.cluster, asked.address)),
+        *await _check_blobs(client, view),
+    ]
 
 
 def _lines(findings: list[Finding]) -> Any:
@@ -132,6 +138,7 @@ MIN_FREE_BYTES = 200 * 1024**2
 LOW_FREE_BYTES = 2 * 1024**3
 MIN_FILES = 4096
 FSYNCS = 9
+SHOWN_BLOBS = 10
 CLOCK_MS = 2_000
 IMPORT_TIMEOUT_S = 60.0
 GET_RENDERER = f"{INSTALL}, then raftctl cluster restart"
@@ -143,6 +150,8 @@ class Situation(StrEnum):
     NODE_DOWN = "node-down"
     DISK_FULL = "disk-full"
     DISK_LOST = "disk-lost"
+    FEW_COPIES = "few-copies"
+    BLOB_LOST = "blob-lost"
     MAJORITY_LOST = "two-disks-lost"
     FAILED_ENTRY = "failed-entry"
     WRONG_CLOCK = "wrong-clock"
@@ -458,3 +467,32 @@ def _check_clocks(view: ClusterView) -> Iterator[Finding]:
         )
     if not wrong:
         yield Finding(OK, "the clocks agree")
+
+
+async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
+    """Report blobs that lack copies. The cluster tells only operators which ones these are."""
+    found = []
+    if count := view.status.blobs_with_too_few_copies:
+        try_ = (
+            "start or replace members that are down, free full disks, and watch raftctl blob list --lacking"
+        )
+        found.append(
+            Finding(ERROR, f"{count_of(count, 'blob')} with too few copies", try_, Situation.FEW_COPIES)
+        )
+    if not (count := view.status.lost_blobs):
+        return found
+    try_ = "store the same file again with raftctl blob put FILE, or run the task that returned it again"
+    found.append(Finding(ERROR, f"{count_of(count, 'blob')} lost", try_, Situation.BLOB_LOST))
+    try:
+        lost = [] if view.stale else [one for one in await client.blobs(lacking=True) if not one.holders]
+    except RaftdError as error:
+        return [*found, Finding(WARNING, f"the lost blobs cannot be listed: {error.message}", error.try_)]
+    for one in lost[:SHOWN_BLOBS]:
+        users = printable(", ".join((*map(repr, one.names), *one.task_ids)))
+        purge = f"raftctl task purge {' '.join(one.task_ids)}, then " if one.task_ids else ""
+        remove = f"raftctl blob remove {printable(shlex.join(one.names)) or one.blob.digest}"
+        message = f"blob {one.blob.digest[:12]} ({size(one.blob.size_bytes)}) is lost"
+        found.append(
+            Finding(ERROR, message + (users and f"; used by {users}"), f"to give it up: {purge}{remove}")
+        )
+    return found

@@ -143,7 +143,11 @@ def result(found: TaskResult | None) -> Data | None:
 
 def blob(found: BlobStat) -> Data:
     """Return a blob with its names and the nodes that have it."""
-    return {**record(found.blob, executable=""), **record(found, blob="", local="")}
+    return {
+        **record(found.blob, executable=""),
+        **record(found, blob="", local=""),
+        "lost": not found.holders,
+    }
 
 
 def job(found: Job) -> Data:

@@ -353,6 +353,11 @@ def page(
             Text(f"{one.message}; try: {one.try_}", style="bold red")
             for one in view.different_states.values()
         ],
+        *(
+            [Text(f"{view.lacking_blobs}; try: raftctl doctor", style="bold red")]
+            if view.lacking_blobs
+            else []
+        ),
         *news,
     ]
     if lines is not None:

@@ -355,7 +355,7 @@ def blobs(found: Sequence[BlobStat]) -> Table:
             blob.blob.digest[:12],
             size(blob.blob.size_bytes),
             str(blob.user_count),
-            " ".join(blob.holders),
+            " ".join(blob.holders) or "lost",
             printable(" ".join(blob.names)) or "-",
         )
     return made

@@ -111,11 +111,13 @@ class Backups:
                 yield piece
         # During a long backup, a busy cluster deletes inputs and results that it does not need any more. Do not fail
         # because of them: the same would happen to the next backup.
-        lost = [digest for digest in missing if self._state().blob(digest) is not None]
-        if lost and not allow_missing:
+        needed = list(filter(None, map(self._state().blob, missing)))
+        if needed and not allow_missing:
+            lost_count = sum(not record.holders for record in needed)
             raise BlobNotFound(
-                f"no node can send {len(lost)} inputs or results now, for example blob {lost[0][:12]}",
-                try_="start the nodes that are down, and repeat the command; or add --allow-missing",
+                f"no node can send {len(needed)} inputs or results now, for example blob {needed[0].ref.digest[:12]}"
+                + (f" ({lost_count} lost)" if lost_count else ""),
+                try_="add --allow-missing for a backup without them; to get them back: raftctl doctor",
             )
         yield archive.encode_member(archive.MISSING, "".join(f"{one}\n" for one in missing).encode())
 

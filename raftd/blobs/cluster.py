@@ -569,7 +569,7 @@ class Blobs:
 def _not_copied(ref: BlobRef, failures: dict[str, RaftdError]) -> RaftdError:
     why = "; ".join(f"{name}: {error}" for name, error in failures.items()) or "no other node has a copy"
     kind = PeerUnreachable if any(error.retryable for error in failures.values()) else BlobNotFound
-    return kind(f"blob {ref.digest[:12]} cannot be copied to this node ({why})")
+    return kind(f"blob {ref.digest[:12]} cannot be copied to this node ({why})", try_="raftctl doctor")
 
 
 async def _frames(file: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:

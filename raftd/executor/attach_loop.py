@@ -40,6 +40,7 @@ from raftd.executor.executor_config import (
 )
 from raftd.executor.slot_core import SlotCore
 from raftd.scheduler.state.attach import (
+    STORING,
     Assignment,
     AttachDown,
     AttachUp,
@@ -79,6 +80,7 @@ class AttachLoop:
     Args:
         set_lease: passes a deadline to the supervisor, in milliseconds since the machine was booted.
         out_of_memory: returns whether the kernel has just killed processes on this machine for lack of memory.
+        being_stored: see ``BlobStore``.
 
     Attributes:
         attached_to: the name of the leader that has accepted this executor; empty if there is none.
@@ -97,6 +99,7 @@ class AttachLoop:
         clock: Clock,
         set_lease: Callable[[int], None],
         out_of_memory: Callable[[], bool] = lambda: False,
+        being_stored: Callable[[int], tuple[int, int]] = lambda _: (0, 0),
     ) -> None:
         self.incarnation = incarnation
         self.attached_to: str = ""
@@ -111,6 +114,7 @@ class AttachLoop:
         self._clock = clock
         self._set_lease = set_lease
         self._out_of_memory = out_of_memory
+        self._being_stored = being_stored
         self._lease = Lease(clock, config.lease_ms)
         self._heartbeat_ms = config.heartbeat_ms
         self._unrecorded: dict[FencingToken, AttemptEnded] = {}
@@ -388,11 +392,14 @@ class AttachLoop:
 
     def _progress(self) -> tuple[AttemptProgress, ...]:
         self._progressed = False
-        return tuple(
-            AttemptProgress(attempt.token, attempt.fraction, attempt.message)
-            for attempt in self._attempts.running()
-            if attempt.fraction >= 0 or attempt.message
-        )
+        found = []
+        for attempt in self._attempts.running():
+            sent_bytes, size_bytes = self._being_stored(attempt.task_id) if attempt.started_at_ms else (0, 0)
+            if size_bytes:
+                found.append(AttemptProgress(attempt.token, sent_bytes / size_bytes, STORING))
+            elif attempt.fraction >= 0 or attempt.message:
+                found.append(AttemptProgress(attempt.token, attempt.fraction, attempt.message))
+        return tuple(found)
 
     def _unsent(self) -> tuple[AttemptEnded, ...]:
         """Return the ended attempts to report now: new ones, and those that the leader has not recorded after 5 s.

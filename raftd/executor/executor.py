@@ -94,6 +94,7 @@ class Executor:
             boottime_ms,
             self.supervisor.set_lease,
             memory.killed_recently,
+            blobs.being_stored,
         )
         self._attaching: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None

@@ -109,6 +109,10 @@ class BlobStore(Protocol):
         """
         ...
 
+    def being_stored(self, task_id: int) -> tuple[int, int]:
+        """Return how many bytes of what a task is storing were sent, and how many there are in all."""
+        ...
+
     async def fetch(self, digest: str) -> Path:
         """Return a local file with the content of a blob. If this node does not have the blob, copy it from a peer.
 

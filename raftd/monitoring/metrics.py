@@ -24,6 +24,7 @@ from raftd.monitoring.raft_events import RaftEventKind, RaftEvents
 from raftd.node.member import Member
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
+from raftd.scheduler.reads.copies import shortage
 from raftd.scheduler.state.model import TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.security.certificates import validity_of
@@ -194,7 +195,7 @@ class MemberMetrics:
     def _tasks(self) -> Iterator[Metric]:
         """Yield the metrics of the scheduler. Gauges have values only on the leader."""
         state, leads = self.member.state, self.member.node.leads
-        tasks, queued, nodes = {}, {}, {}
+        tasks, queued, nodes, blobs = {}, {}, {}, {}
         if leads:
             counts = queries.counts(state)
             tasks = {"pending": counts.pending, "running": counts.running}
@@ -204,6 +205,8 @@ class MemberMetrics:
             queued = shown_kinds(state.kinds, ready)
             found = Counter(node.health_word for node in state.nodes.values())
             nodes = {word: found[word] for word in ("up", "lost", "unreachable", "stopped")}
+            lacking = shortage(state, self.member.cluster_clock.now_ms())
+            blobs = {"too_few_copies": lacking.too_few_count, "lost": lacking.lost_count}
         yield gauges("raftd_tasks", "Tasks of the cluster that have not ended, by state.", "state", tasks)
         yield gauges(
             "raftd_queued_tasks",
@@ -213,6 +216,7 @@ class MemberMetrics:
             queued,
         )
         yield gauges("raftd_nodes", "Nodes of the cluster that run tasks, by health.", "health", nodes)
+        yield gauges("raftd_lacking_blobs", "Blobs that are not on a majority of the voters.", "state", blobs)
         yield self._ended(state)
         yield histograms(
             "raftd_task_start_delay_seconds",

@@ -174,6 +174,7 @@ class StatBlobResponse(_message.Message):
     LOCAL_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     USER_COUNT_FIELD_NUMBER: _builtins.int
+    TASK_IDS_FIELD_NUMBER: _builtins.int
     local: _builtins.bool
     """the node that answers has it"""
     user_count: _builtins.int
@@ -186,6 +187,10 @@ class StatBlobResponse(_message.Message):
 
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """only for a lost blob in a list with `lacking`: up to 10 of these tasks"""
+
     def __init__(
         self,
         *,
@@ -194,10 +199,11 @@ class StatBlobResponse(_message.Message):
         local: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
         user_count: _builtins.int = ...,
+        task_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "holders", b"holders", "local", b"local", "names", b"names", "user_count", b"user_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "holders", b"holders", "local", b"local", "names", b"names", "task_ids", b"task_ids", "user_count", b"user_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -211,6 +217,7 @@ class ListBlobsRequest(_message.Message):
     NAME_PREFIX_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    LACKING_FIELD_NUMBER: _builtins.int
     unused: _builtins.bool
     """only blobs that no task and no name refers to"""
     name_prefix: _builtins.str
@@ -219,6 +226,8 @@ class ListBlobsRequest(_message.Message):
     """0 = 100"""
     page_token: _builtins.str
     """from the previous page"""
+    lacking: _builtins.bool
+    """only blobs that are lost, or have too few copies"""
     def __init__(
         self,
         *,
@@ -226,10 +235,11 @@ class ListBlobsRequest(_message.Message):
         name_prefix: _builtins.str = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        lacking: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name_prefix", b"name_prefix", "page_size", b"page_size", "page_token", b"page_token", "unused", b"unused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacking", b"lacking", "name_prefix", b"name_prefix", "page_size", b"page_size", "page_token", b"page_token", "unused", b"unused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

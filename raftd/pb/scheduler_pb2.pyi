@@ -2924,6 +2924,8 @@ class StatusResponse(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     NEEDS_MEMORY_FIELD_NUMBER: _builtins.int
     NEEDS_GPUS_FIELD_NUMBER: _builtins.int
+    BLOBS_WITH_TOO_FEW_COPIES_FIELD_NUMBER: _builtins.int
+    LOST_BLOBS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -2941,6 +2943,10 @@ class StatusResponse(_message.Message):
     """whether a task that runs or could start asks for memory"""
     needs_gpus: _builtins.bool
     """the same for GPUs"""
+    blobs_with_too_few_copies: _builtins.int
+    """on fewer than a majority of the voters, but not lost"""
+    lost_blobs: _builtins.int
+    """without any copy"""
     @_builtins.property
     def quorum(self) -> Global___Quorum: ...
     @_builtins.property
@@ -2993,10 +2999,12 @@ class StatusResponse(_message.Message):
         failures: _abc.Iterable[Global___Task] | None = ...,
         needs_memory: _builtins.bool = ...,
         needs_gpus: _builtins.bool = ...,
+        blobs_with_too_few_copies: _builtins.int = ...,
+        lost_blobs: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quorum", b"quorum", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blobs_with_too_few_copies", b"blobs_with_too_few_copies", "cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "lost_blobs", b"lost_blobs", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ A node answers questions about itself, so this works without a leader. Changes a
 from __future__ import annotations
 
 import asyncio
+import io
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
@@ -13,6 +14,7 @@ from contextlib import aclosing
 from msgspec.structs import fields
 
 from raftd.base.config import check_name, parse_hex_id, split_reachable_address
+from raftd.base.pace import Pace
 from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound, RaftdError
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
@@ -331,9 +333,16 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     @served
     async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
         """Send a backup of the cluster; see admin.proto."""
+        pace, now_s = Pace(), asyncio.get_running_loop().time
         async with aclosing(self._backup(request)) as pieces, aclosing(_with_heartbeats(pieces)) as sent:
             async for data in sent:
-                yield pb.BackupResponse(data=data)
+                if not data:
+                    yield pb.BackupResponse()
+                # The client limits the time for each message, so a slow link needs small ones.
+                piece = io.BytesIO(data)
+                while frame := piece.read(pace.frame_bytes(now_s())):
+                    yield pb.BackupResponse(data=frame)
+                    pace.sent(len(frame), now_s())
 
     async def _backup(self, request: pb.BackupRequest) -> AsyncGenerator[bytes, None]:
         try:

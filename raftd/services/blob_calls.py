@@ -21,6 +21,7 @@ from raftd.base.pace import MAX_FRAME_BYTES, MIN_FRAME_BYTES
 from raftd.base.stalls import with_reports
 from raftd.blobs.local import GROUP_COUNT, Piece, in_groups, is_small
 from raftd.blobs.ref import check_blob_name, check_digest
+from raftd.codec.api import task_name
 from raftd.errors import (
     BlobNotFound,
     InvalidRequest,
@@ -32,7 +33,7 @@ from raftd.errors import (
 )
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
-from raftd.scheduler.reads import queries
+from raftd.scheduler.reads import copies, queries
 from raftd.scheduler.rules.blob_records import is_not_in_backup
 from raftd.scheduler.state.commands import (
     Command,
@@ -42,9 +43,10 @@ from raftd.scheduler.state.commands import (
     RecordBlob,
     RemoveBlobName,
 )
-from raftd.scheduler.state.indexes import blob_key
+from raftd.scheduler.state.indexes import blob_key, blobs_of
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replies import Affected, Named, Recorded, Refused, Reply
+from raftd.scheduler.state.tables import as_task
 from raftd.services.forwarding import was_forwarded
 from raftd.services.grpc_status import DEFAULT_DEADLINE_S, Context, Handler, own_call, remaining_s, served
 from raftd.services.proved_caller import proved_caller
@@ -60,6 +62,7 @@ DROP_COPIES = "/raftd.v1.Blobs/DropCopies"
 
 DEFAULT_PAGE = 100
 MAX_PAGE = 1000
+NAMED_TASKS = 10
 
 DOWNLOADS_BYTES = 8 * 1024 * 1024
 """The frames of all downloads grow only up to this total, because ``raftd.services.unread`` limits what waits."""
@@ -322,16 +325,30 @@ class BlobsService(MemberService, BlobsServicer):
         if not re.fullmatch(r"[0-9]{0,9}", request.page_token):
             raise InvalidRequest(f"{request.page_token[:80]!r} is not a page token")
         await self._member.node.read_barrier(timeout=remaining_s(context))
+        state = self._member.state
+        counted = copies.counted_voters(state, self._member.cluster_clock.now_ms())
         page = queries.blob_page(
-            self._member.state,
+            state,
             after=request.page_token,
             limit=min(request.page_size or DEFAULT_PAGE, MAX_PAGE),
             unused=request.unused,
             name_prefix=request.name_prefix,
+            holders=copies.lacking_blobs(state, counted) if request.lacking else None,
         )
-        return pb.ListBlobsResponse(
-            blobs=[self._stat(row) for row in page.blobs], next_page_token=page.next_after
-        )
+        blobs = [self._stat(row) for row in page.blobs]
+        if request.lacking and (lost := [one for one in blobs if one.user_count and not one.holders]):
+            await self._add_tasks(lost)
+        return pb.ListBlobsResponse(blobs=blobs, next_page_token=page.next_after)
+
+    async def _add_tasks(self, blobs: Sequence[pb.StatBlobResponse]) -> None:
+        """Add the tasks that refer to these blobs. No index has them, so this reads all tasks."""
+        named = {blob_key(one.blob.digest): one.task_ids for one in blobs}
+        for tasks in self._member.state.tasks.freeze():
+            for task in map(as_task, tasks.values()):
+                for key in named.keys() & blobs_of(task):
+                    if len(named[key]) < NAMED_TASKS:
+                        named[key].append(task_name(task.id))
+            await asyncio.sleep(0)
 
     # --- names and deletion -------------------------------------------------------------------------------------
 

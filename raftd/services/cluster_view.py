@@ -6,15 +6,19 @@ import os
 from collections.abc import Iterable
 from itertools import islice
 
+from msgspec.structs import replace
+
 from raftd.codec.api import TOKEN, encode_explanation, encode_page, job_name, task_name
 from raftd.node.member_views import MemberView
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.ready import Status
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
+from raftd.scheduler.reads.copies import shortage
 from raftd.scheduler.reads.job_progress import title, unfinished
 from raftd.scheduler.reads.queries import explain
-from raftd.scheduler.state.model import WHOLE_GPU, Task
+from raftd.scheduler.state.attach import STORING, AttemptProgress
+from raftd.scheduler.state.model import WHOLE_GPU, Attempt, Task
 from raftd.scheduler.state.model import Node as Executor
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.room import offered, room_of
@@ -55,6 +59,7 @@ class ClusterView(MemberService):
         counts = queries.counts(state)
         needs = {wanted.needs for wanted in state.indexes.queue}
         needs |= {state.tasks[one].spec.needs for node in state.nodes.values() for one in node.occupants}
+        lacking = shortage(state, self._member.cluster_clock.now_ms())
         return pb.StatusResponse(
             cluster_id=f"{state.cluster_id:016x}",
             leader=self._member.members.name_of(status.leader),
@@ -79,6 +84,8 @@ class ClusterView(MemberService):
             scheduled=len(state.indexes.schedules),
             needs_memory=any(one and one.memory_mib for one in needs),
             needs_gpus=any(one and one.milli_gpus for one in needs),
+            blobs_with_too_few_copies=lacking.too_few_count,
+            lost_blobs=lacking.lost_count,
         )
 
     def _list(self, tasks: Iterable[Task]) -> list[pb.Task]:
@@ -94,7 +101,13 @@ class ClusterView(MemberService):
         attempt = task.current
         left_ms = None if attempt is None else self._member.leadership.leases.attempt_left_ms(attempt)
         found = explain(state, task, self._member.cluster_clock.now_ms(), silent, left_ms, last)
+        if attempt and (progress := self._progress(attempt)) and progress.message == STORING:
+            found = replace(found, summary=f"{found.summary}; it is {STORING}: {progress.fraction:.0%} sent")
         return encode_explanation(found, self.read_info(stale), state.dates)
+
+    def _progress(self, attempt: Attempt) -> AttemptProgress | None:
+        session = self._member.leadership.sessions.session(attempt.node)
+        return None if session is None else session.progress.get(attempt.token)
 
     def _reachable(self, status: Status) -> frozenset[int]:
         """Return the stores that are certainly up. On a leader, these are all that have sent something recently.
@@ -120,8 +133,7 @@ class ClusterView(MemberService):
         rows = []
         for row in sorted(queries.executing(state), key=lambda row: (natural(row.node), row.slot)):
             task, attempt = shown(row.task), row.attempt
-            session = self._member.leadership.sessions.session(attempt.node)
-            progress = None if session is None else session.progress.get(attempt.token)
+            progress = self._progress(attempt)
             rows.append(
                 pb.ExecutingRow(
                     node=attempt.node,

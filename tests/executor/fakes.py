@@ -216,6 +216,9 @@ class FakeStore:
         self.kept[digest] = data
         return digest
 
+    def being_stored(self, task_id: int) -> tuple[int, int]:
+        return 0, 0
+
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         return await self.put(await asyncio.to_thread(path.read_bytes), task_id)
 

@@ -58,6 +58,8 @@ class FileTransfers(BlobStore):
         A program finds copies of the files in its working directory. A file below the current directory keeps its path,
         such as ``data/a.csv``. Any other file only keeps its name: ``/tmp/b.csv`` becomes ``b.csv``.
 
+        The cluster keeps the files at least until this client has submitted a task with them, or is closed.
+
         Args:
             paths: files, directories with all that they contain, and patterns such as ``*.csv``.
             array: the `Submission.array` of the task. ``{}`` in a path then stands for the array index, and each task
@@ -94,7 +96,7 @@ class FileTransfers(BlobStore):
     async def _upload(self, name: str, path: Path) -> BlobRef:
         if not name.endswith("/"):
             _refuse_join_files([path])
-            return await self.blob_put_file(path)
+            return await self._upload_file(path)
         return await self._upload_archive(await asyncio.to_thread(files_below, path))
 
     async def _upload_archive(self, files: Mapping[str, Path]) -> BlobRef:
@@ -102,7 +104,12 @@ class FileTransfers(BlobStore):
         with TemporaryDirectory(prefix="raftctl-") as directory:
             archive = Path(directory, "archive.tar")
             await asyncio.to_thread(pack, files, archive)
-            return await self.blob_put_file(archive)
+            return await self._upload_file(archive)
+
+    async def _upload_file(self, path: Path) -> BlobRef:
+        ref = await self.blob_put_file(path)
+        self._uploads.keep_until_submitted(ref)
+        return ref
 
     async def download_files(
         self,

@@ -11,12 +11,12 @@ from typing import BinaryIO
 
 from raftctl.client import errors
 from raftctl.client.blobs.transfer import Transfers
+from raftctl.client.blobs.uploads import Uploads
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.sender import Sender
 from raftd.base.digests import digest_of, digest_of_file
 from raftd.base.replacing import remove_abandoned, replacing
 from raftd.pb import blobs_pb2 as pb
-from raftd.pb import scheduler_pb2
 from raftd.tasks.files import check_special
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
@@ -30,7 +30,8 @@ class BlobStore:
         on_moved: called for each piece of a blob that is sent or received.
     """
 
-    def __init__(self, sender: Sender, on_moved: Callable[[], None]) -> None:
+    def __init__(self, sender: Sender, on_moved: Callable[[], None], uploads: Uploads) -> None:
+        self._uploads = uploads
         self._router = sender.router
         self._transfers = Transfers(sender.router, on_moved)
         self._timeout_s = sender.timeout_s
@@ -113,17 +114,6 @@ class BlobStore:
             await self.blob_name(digest, name)
         return ref
 
-    async def _keep(self, ref: BlobRef) -> bool:
-        """Restart the time after which the cluster deletes an unused blob. Return False if the blob is not there."""
-        blob = scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
-        try:
-            await self._router.call(
-                lambda s: s.blobs.Record, pb.RecordBlobRequest(blob=blob), self._timeout_s
-            )
-        except errors.BlobNotFound:
-            return False
-        return True
-
     async def blob_stat(self, blob: str) -> BlobStat:
         """Return the size of a blob, its names, and which nodes have it.
 
@@ -139,24 +129,29 @@ class BlobStore:
         return _stat(await self._router.call(lambda s: s.blobs.Stat, request, self._timeout_s))
 
     async def blob_keep(self, digest: str) -> None:
-        """Keep an unused blob for another ``blob_retention_ms`` (see `settings`).
-
-        A blob is unused if no task and no name refers to it.
+        """Keep a blob until this client is closed, even if no task and no name refers to it.
 
         Raises:
-            BlobNotFound: it was deleted already.
+            BlobNotFound: it was deleted already, or is lost.
         """
-        await self._keep((await self.blob_stat(digest)).blob)
+        ref = (await self.blob_stat(digest)).blob
+        await self._uploads.renew(ref)
+        self._uploads.keep_until_closed(ref)
 
-    async def blobs(self, *, unused: bool = False, name_prefix: str = "") -> list[BlobStat]:
+    async def blobs(
+        self, *, unused: bool = False, name_prefix: str = "", lacking: bool = False
+    ) -> list[BlobStat]:
         """Return all blobs.
 
         Args:
             unused: only those that no task and no name refers to.
             name_prefix: only those with a name that begins with this.
+            lacking: only those that are lost, or have too few copies.
         """
         found: list[BlobStat] = []
-        request = pb.ListBlobsRequest(unused=unused, name_prefix=name_prefix)
+        request = pb.ListBlobsRequest(
+            unused=unused, name_prefix=name_prefix, lacking=lacking, page_size=1000 if lacking else 0
+        )
         while True:
             page = await self._router.call(lambda s: s.blobs.List, request, self._timeout_s)
             found += map(_stat, page.blobs)
@@ -231,4 +226,11 @@ class BlobStore:
 
 def _stat(message: pb.StatBlobResponse) -> BlobStat:
     blob = BlobRef(message.blob.digest, message.blob.size_bytes)
-    return BlobStat(blob, tuple(message.holders), message.local, tuple(message.names), message.user_count)
+    return BlobStat(
+        blob,
+        tuple(message.holders),
+        message.local,
+        tuple(message.names),
+        message.user_count,
+        tuple(message.task_ids),
+    )

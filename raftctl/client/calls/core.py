@@ -150,6 +150,12 @@ class Store(Struct, frozen=True):
     calls: Sequence[Call]
 
 
+class Forget(Struct, frozen=True):
+    """Do not rely on these blobs any more: the cluster lacks one of them."""
+
+    digests: Sequence[str]
+
+
 class Report(Struct, frozen=True):
     """Note that the cluster has a call whose task did not end at once.
 
@@ -193,7 +199,7 @@ class Leave(Struct, frozen=True):
     why: errors.Unavailable
 
 
-Action: TypeAlias = Send | Store | Report | End | Answer | CancelTask | Wake | Leave
+Action: TypeAlias = Send | Store | Forget | Report | End | Answer | CancelTask | Wake | Leave
 
 
 class CallCore:
@@ -479,9 +485,12 @@ class CallCore:
         elif error.retryable:
             return call
         elif isinstance(error, errors.BlobNotFound) and not call.has_missed_blob:
-            # If this process was paused just before it sent the call, the cluster has deleted its unused blobs.
+            # A blob is lost, or the cluster has deleted it while this process was paused.
             call.has_missed_blob = True
-            return call
+            self._do(Forget(tuple(call.digests())))
+            # The queue is not full, so the call need not wait until another one ends.
+            self._move(call, Stage.QUEUED)
+            self._stored.append(call)
         else:
             self._fail(call, error)
         return None

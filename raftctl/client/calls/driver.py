@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 from raftctl.base.text import count_of
 from raftctl.client import errors, pickling
+from raftctl.client.blobs.uploads import Uploads
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.connection import Runs
@@ -59,8 +60,11 @@ class Calls:
         self.home = HomeProcess()
         self._sender = sender
         self._title = title
-        self._store = CallStore(sender, self.heard)
-        self.shared_blobs = SharedBlobs(lambda *blob: self._in_turn(partial(self._store.put_hashed, *blob)))
+        self.uploads = Uploads(sender)
+        self._store = CallStore(sender, self.heard, self.uploads)
+        self.shared_blobs = SharedBlobs(
+            self.uploads, lambda *blob: self._in_turn(partial(self._store.put_hashed, *blob))
+        )
         self._core = CallCore(max_in_flight, self.shared_blobs.are_stored, lambda: random.uniform(0.5, 1.5))
         self._runs = Runs(sender.router, self)
         self.notice = WaitingNotice(sender.router, self.failed)
@@ -84,6 +88,7 @@ class Calls:
         self._handlers: dict[type[Action], Callable[[Any], object]] = {
             call_core.Send: lambda action: self._runs.write(action.message),
             call_core.Store: lambda action: self._start_transfer(self._upload(action.calls)),
+            call_core.Forget: lambda action: self.shared_blobs.forget(action.digests),
             call_core.Report: self._report,
             call_core.End: self._end_call,
             call_core.Answer: lambda action: self._answer(action.submitted, action.answer),
@@ -217,6 +222,7 @@ class Calls:
             stopped = self._stop()
             self.notice.close()
             self._completer.close()
+            await self.uploads.close()
         for task in stopped:
             with contextlib.suppress(asyncio.CancelledError, errors.RaftdError):
                 await task
@@ -417,6 +423,8 @@ class Calls:
     def _end_call(self, action: call_core.End) -> None:
         """Set the result of a call. If the result was stored as a blob, fetch the blob first."""
         self.latest = action.end.task_id, action.end.request_id
+        if self.uploads.unsubmitted:
+            self.uploads.submitted(action.call.template.files.values())
         if action.call.stage is Stage.FETCHING:
             self._start_transfer(self._fetch(action.call, action.end))
         else:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from raftctl.client.blobs.store import BlobStore
+from raftctl.client.blobs.uploads import Uploads
 from raftctl.client.models import BlobRef
 
 CONFIRM_S = 30.0
@@ -32,7 +33,8 @@ class SharedBlobs:
         put: stores bytes as the blob with a digest. This is quick if the cluster has them already.
     """
 
-    def __init__(self, put: Callable[[str, bytes], Awaitable[object]]) -> None:
+    def __init__(self, uploads: Uploads, put: Callable[[str, bytes], Awaitable[object]]) -> None:
+        self._uploads = uploads
         self._put = put
         self._stored_at_s: dict[str, float] = {}
         self._storing: dict[str, asyncio.Event] = {}
@@ -42,8 +44,19 @@ class SharedBlobs:
         oldest_s = time.monotonic() - CONFIRM_S
         return all(self._stored_at_s.get(digest, oldest_s) > oldest_s for digest in digests)
 
+    def forget(self, digests: Iterable[str]) -> None:
+        """Let the next `store` send these blobs again."""
+        for digest in digests:
+            self._stored_at_s.pop(digest, None)
+
     async def store(self, blobs: Mapping[str, bytes]) -> None:
         """Store these blobs, given by digest, unless the cluster certainly has them. Raises like `Client.blob_put`."""
+        if not self.are_stored(blobs):
+            with self._uploads.keeping([BlobRef(digest, len(data)) for digest, data in blobs.items()]):
+                await self._store_each(blobs)
+
+    async def _store_each(self, blobs: Mapping[str, bytes]) -> None:
+        sent = []
         for digest, data in blobs.items():
             while not self.are_stored([digest]):
                 if digest in self._storing:
@@ -55,9 +68,13 @@ class SharedBlobs:
                 try:
                     await self._put(digest, data)
                     self._note(digest)
+                    sent.append(digest)
                 finally:
                     del self._storing[digest]
                     stored.set()
+        # They were renewed meanwhile. Without this, two slow blobs would be confirmed in turn for ever.
+        for digest in sent:
+            self._note(digest)
 
     def _note(self, digest: str) -> None:
         """Record that a blob was stored now."""

@@ -16,6 +16,7 @@ from msgspec import field
 from msgspec.structs import replace
 
 from raftctl.base.record import Record
+from raftctl.base.text import count_of
 from raftctl.client import errors
 from raftctl.client.models import NodeRow, Quorum, Status
 from raftctl.client.nodes import NodeInfo
@@ -57,7 +58,7 @@ class ClusterView(Record):
 
     @property
     def degraded(self) -> bool:
-        """Whether there is a problem: no leader, a node that is down, a full disk, a wrong log or different states."""
+        """Whether there is a problem with the leader, a node, a disk, a log, a state, or the copies of blobs."""
         return (
             self.stale
             or self.status.leader is None
@@ -68,7 +69,17 @@ class ClusterView(Record):
             or bool(self.silent)
             or bool(with_lost_entries(self.infos.values()))
             or bool(self.different_states)
+            or bool(self.lacking_blobs)
         )
+
+    @property
+    def lacking_blobs(self) -> str:
+        """A text such as ``1 blob lost, 3 blobs with too few copies``; empty if all blobs have enough copies."""
+        counts = {
+            "lost": self.status.lost_blobs,
+            "with too few copies": self.status.blobs_with_too_few_copies,
+        }
+        return ", ".join(f"{count_of(count, 'blob')} {what}" for what, count in counts.items() if count)
 
     @property
     def different_states(self) -> dict[str, errors.RaftdError]:

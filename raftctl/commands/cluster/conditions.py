@@ -71,6 +71,8 @@ def _lacks_health(view: ClusterView) -> str:
         return lack
     if view.silent:
         return f"{', '.join(sorted(view.silent))} not answering"
+    if view.lacking_blobs:
+        return view.lacking_blobs
     if view.degraded:
         lost = [node.name for node in view.status.nodes if node.is_missing]
         return f"{', '.join(lost) or 'a voter'} not up"

@@ -120,7 +120,9 @@ async def render(
         output.emit(asked, {"output": str(file)}, [str(file)], lambda: str(file))
         return
     if bundle is not None:
-        frame = replace(frame, scene=f"blob:{(await client.blob_put(bundle)).digest}")
+        digest = (await client.blob_put(bundle)).digest
+        await client.blob_keep(digest)
+        frame = replace(frame, scene=f"blob:{digest}")
     try:
         job = await _submit(asked, client, frame, priority, request_id or new_request_id())
         summary = await _finish(asked, client, job, file, began_s)

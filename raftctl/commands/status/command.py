@@ -1,5 +1,6 @@
 """``raftctl status``: show the leader, the running tasks, the free nodes and the latest results."""
 
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -11,6 +12,7 @@ from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.client.reads.cluster_view import LEADER_S
+from raftctl.cluster.readiness import after_repairs
 from raftctl.commands.status.live import watch_status
 from raftd.errors import ExitCode
 
@@ -44,7 +46,8 @@ async def status(
         await watch_status(asked, client, stale=stale)
         return
     # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
-    view = await client.cluster_view(stale=stale, leader_timeout_s=asked.timeout_s(LEADER_S))
+    look = partial(client.cluster_view, stale=stale, leader_timeout_s=asked.timeout_s(LEADER_S))
+    view = await (after_repairs(look) if check else look())
     name = client.heading
     output.emit(
         asked,

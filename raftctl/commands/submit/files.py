@@ -67,6 +67,7 @@ async def with_files(
         with _standard_input(asked, options.stdin) as stdin:
             if isinstance(stdin, Path):
                 files[STDIN] = (await client.blob_put_file(stdin)).digest
+                await client.blob_keep(files[STDIN])
             else:
                 submission = replace(submission, payload=stdin)
     if options.project is not None:

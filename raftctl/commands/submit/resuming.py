@@ -7,7 +7,8 @@ accepts only one. The other one gets the same answer if it has asked for the sam
 import asyncio
 import shlex
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from hashlib import sha256
 
 from msgspec.structs import replace
@@ -39,7 +40,7 @@ from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplet
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.discovery import last
 from raftctl.errors import CliError
-from raftd.errors import RequestIdConflict
+from raftd.errors import BlobNotFound, RequestIdConflict
 
 _USABLE = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
 """The states of tasks that need not be submitted again, the best first."""
@@ -56,6 +57,7 @@ class Comparison:
         line: the command line in quotes that the user gave; empty if there is none.
         earlier: the tasks with the name and the owner of the submission, oldest first.
         partners: for each job of ``--after-each``, the ids of its tasks by index.
+        lost: the ids of the earlier tasks that have a lost result or output file.
 
     Attributes:
         done, awaited: the earlier tasks that have succeeded, and those that are on their way.
@@ -65,9 +67,15 @@ class Comparison:
     """
 
     def __init__(
-        self, submission: Submission, line: str, earlier: Sequence[Task], partners: Mapping[str, Partners]
+        self,
+        submission: Submission,
+        line: str,
+        earlier: Sequence[Task],
+        partners: Mapping[str, Partners],
+        lost: Collection[str] = (),
     ) -> None:
         self._submission, self._line, self.earlier, self._partners = submission, line, earlier, partners
+        self._lost = lost
         array = submission.array
         texts = (
             *submission.args,
@@ -135,7 +143,7 @@ class Comparison:
             fill(one, task.array_index, task.values) for one in task.outputs
         }:
             return f"does not keep --out {min(lacking)}"
-        return ""
+        return "has a lost result or file" if task.task_id in self._lost else ""
 
     def summary(self) -> str:
         """Return ``99 done, 21 to run``, and why nothing matches."""
@@ -168,7 +176,24 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
             )
     jobs = [one.id for one in submission.after if one.condition is Condition.EACH and submission.inputs]
     partners = {job_id: await _partners(client, job_id) for job_id in jobs if is_job(job_id)}
-    return Comparison(submission, line, earlier, partners)
+    return Comparison(submission, line, earlier, partners, await _with_lost_results(client, earlier))
+
+
+async def _with_lost_results(client: AsyncClient, tasks: Sequence[Task]) -> set[str]:
+    """Return the ids of the tasks that have a lost result or output file."""
+    returned = [
+        (task.task_id, blob.digest)
+        for task in tasks
+        for blob in (*task.output_files.values(), task.result.blob if task.result else None)
+        if blob is not None
+    ]
+    lost = set()
+    if returned and (await client.status(recent_count=0)).lost_blobs:
+        for task_id, digest in returned:  # only operators may list the lost blobs
+            with suppress(BlobNotFound):  # a backup has left it out on purpose
+                if not (await client.blob_stat(digest)).holders:
+                    lost.add(task_id)
+    return lost
 
 
 async def _partners(client: AsyncClient, job_id: str) -> Partners:

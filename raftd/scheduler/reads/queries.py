@@ -149,7 +149,13 @@ def blob_row(state: State, record: BlobRecord) -> BlobRow:
 
 
 def blob_page(
-    state: State, *, after: str, limit: int, unused: bool = False, name_prefix: str = ""
+    state: State,
+    *,
+    after: str,
+    limit: int,
+    unused: bool = False,
+    name_prefix: str = "",
+    holders: Collection[tuple[str, ...]] | None = None,
 ) -> BlobPage:
     """Return blobs in a fixed order.
 
@@ -158,6 +164,7 @@ def blob_page(
         limit: a page ends when it has at least this many blobs.
         unused: only blobs that no task and no name refers to.
         name_prefix: only blobs with a name that begins with this.
+        holders: only blobs that have one of these lists of holders.
     """
     wanted = None
     if name_prefix:
@@ -168,6 +175,8 @@ def blob_page(
         if len(found) >= limit:
             return BlobPage(tuple(blob_row(state, record) for record in found), str(number))
         for key, record in sorted(state.blobs.chunk(number).items()):
+            if holders is not None and record.holders not in holders:
+                continue
             if (wanted is None or record.ref.digest in wanted) and not (
                 unused and key in state.indexes.blob_users
             ):

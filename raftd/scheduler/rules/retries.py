@@ -29,7 +29,7 @@ from heapq import heappop, heappush
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.blob_records import refuse_files
+from raftd.scheduler.rules.blob_records import is_lost, refuse_files
 from raftd.scheduler.rules.creation import ResolvedTask, add_array, add_job, add_resolved
 from raftd.scheduler.rules.dependencies import (
     MAX_EDGES,
@@ -335,9 +335,15 @@ def _refuse_old_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int 
             f"{INLINE_PAYLOAD_BYTES} bytes",
             "submit the task again",
         )
+    if any(spec.payload_ref is not None and is_lost(state, spec.payload_ref.digest) for spec in specs):
+        return Refused(
+            "blob_not_found", "the input of the task is lost: no member has a copy", "submit the task again"
+        )
     for files in dict.fromkeys([spec.files for spec in specs]):
         if (gone := refuse_files(state, files)) is not None:
-            return replace(gone, try_="submit the task again")
+            has_lost = any(is_lost(state, digest) for _, digest in files)
+            other_way = ", or store the same file with raftctl blob put FILE" if has_lost else ""
+            return replace(gone, try_=f"submit the task again{other_way}")
     return refuse_inputs(state, specs, more_bytes) or refuse_named_limits(state, specs)
 
 

@@ -24,7 +24,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.blob_records import is_not_in_backup
+from raftd.scheduler.rules.blob_records import is_lost, is_not_in_backup
 from raftd.scheduler.state.commands import GraphEdge, GraphTask
 from raftd.scheduler.state.file_names import files_for
 from raftd.scheduler.state.model import (
@@ -291,6 +291,11 @@ class ReturnedFiles:
                 f"the names of its {len(received)} inputs are too long: return directories instead"
             )
         for one in received.values():
+            if is_lost(self._state, one.digest):
+                raise _Unusable(
+                    f"the file {one.name!r} of t{one.task_id} is lost: store the same file with raftctl blob put FILE, "
+                    f"or type raftctl task retry t{one.task_id}, and use the new id"
+                )
             if is_not_in_backup(self._state, one.digest):
                 raise _Unusable(
                     f"the file {one.name!r} of t{one.task_id} is not in the backup from which the cluster was made: "

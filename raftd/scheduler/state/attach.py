@@ -79,6 +79,10 @@ class Hello(Message):
     left_ms: int = 0
 
 
+STORING = "storing a result"
+"""The progress message while a node stores a blob of an attempt. The fraction is then the part that was sent."""
+
+
 class AttemptProgress(Message):
     """The progress of an attempt: ``fraction`` from 0 to 1, or negative if unknown."""
 

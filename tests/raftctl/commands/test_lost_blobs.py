@@ -1,0 +1,188 @@
+"""Blobs that are lost, lack copies or travel slowly: what commands and the SDK say and do."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from pathlib import Path
+
+import pytest
+
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Submission
+from raftctl.cluster.readiness import after_repairs
+from raftctl.commands import doctor
+from raftd.base.digests import digest_of
+from raftd.base.pace import MIN_FRAME_BYTES
+from raftd.errors import ExitCode
+from raftd.pb import admin_pb2
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.commands import DropCopies
+from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support import eventually, wait_until
+
+DATA = bytes(300_000)
+DIGEST = digest_of(DATA)
+DEADLINE_S = 30.0
+
+
+@pytest.fixture(autouse=True)
+def _with_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+    Path("data.bin").write_bytes(DATA)
+
+
+@pytest.fixture
+def _no_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.leader.blob_upkeep.Repair.run", lambda *_: asyncio.sleep(0))
+
+
+def lose(cluster: ThreadedCluster) -> None:
+    """Damage the only copy of `DATA`, and let its node notice that."""
+    path, blobs = cluster.blob_path(DIGEST), cluster.nodes["n1"].member.blobs
+    path.chmod(0o600)
+    path.write_bytes(b"x" + DATA[1:])
+    record = blobs.directory.record(DIGEST)
+    assert record is not None
+    assert cluster.run(blobs.hold([record]))
+
+
+def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("blob", "put", "data.bin", "--name", "data")
+    shell("run", "-d", "--in", "data.bin", "false")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    lose(cluster)
+    status, found = shell("status", "--check"), shell("doctor")
+    assert (status.code, found.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
+    assert "1 blob lost; try: raftctl doctor" in status.out
+    assert f"blob {DIGEST[:12]} (293 KiB) is lost; used by 'data', t1" in found.out
+    assert shell("status", "-o", "json").value["lost_blobs"] == 1
+    assert "lost" in shell("blob", "stat", "data").out
+    assert "raftctl blob put" in shell("retry", "t1").err
+    assert "(1 lost)\ntry: add --allow-missing" in shell("backup", "a.backup").err
+    assert shell("backup", "a.backup", "--allow-missing").code == 0
+    shell("blob", "put", "data.bin")
+    assert (shell("doctor").code, shell("retry", "t1").code) == (0, 0)
+
+
+async def test_only_operators_learn_which_blobs_are_lost(cluster: ThreadedCluster) -> None:
+    cluster.put_blob(DATA)
+    lose(cluster)
+    async with AsyncClient(cluster.invite("ann", "submitter")) as client:
+        found = await doctor._check_blobs(client, await client.cluster_view())
+    assert found[0].message == "1 blob lost"
+    assert DIGEST[:12] not in repr(found)
+
+
+@pytest.mark.usefixtures("_no_repairs")
+@pytest.mark.cluster(3)
+def test_too_few_copies_are_an_error(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_S", 0.0)
+    cluster.put_blob(b"enough copies")
+    cluster.propose(DropCopies("n1", (cluster.put_blob(DATA),)))
+    assert "error    1 blob with too few copies" in shell("doctor").out
+    assert shell("blob", "list", "--lacking", "-q").out.split() == [DIGEST]
+
+
+@pytest.mark.cluster(3)
+async def test_a_check_waits_for_a_short_repair(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_S", DEADLINE_S)
+    cluster.propose(DropCopies("n1", (cluster.put_blob(DATA),)))
+    async with AsyncClient(cluster.endpoints) as client:
+        assert not (await after_repairs(client.cluster_view)).lacking_blobs
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+def test_a_task_with_a_lost_result_runs_again(shell: Shell, cluster: ThreadedCluster, is_file: bool) -> None:
+    words = ("run", "-d", "--resume", "--name", "work", "--out", "out", "true")
+    shell(*words)
+    cluster.end("t1", blob=None if is_file else DATA, files={"out": DATA if is_file else b"intact"})
+    assert "1 done" in shell(*words).err
+    lose(cluster)
+    refused = shell("run", "-d", "--in", "t1:out", "true") if is_file else shell("result", "t1")
+    assert "is lost" in refused.err
+    assert "raftctl blob put" in refused.err
+    assert "0 done, 1 to run" in shell(*words).err
+    shell("task", "purge", "t1")
+    shell("blob", "remove", DIGEST)
+    assert shell("doctor").code == 0
+
+
+@pytest.mark.usefixtures("_no_repairs")
+def test_a_task_with_a_lost_payload_is_not_retried(shell: Shell, cluster: ThreadedCluster) -> None:
+    Path("input").write_bytes(DATA[:20_000])
+    shell("run", "-d", "--stdin", "input", "false")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cluster.propose(DropCopies("n1", (digest_of(DATA[:20_000]),)))
+    assert "the input of the task is lost" in shell("retry", "t1").err
+
+
+@pytest.mark.usefixtures("_no_repairs")
+async def test_a_lost_environment_is_sent_again(cluster: ThreadedCluster) -> None:
+    cluster.register("farm")
+    async with AsyncClient("farm") as client:
+        for _ in range(2):
+            await client.submit(Submission("shell", ("true",)))
+            client.call(len, DATA)
+            await eventually(lambda: len(cluster.tasks) in (2, 4), DEADLINE_S, "the call is accepted")
+            assert cluster.spec("t1").files
+            cluster.propose(DropCopies("n1", tuple(cluster.blobs)))
+
+
+async def test_uploads_are_renewed_until_they_are_submitted(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.client.blobs.uploads.RENEW_S", 0.01)
+    async with AsyncClient(cluster.endpoints) as client:
+        files = await client.upload_files("data.bin")
+        await eventually(lambda: cluster.asked("BlobRecord") >= 3, DEADLINE_S, "renewals")
+        await client.submit(Submission("noop", files=files))
+        assert client.calls.uploads._renewing is not None
+        await eventually(client.calls.uploads._renewing.done, DEADLINE_S, "the renewals end")
+
+
+async def test_a_part_of_a_call_is_renewed_while_the_next_is_sent(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.client.blobs.uploads.RENEW_S", 0.01)
+
+    def is_renewed() -> bool:
+        return any(one.blob.digest == DIGEST for one in cluster.requests("BlobRecord"))
+
+    async with AsyncClient(cluster.endpoints) as client:
+        shared = client.calls.shared_blobs
+        await shared.store({DIGEST: DATA})
+        cluster.nodes["n1"].requests["BlobRecord"].clear()
+        monkeypatch.setattr(shared, "_put", lambda *_: eventually(is_renewed, DEADLINE_S, "a renewal"))
+        await shared.store({DIGEST: DATA, digest_of(b"slow"): b"slow"})
+
+
+def test_explain_says_how_much_of_a_result_was_sent(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.blobs.cluster.Blobs.being_stored", lambda *_: (50, 200))
+    cluster.start_worker("w1")
+    cluster.submit()
+    cluster.start("t1", on="w1")
+    cluster.call(
+        cluster.nodes["w1"].serving.executor.attach.on_progress
+    )  # these nodes rarely send heartbeats
+    wait_until(
+        lambda: "storing a result: 25% sent" in shell("task", "explain", "t1").out, DEADLINE_S, "a heartbeat"
+    )
+
+
+async def test_a_backup_begins_with_small_messages(cluster: ThreadedCluster) -> None:
+    cluster.put_blob(DATA)
+    async with AsyncClient(cluster.endpoints) as client:
+        pieces = client._router.download(
+            cluster.nodes["n1"].address, lambda s: s.backups.Backup, admin_pb2.BackupRequest(), DEADLINE_S
+        )
+        sizes = [len(piece.data) async for piece in pieces if piece.data]
+    assert sizes[0] == MIN_FRAME_BYTES
