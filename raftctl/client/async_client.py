@@ -20,6 +20,7 @@ from raftctl.client import models as m
 from raftctl.client.administration import Administration
 from raftctl.client.blobs.files import FileTransfers, naming_task
 from raftctl.client.calls import requests
+from raftctl.client.calls.arrays import NamedMaps
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S, Calls
 from raftctl.client.calls.futures import Future, completed, outcomes, settled
@@ -72,7 +73,8 @@ class AsyncClient(Caller, FileTransfers):
         self._router = Router(endpoints)
         self._sender = Sender(self._router, endpoints.timeout_s(timeout_s))
         calls = Calls(self._sender, endpoints.title, max_in_flight, unreachable_timeout_s)
-        Caller.__init__(self, calls, ProgramSurroundings(endpoints.state, endpoints.cluster))
+        maps = NamedMaps(calls, self._sender, self.tasks, self._note, max_in_flight)
+        Caller.__init__(self, maps, ProgramSurroundings(endpoints.state, endpoints.cluster))
         FileTransfers.__init__(self, self._sender, calls.heard, calls.uploads)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
@@ -91,6 +93,7 @@ class AsyncClient(Caller, FileTransfers):
     async def close(self) -> None:
         """Close the connections. Futures that have not ended fail with `ClientClosed`; their tasks continue."""
         self._save_last()
+        await self._maps.close()
         await self._calls.close()
         await self._router.close()
 
@@ -757,6 +760,17 @@ class AsyncClient(Caller, FileTransfers):
         await self._sender.call(lambda s: s.scheduler.ConfirmOutput, request)
 
     # --- calls of functions -------------------------------------------------------------------------------------------
+
+    async def futures(self, name: str) -> list[Future[Any]]:
+        """Return the futures of your newest `map` with this name, in order. Any program may have started it.
+
+        If a call was retried, its newest retry counts. If its record was deleted, its future raises `TaskNotFound`.
+        With ``chunksize``, each future has the list of the results of one chunk.
+
+        Raises:
+            JobNotFound: you have no such map, or the cluster has forgotten it.
+        """
+        return await self._maps.find(name, (await self.whoami()).owner)
 
     async def gather(
         self,

@@ -11,11 +11,13 @@ import logging
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 
+from raftctl.client.calls.arrays import NamedMap
 from raftctl.client.calls.chunks import Chunks
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future
@@ -173,7 +175,8 @@ class RaftExecutor(concurrent.futures.Executor):
     ) -> Iterator[T]:
         """Yield ``fn(*arguments)`` for each tuple of ``zip(*iterables)``, in that order.
 
-        All calls get the environment and the directory that this program has now.
+        All calls get the environment and the directory that this program has now. With the option ``name``, they are
+        one job, as in `Client.map`. If the iteration ends early, this job is cancelled, also its running calls.
 
         Args:
             fn: the function.
@@ -210,6 +213,14 @@ class RaftExecutor(concurrent.futures.Executor):
     ) -> Generator[T]:
         # A subclass with its own `submit` must see each call, as in other executors.
         is_plain = type(self).submit is RaftExecutor.submit
+        if is_plain and self._pool.is_named and all(value is None for value in further.values()):
+            until_s = None if timeout is None else time.monotonic() + timeout
+            rows = self._pool.caller._as_job(fn, zip(*iterables, strict=False))
+            if isinstance(rows, NamedMap):
+                futures = self._pool.submit_job(rows, timeout)
+                results = _results_of(rows, futures[::-1], until_s)
+                return shown(results, CallProgress(futures)) if progress else results
+            iterables = list(zip(*rows, strict=True))
         with self._pool.caller._batch():
             chunks = self._pool.chunks(fn) if may_share and is_plain else None
             mapping = _Mapping(self, chunks, progress)
@@ -226,7 +237,7 @@ class RaftExecutor(concurrent.futures.Executor):
         Args:
             wait: return when all calls have ended. Otherwise they continue, and the interpreter waits for them at
                 exit.
-            cancel_futures: cancel calls that have not started.
+            cancel_futures: cancel calls that have not started, and all calls of named maps.
         """
         self._pool.shut_down(cancel_futures=cancel_futures)
         if wait:
@@ -279,6 +290,15 @@ class _Mapping(concurrent.futures.Executor):
         yield from results
 
 
+def _results_of(job: NamedMap, last_first: list[Future[Any]], until_s: float | None) -> Generator[Any]:
+    """Yield the results of a named map. Like ``Executor.map``, cancel the rest if the iteration ends early."""
+    try:
+        while last_first:
+            yield last_first.pop().result(None if until_s is None else until_s - time.monotonic())
+    finally:
+        job.cancel()
+
+
 def _flattened(chunks: Generator[list[T]]) -> Iterator[T]:
     with contextlib.closing(chunks):  # this cancels the chunks whose results will not be read
         for chunk in chunks:
@@ -311,6 +331,8 @@ class _Pool:
         self._client._calls.on_lost = self._break
         self._changed = threading.Condition()
         self._under_way: set[Future[Any]] = set()
+        self._jobs: weakref.WeakSet[NamedMap] = weakref.WeakSet()
+        self.is_named = bool(options.get("name"))
         self._shut = False
         self._broken: BaseException | None = None
         self._closing: threading.Thread | None = None
@@ -333,6 +355,19 @@ class _Pool:
         future: Future[T] = self.admit(call.future)
         self.caller._send(call)
         return future
+
+    def submit_job(self, job: NamedMap, timeout_s: float | None) -> list[Future[Any]]:
+        """Submit a named map, and return its futures. Raises like `RaftExecutor.submit`, or the cluster's refusal."""
+        self._client._calls.home.check()
+        try:
+            with self._changed:
+                futures = [self.admit(future) for future in job.futures]
+                self._jobs.add(job)
+        except BaseException:  # also Ctrl-C: `wait` must not wait for calls that are never sent
+            job.cancel()
+            raise
+        job.submit(timeout_s)
+        return futures
 
     def chunks(self, fn: Callable[..., Any]) -> Chunks | None:
         """Return what sends the calls of a ``map`` in chunks; None if they must be ordinary calls."""
@@ -377,9 +412,9 @@ class _Pool:
             return  # this process is a fork, and the calls belong to the parent process
         with self._changed:
             self._shut = True
-            waiting = list(self._under_way) if cancel_futures else []
-        for future in waiting:
-            future.cancel()
+            waiting: list[NamedMap | Future[Any]] = [*self._jobs, *self._under_way] if cancel_futures else []
+        for one in waiting:
+            one.cancel()
         self._close_if_done()
 
     def wait(self) -> None:

@@ -217,17 +217,18 @@ def dump_pieces(
         else:
             if len(function.data) + buffer.tell() <= INLINE_BYTES:
                 return [function.data + _body(buffer.getvalue())[: -len(_PAIR)] + _TRIPLE]
-    return _dump((fn, args, kwargs), by_name)
+    return dump_value((fn, args, kwargs), by_name)
 
 
 def dump_arguments(args: tuple[Any, ...], *, by_name: bool) -> list[bytes]:
     """Return only the pickled arguments of a call, in pieces. See `dump_pieces` for `by_name`."""
     if _ATOMS.issuperset(map(type, args)):
         return [pickle.dumps(args, _PROTOCOL)]  # creating a pickler takes ten times as long
-    return _dump(args, by_name)
+    return dump_value(args, by_name)
 
 
-def _dump(value: object, by_name: bool) -> list[bytes]:
+def dump_value(value: object, by_name: bool) -> list[bytes]:
+    """Return a pickled value. Large texts and arrays in it are pieces of their own."""
     from raftd.tasks.pickles import CallPickler, NamePickler  # not at the top, because it loads cloudpickle
 
     pieces = _Pieces()

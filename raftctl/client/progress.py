@@ -25,6 +25,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftctl.base.text import count_of
 from raftctl.client.calls.futures import Future
+from raftctl.client.errors import ClusterLost
+from raftctl.client.pickling import RemoteTraceback
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -59,6 +61,7 @@ class TaskProgress:
     """
 
     def __init__(self, name: str, total: int, now_s: Callable[[], float] = time.monotonic) -> None:
+        self.is_cut_off = False  # whether this program no longer learns how the other tasks end
         self._name = name
         self._total = total
         self._now_s = now_s
@@ -91,8 +94,11 @@ class TaskProgress:
 
         line = Text(f"{self._name} ", no_wrap=True, overflow="ellipsis")
         line.append_text(bar(self._ended / self._total if self._total else 1.0, WIDTH))
-        line.append(f" {self._ended}/{self._total}, {self._running} running, ")
+        line.append(f" {self._ended}/{self._total}, ")
+        line.append("" if self.is_cut_off else f"{self._running} running, ")
         line.append(f"{self._failed} failed", style="red" if self._failed else "")
+        if self.is_cut_off:
+            return line.append("; no connection, but accepted calls go on")
         left_s = self._left_s()
         if self._paused:
             line.append(", paused", style="yellow")
@@ -113,19 +119,26 @@ class CallProgress:
         self._total = len(futures)
         self._alive = weakref.WeakSet(futures)
         self._failed: list[None] = []  # one None for each failed call: unlike +=, append is thread-safe
+        self._lost: list[None] = []  # the same for calls whose end is unknown
         self._line = TaskProgress(count_of(self._total, "call"), self._total)
         for future in futures:
             future._on_end(self._note_end)
 
     def _note_end(self, future: concurrent.futures.Future[Any]) -> None:
-        if not future.cancelled() and future.exception() is not None:
+        error = None if future.cancelled() else future.exception()
+        if isinstance(error, ClusterLost) and not isinstance(error.__cause__, RemoteTraceback):
+            self._lost.append(None)
+            self._line.is_cut_off = True
+        elif error is not None:
             self._failed.append(None)
 
     def look(self) -> TaskProgress:
         """Return the line with the present counts."""
         unended = [future for future in self._alive if not future.done()]
         running = sum(future.running() for future in unended)
-        self._line.update(ended=self._total - len(unended), running=running, failed=len(self._failed))
+        self._line.update(
+            ended=self._total - len(unended) - len(self._lost), running=running, failed=len(self._failed)
+        )
         return self._line
 
 

@@ -157,7 +157,7 @@ class Client(Caller, _Blocking[AsyncClient]):
 
         self._thread = LoopThread()
         self._async = self._thread.run(connect())
-        super().__init__(self._async._calls, self._async._surroundings)
+        super().__init__(self._async._maps, self._async._surroundings)
         self._calls.attach(self._thread.loop)
         self.admin = BlockingAdministration(self._async.admin, self._thread)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
@@ -206,6 +206,7 @@ class Client(Caller, _Blocking[AsyncClient]):
     result = _waiting(AsyncClient.result)
     logs = _iterating(AsyncClient.logs)
     release_output = _waiting(AsyncClient.release_output)
+    futures = _waiting(AsyncClient.futures)
     as_completed = _iterating(AsyncClient.as_completed)
 
     blob_put = _waiting(AsyncClient.blob_put)

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl.client.calls.futures import Future
+from raftctl.client.errors import ClusterLost
 from raftctl.client.progress import CallProgress, TaskProgress, bar, rough_time, showing
 from tests.support import wait_until
 
@@ -83,3 +84,11 @@ def test_a_notebook_shows_one_line_that_is_updated(monkeypatch: pytest.MonkeyPat
         wait_until(lambda: " 1/2, " in lines[-1], 20, "the line to change while the calls run")
         futures[1].set_exception(ValueError())
     assert lines[-1].endswith("2/2, 0 running, 1 failed")
+
+
+def test_calls_do_not_count_as_failed_when_the_client_gives_up() -> None:
+    futures: list[Future[int]] = [Future(), Future()]
+    progress = CallProgress(futures)
+    futures[0].set_result(1)
+    futures[1].set_exception(ClusterLost("no node has answered"))
+    assert progress.look().__rich__().plain.endswith("1/2, 0 failed; no connection, but accepted calls go on")

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import logging
 import reprlib
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import chain
 from typing import Any, ParamSpec, TypeVar
 
 from msgspec.structs import fields, replace
 
 from raftctl.client import pickling, wire
 from raftctl.client.calls import futures
+from raftctl.client.calls.arrays import NamedMap, NamedMaps
 from raftctl.client.calls.core import Call
-from raftctl.client.calls.driver import Calls
 from raftctl.client.calls.futures import Future
+from raftctl.client.map_input import MapInput
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
 from raftctl.client.program.surroundings import ProgramSurroundings, SentSurroundings
@@ -50,8 +53,11 @@ PLAIN = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.
 class Caller:
     """Calls functions on the cluster, on nodes that allow tasks of the kind ``python``."""
 
-    def __init__(self, calls: Calls, surroundings: ProgramSurroundings, template: Submission = PLAIN) -> None:
-        self._calls = calls  # sends the calls of the client, and completes their futures
+    def __init__(
+        self, maps: NamedMaps, surroundings: ProgramSurroundings, template: Submission = PLAIN
+    ) -> None:
+        self._maps = maps
+        self._calls = maps.calls  # sends the calls of the client, and completes their futures
         self._surroundings = surroundings
         self._template = template
         # Functions are usually called many times. So store the message for each function name, without the arguments.
@@ -87,9 +93,39 @@ class Caller:
         """Run `fn` once for each tuple of ``zip(*iterables)``; return the futures in that order.
 
         All calls get the environment and the directory that this program has now.
+
+        With the option ``name``, the calls are one job, which `futures` finds again in any program. Errors of pickling
+        are then raised at once. A `Client` returns when the cluster has accepted the job, and raises a refusal.
         """
+        rows = self._as_job(fn, zip(*iterables, strict=False))
+        if isinstance(rows, NamedMap):
+            found = rows.futures
+            rows.submit()
+            return found
         with self._batch():
-            return [self.call(fn, *row) for row in zip(*iterables, strict=False)]
+            return [self.call(fn, *row) for row in rows]
+
+    def _as_job(
+        self, fn: Callable[..., Any], rows: Iterator[tuple[Any, ...]]
+    ) -> NamedMap | Iterable[tuple[Any, ...]]:
+        """Return the job of a named map, without submitting it. Return the rows if they must be single calls."""
+        name = self._template.name
+        if not name or not callable(fn):
+            return rows
+        sent, pickled = self._surroundings.sent(), MapInput()
+        pickled.add(pickling.dump_value(fn, sent.by_name))
+        read = []
+        for row in rows:
+            read.append(row)
+            if any(isinstance(one, concurrent.futures.Future) for one in row):
+                return chain(read, rows)
+            pickled.add(pickling.dump_value(row, sent.by_name))
+        if not read:
+            return read
+        named = NamedMap(self._maps, name, len(read))
+        named.prepare(self._message(name, sent), sent, pickled)
+        named.kept = (fn, read) if "multiprocessing.managers" in sys.modules else None
+        return named
 
     @contextmanager
     def _batch(self) -> Iterator[None]:
@@ -132,7 +168,7 @@ class Caller:
         known = {field.name for field in fields(Submission)} - _NO_OPTIONS
         for name in options.keys() - known:
             raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
-        return Caller(self._calls, surroundings, replace(self._template, **options))
+        return Caller(self._maps, surroundings, replace(self._template, **options))
 
     @property
     def _can_share_tasks(self) -> bool:

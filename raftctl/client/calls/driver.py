@@ -42,6 +42,7 @@ UNREACHABLE_TIMEOUT_S = 120.0
 FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 2.0
 BLOBS_AT_ONCE = 8
+CANCELS_AT_ONCE = 10_000  # the most that nodes accept
 EXPIRE_EVERY_S = 0.02  # look for requests whose timeout has passed at most this often
 FLUSH_S = 5.0  # how long `close` waits for the cluster to cancel the last calls
 
@@ -92,7 +93,7 @@ class Calls:
             call_core.Report: self._report,
             call_core.End: self._end_call,
             call_core.Answer: lambda action: self._answer(action.submitted, action.answer),
-            call_core.CancelTask: self._cancel_task,
+            call_core.CancelTask: lambda action: self.cancel_id(action.task_id),
             call_core.Wake: lambda action: asyncio.get_running_loop().call_at(action.at_s, self.send),
             call_core.Leave: lambda action: self._runs.leave(action.why),
         }
@@ -121,6 +122,15 @@ class Calls:
         if asyncio._get_running_loop() is self._loop:
             call.future._bind_to_thread()
         self._enqueue(call, self._loop)
+
+    def adopt(self, others: Iterable[Future[Any]]) -> bool:
+        """Do what `start` does, for futures that have no `Call`. Return whether this thread runs the event loop."""
+        self.home.check()
+        self._loop = self._loop or asyncio.get_running_loop()
+        is_on_loop = asyncio._get_running_loop() is self._loop
+        for future in others if is_on_loop else ():
+            future._bind_to_thread()
+        return is_on_loop
 
     def soon(self, step: Callable[[], object]) -> None:
         """Run a function on the event loop, if there is one. Safe to call from any thread."""
@@ -343,15 +353,17 @@ class Calls:
         self._carry_out(self._core.cancel(future))
         self.send()
 
-    def _cancel_task(self, action: call_core.CancelTask) -> None:
-        self._to_cancel.append(action.task_id)
+    def cancel_id(self, ident: str) -> None:
+        """Cancel a task or job, at the latest in `close`. Call this on the event loop."""
+        self._to_cancel.append(ident)
         if self._cancelling is None:
             self._cancelling = asyncio.create_task(self._send_cancels())
 
     async def _send_cancels(self) -> None:
         try:
             while self._to_cancel:
-                request, self._to_cancel = pb.CancelRequest(ids=self._to_cancel), []
+                request = pb.CancelRequest(ids=self._to_cancel[:CANCELS_AT_ONCE])
+                del self._to_cancel[:CANCELS_AT_ONCE]
                 with contextlib.suppress(errors.ClusterLost):  # every future has failed already
                     await self._until_answered(
                         partial(self._sender.call, lambda s: s.scheduler.Cancel, request)
@@ -440,10 +452,17 @@ class Calls:
                 return
         self._completer.run(partial(futures.end, future, end, data))
 
+    def fail(self, future: Future[Any], error: BaseException) -> None:
+        """Complete a future with an error. Call this on the event loop."""
+        self._completer.fail(future, error)
+
+    async def fetch(self, digest: str, size_bytes: int) -> bytes:
+        """Return a result that was stored as a blob. Raises like `Client.blob_get`."""
+        return await self._in_turn(partial(self._store.blob_get, digest, size_bytes=size_bytes))
+
     async def _fetch(self, call: Call, end: pb.TaskEnd) -> None:
-        get = partial(self._store.blob_get, end.blob.digest, size_bytes=end.blob.size_bytes)
         try:
-            data = await self._until_answered(partial(self._in_turn, get))
+            data = await self._until_answered(partial(self.fetch, end.blob.digest, end.blob.size_bytes))
         except Exception as error:  # of any type: otherwise the future would never end
             self._completer.fail(call.future, error)
         else:
@@ -455,7 +474,9 @@ class Calls:
 
     def _fail_all(self, why: errors.Unavailable) -> errors.ClusterLost:
         lost = errors.ClusterLost(
-            f"no node has answered for {self._unreachable_timeout_s:g} s: {why.message}", why.try_
+            f"no node has answered for {self._unreachable_timeout_s:g} s: {why.message}. The calls that the cluster "
+            "has accepted go on, but this program no longer waits for them; a map with name= would wait",
+            why.try_,
         )
         if self.on_lost is not None:
             self.on_lost(lost)

@@ -80,7 +80,8 @@ class Workbench:
 
     async def call_many(self, count: int) -> None:
         """Call a Python function many times, and wait for all results. Each call is a separate submission."""
-        futures = self._caller.map(abs, range(count))
+        with self._caller._batch():  # `map` would submit one array, because the calls have a name
+            futures = [self._caller.call(abs, number) for number in range(count)]
         self._tasks += futures
         await self.client.gather(futures)
 

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.rules.blob_records import is_valid_ref
+from raftd.scheduler.state.file_names import MAP_INPUT
 from raftd.scheduler.state.model import (
     MAX_DURATION_MS,
     MAX_GRACE_MS,
@@ -280,6 +281,12 @@ def refuse_max_failures(max_failures: int) -> Refused | None:
 
 def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
     """Return why these array indexes, values or limits are invalid, or None."""
+    if array.size > settings.tasks_kept and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
+        return Refused(
+            "invalid_request",
+            f"the map has {array.size} tasks, and the cluster keeps only {settings.tasks_kept} results (tasks_kept)",
+            "run several calls in each task: RaftExecutor(name=...).map(..., chunksize=N)",
+        )
     if array.size > settings.max_queue:
         return Refused(
             "invalid_request",

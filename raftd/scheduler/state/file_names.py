@@ -20,6 +20,9 @@ PROJECT = "project:/"
 The task runs with the packages that the lock file of the project names.
 """
 
+MAP_INPUT = "blob:map-"
+"""The tasks of a named ``map`` of the SDK have a file whose name begins with this."""
+
 SURROUNDINGS = "blob:surroundings"
 """The name of the blob with the environment of the submitter (``raftd.tasks.surroundings``). The blob is encrypted.
 

@@ -273,5 +273,5 @@ def test_all_calls_fail_when_the_cluster_is_lost(cluster: ThreadedCluster) -> No
             results = executor.map(abs, range(1000))
         return next(results)
 
-    with pytest.raises(errors.ClusterLost):
+    with pytest.raises(errors.ClusterLost, match="accepted go on"):
         first_result()

@@ -36,7 +36,9 @@ def square(x: int) -> int:
 
 def test_a_program_for_a_process_pool_runs_unchanged(cluster: ThreadedCluster, slots: Functions) -> None:
     with RaftExecutor(4, cluster=cluster.endpoints) as executor:
-        futures = {executor.submit(square, n): n for n in range(10)}
+        futures: dict[concurrent.futures.Future[int], int] = {
+            executor.submit(square, n): n for n in range(10)
+        }
         for future in concurrent.futures.as_completed(futures):
             assert future.result() == futures[future] ** 2
         assert list(executor.map(pow, [2, 3], [3, 2])) == [8, 9]
@@ -68,7 +70,7 @@ def test_invalid_arguments_are_refused(cluster: ThreadedCluster) -> None:
     with pytest.raises(ValueError, match="max_workers must be greater than 0"):
         RaftExecutor(0, cluster=cluster.endpoints)
     with pytest.raises(TypeError, match="colour"):
-        RaftExecutor(cluster=cluster.endpoints, colour=None)  # type: ignore[call-arg]
+        RaftExecutor(cluster=cluster.endpoints, colour=None)  # type: ignore[call-arg]  # wrong on purpose
     with pytest.raises(ValueError, match="max_tasks_per_child"):
         RaftExecutor(cluster=cluster.endpoints, max_tasks_per_child=1)
     with RaftExecutor(cluster=cluster.endpoints) as executor, pytest.raises(ValueError, match="chunksize"):
@@ -85,7 +87,7 @@ def test_objects_describe_themselves(cluster: ThreadedCluster, slots: Functions)
         first = next(future for future in futures if future.running())
         gate.set()
         assert first.result(DEADLINE_S) in range(5)
-        assert repr(first) == f"<Future of {first.task_id} state=finished returned int>"  # type: ignore[attr-defined]  # a `raftctl.Future`
+        assert repr(first) == f"<Future of {first.task_id} state=finished returned int>"
     assert repr(client) == "<Client 'farm', 1 node: closed>"
     assert repr(executor) == "<RaftExecutor 'farm', 1 node: 0 running, 0 waiting, shut down>"
     assert cluster.token not in repr(client) + repr(executor)

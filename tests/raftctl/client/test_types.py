@@ -22,11 +22,11 @@ assert_type(future.task_id, str | None)
 assert_type(future.result(), int)
 assert_type(list(executor.map(len, ["abc"], chunksize=2)), list[int])
 
-RaftExecutor(retrys=2)  # type: ignore[call-arg]
-RaftExecutor(retries="2")  # type: ignore[arg-type]
-RaftExecutor(cron="* * * * *")  # type: ignore[call-arg]
-executor.submit(len, 3)  # type: ignore[arg-type]
-future.taskid  # type: ignore[attr-defined]
+RaftExecutor(retrys=2)  # type: ignore[call-arg]  # wrong on purpose
+RaftExecutor(retries="2")  # type: ignore[arg-type]  # wrong on purpose
+RaftExecutor(cron="* * * * *")  # type: ignore[call-arg]  # wrong on purpose
+executor.submit(len, 3)  # type: ignore[arg-type]  # wrong on purpose
+future.taskid  # type: ignore[attr-defined]  # wrong on purpose
 """
 
 
@@ -37,9 +37,10 @@ def test_each_option_of_a_call_has_a_type() -> None:
 
 @pytest.mark.ci
 @pytest.mark.timeout(600)
-def test_mypy_accepts_right_lines_and_refuses_wrong_ones() -> None:
+def test_mypy_accepts_right_lines_and_refuses_wrong_ones(tmp_path: Path) -> None:
+    (program := tmp_path / "program.py").write_text(PROGRAM)
     ended = subprocess.run(
-        [sys.executable, "-m", "mypy", "-c", PROGRAM],
+        [sys.executable, "-m", "mypy", program],
         cwd=Path(__file__).parents[3],  # for the settings and the cache of scripts/check
         capture_output=True,
         text=True,

@@ -7,17 +7,18 @@ the pickled value, or ``(exception, traceback)`` if the task failed. Tasks of ot
 from __future__ import annotations
 
 import pickle
+import threading
 import traceback
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Self
+from typing import Self, cast
 
 import cloudpickle
 
 from raftd.scheduler.state.file_names import STDIN
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
-from raftd.tasks.context import TaskContext, set_current_context
+from raftd.tasks.context import TaskContext, current_context, set_current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.node import Node
 from tests.tasks.no_link import NoLink
@@ -34,6 +35,16 @@ class _Link(NoLink):
         return self._cluster.blob_path(digest)
 
 
+class _Context(threading.local):
+    """Stands for the one context of a process, and has a separate context for each thread."""
+
+    def __init__(self, cluster: ThreadedCluster) -> None:
+        self._own = TaskContext(_Link(cluster), task_id="t1", attempt=1, fencing_token="1.1")
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._own, name)
+
+
 class Functions:
     """Runs each task that the leader places. Use it as a context manager.
 
@@ -47,8 +58,7 @@ class Functions:
         self._runs: list[Future[None]] = []
 
     def __enter__(self) -> Self:
-        # All slots share this context, because there is one for each process.
-        set_current_context(TaskContext(_Link(self._cluster), task_id="t1", attempt=1, fencing_token="1.1"))
+        set_current_context(cast("TaskContext", _Context(self._cluster)))
         for node in self._cluster.nodes.values():
             node.slots.on_begin = partial(self._begin, node)
         self._cluster.hold(held=False)
@@ -68,6 +78,7 @@ class Functions:
     def _run(self, node: Node, request: RunRequest) -> None:
         report = EndReport(request.token, "succeeded")
         if request.kind == "python":
+            current_context().array_index = request.array_index
             try:
                 function, args, kwargs = pickle.loads(self._payload(request))
                 result = cloudpickle.dumps(function(*args, **kwargs))

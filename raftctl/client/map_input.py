@@ -1,0 +1,78 @@
+"""The input of a named ``map``: its function and all arguments in a few blobs, and how a task finds its call in them.
+
+The blobs are one sequence of bytes. A *span* is an offset and a length in it. A pickle is stored as its pieces,
+followed by their spans; equal pieces are stored once, because many calls may have the same large argument. A table at
+the end has the span of each such list: first that of the function, then one for each call.
+
+The processes that run tasks import this module too, so importing it must be quick.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Mapping
+from functools import cache
+from itertools import groupby
+from typing import Any
+
+from raftctl.client import pickling
+from raftctl.client.parts import PART_BYTES
+from raftd.tasks.pickle_parts import part_of
+
+MAX_BLOBS = 32
+"""Each message about a task lists all of its blobs, so there must be few."""
+
+_SPAN = struct.Struct("<QQ")
+
+
+class MapInput:
+    """Collects pickles: first the function, then the arguments of each call."""
+
+    def __init__(self) -> None:
+        self._offsets: dict[bytes, int] = {}
+        self._size_bytes = 0
+        self._table: list[bytes] = []
+
+    def add(self, pieces: Iterable[bytes]) -> None:
+        """Append a pickle."""
+        self._table.append(self._put(b"".join(map(self._put, pieces))))
+
+    def _put(self, piece: bytes) -> bytes:
+        if piece not in self._offsets:
+            self._offsets[piece] = self._size_bytes
+            self._size_bytes += len(piece)
+        return _SPAN.pack(self._offsets[piece], len(piece))
+
+    def finish(self) -> tuple[bytes, dict[str, bytes]]:
+        """Return the payload for all tasks, and the blobs by digest."""
+        table, _ = _SPAN.unpack(self._put(b"".join(self._table)))
+        blob_bytes = max(PART_BYTES, self._size_bytes // MAX_BLOBS + 1)
+        digests, blobs = {}, {}
+        for _, group in groupby(self._offsets, key=lambda piece: self._offsets[piece] // blob_bytes):
+            pieces = list(group)
+            part = part_of(b"".join(pieces))
+            digests[self._offsets[pieces[0]]], blobs[part.digest] = part.digest, part.data
+        return pickling.dump_call(run_row, (digests, table), {}), blobs
+
+
+def run_row(digests: Mapping[int, str], table: int) -> Any:
+    """Run the call with the index of this task. `digests` are the blobs by offset, and `table` is an offset."""
+    from raftd.tasks.context import current_context
+    from raftd.tasks.main_program import load
+
+    context = current_context()
+    assert context.array_index is not None, "a named map is an array"
+    path_of = cache(context.input)
+
+    def read(offset: int, length: int) -> bytes:
+        start = max(one for one in digests if one <= offset)
+        with path_of(digests[start]).open("rb") as file:
+            file.seek(offset - start)
+            return file.read(length)
+
+    def unpickle(number: int) -> Any:
+        spans = read(*_SPAN.unpack(read(table + number * _SPAN.size, _SPAN.size)))
+        return load(b"".join(read(*span) for span in _SPAN.iter_unpack(spans)))
+
+    function = unpickle(0)
+    return function(*unpickle(context.array_index + 1))

@@ -1,0 +1,164 @@
+"""A ``map`` with a name is one job, and ``futures`` finds it again."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import itertools
+import pickle
+import threading
+from collections.abc import Iterator
+
+import grpc
+import pytest
+
+from raftctl import Client, RaftExecutor
+from raftctl.client import errors, map_input
+from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.functions import Functions
+from tests.support import wait_until
+
+DEADLINE_S = 20
+
+
+@pytest.fixture
+def client(cluster: ThreadedCluster) -> Iterator[Client]:
+    with Client(cluster.endpoints, unreachable_timeout_s=0) as made:
+        yield made
+
+
+def results(client: Client) -> list[object]:
+    """Return the results of the map vec, and the types of its errors."""
+    found = client.gather(client.futures("vec"), return_exceptions=True, timeout_s=DEADLINE_S)
+    return [type(one) if isinstance(one, BaseException) else one for one in found]
+
+
+def test_the_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -> None:
+    with Client(cluster.endpoints) as first:
+        first.with_options(name="vec").map(abs, [7])
+        futures = first.with_options(name="vec").map(bytes, [1, -1, 300_000])
+    assert [future.task_id for future in futures] == ["t2", "t3", "t4"]
+    assert isinstance(futures[0].exception(), errors.ClientClosed)
+    with Functions(cluster):
+        assert results(client) == [bytes(1), ValueError, bytes(300_000)]
+    client.purge("t2", "t4")
+    assert results(client) == [errors.TaskNotFound, ValueError, errors.TaskNotFound]
+
+
+@pytest.mark.usefixtures("slots")
+async def test_an_async_client_has_named_maps(cluster: ThreadedCluster) -> None:
+    async with client_of(cluster) as client:
+        assert await client.gather(client.with_options(name="vec").map(abs, [-1, -2])) == [1, 2]
+        assert await client.gather(await client.futures("vec")) == [1, 2]
+
+
+def test_only_own_maps_are_found(cluster: ThreadedCluster, client: Client) -> None:
+    with Client(cluster.invite("anna", "submitter")) as anna:
+        anna.with_options(name="vec").map(abs, [1])
+        assert len(anna.futures("vec")) == 1
+    client.with_options(name="other").map(abs, [1])
+    for name in ("vec", ""):
+        with pytest.raises(errors.JobNotFound):
+            client.futures(name)
+
+
+@pytest.mark.parametrize("max_array", [2, 100])
+def test_the_newest_retry_of_each_call_counts(
+    cluster: ThreadedCluster, client: Client, max_array: int
+) -> None:
+    client.admin.set_settings({"max_array": max_array})
+    client.with_options(name="vec").map(abs, range(6))
+    cluster.end("t1", inline=pickle.dumps("first"))
+    for number in range(2, 7):
+        cluster.end(f"t{number}", pb.TASK_STATE_FAILED)
+    client.retry("t2")
+    client.retry("j1", failed_only=True)
+    futures = client.futures("vec")
+    with Functions(cluster):
+        assert client.gather(futures, timeout_s=DEADLINE_S) == ["first", 1, 2, 3, 4, 5]
+
+
+@pytest.mark.usefixtures("slots")
+def test_too_many_tasks_are_refused_and_chunks_help(cluster: ThreadedCluster, client: Client) -> None:
+    client.admin.set_settings({"tasks_kept": 2})
+    with RaftExecutor(1, cluster=cluster.endpoints, name="vec") as executor:
+        with pytest.raises(errors.InvalidRequest, match="chunksize"):
+            executor.map(abs, range(3))
+        with pytest.raises(TypeError, match="pickle"):
+            executor.map(id, [1, threading.Lock()])
+        assert not list(executor.map(abs, []))
+        assert not cluster.tasks
+        assert list(executor.map(abs, range(3), chunksize=2)) == [0, 1, 2]
+    assert client.job("j1").max_running == 1
+    assert results(client) == [[0, 1], [2]]
+
+
+@pytest.mark.usefixtures("slots")
+def test_calls_with_futures_as_arguments_stay_single(cluster: ThreadedCluster) -> None:
+    with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor:
+        assert list(executor.map(pow, iter([1, executor.submit(abs, 2), 3]), [2] * 3)) == [1, 4, 9]
+    assert not any(task.job_id for task in cluster.tasks.values())
+
+
+@pytest.mark.usefixtures("slots")
+def test_the_input_has_few_blobs_and_a_shared_argument_once(
+    cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(map_input, "PART_BYTES", 1)
+    monkeypatch.setattr(map_input, "MAX_BLOBS", 4)
+    texts = [str(number) * 20_000 for number in range(10)]
+    client.with_options(name="vec").map(lambda a, b: (a[0], len(b)), texts, itertools.repeat(bytes(100_000)))
+    assert results(client) == [(text[0], 100_000) for text in texts]
+    sizes = [len(data) for data in cluster.blobs.values() if any(text.encode() in data for text in texts)]
+    assert 1 < len(sizes) <= 4
+    assert sum(sizes) < 310_000
+
+
+def test_futures_wait_through_a_lost_connection_but_not_through_a_refusal(
+    cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.refuse("Watch", Failure("unavailable"))
+    [future] = client.with_options(name="vec").map(abs, [1])
+    wait_until(lambda: "its job j1 goes on" in caplog.text, DEADLINE_S, "the warning")
+    cluster.end("t1", inline=pickle.dumps(1))
+    cluster.forget_changes()
+    cluster.refuse("Watch", None)
+    assert future.result(DEADLINE_S) == 1
+    cluster.refuse("Watch", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
+    [future] = client.with_options(name="vec").map(abs, [1])
+    assert isinstance(future.exception(DEADLINE_S), errors.Unauthenticated)
+
+
+def test_a_timeout_ends_the_wait_for_a_cluster_that_is_down(cluster: ThreadedCluster) -> None:
+    cluster.stop("n1")
+    with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor, pytest.raises(TimeoutError):
+        executor.map(abs, [1], timeout=0.01)
+
+
+@pytest.mark.parametrize("how", ["exception", "shutdown"])
+def test_an_executor_cancels_the_whole_job(cluster: ThreadedCluster, client: Client, how: str) -> None:
+    client.admin.set_settings({"max_array": 2})
+    with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor:
+        found = executor.map(abs, range(9))
+        cluster.end("t1", pb.TASK_STATE_FAILED)
+        if how == "shutdown":
+            executor.shutdown(cancel_futures=True)
+        else:
+            with pytest.raises(errors.TaskFailed):
+                next(found)
+    assert client.job("j1").cancelled == 8
+    assert len(results(client)) == 9
+
+
+def test_single_calls_can_be_cancelled_before_their_tasks_exist(
+    cluster: ThreadedCluster, client: Client
+) -> None:
+    client.admin.set_settings({"max_array": 2})
+    futures = client.with_options(name="vec").map(abs, range(6))
+    assert all(future.cancel() for future in futures[1:])
+    cluster.end("t1", inline=pickle.dumps(0))
+    assert not concurrent.futures.wait(futures, DEADLINE_S).not_done
+    assert futures[0].result() == 0
+    assert client.wait_job("j1", timeout_s=DEADLINE_S).cancelled == 5
