@@ -194,7 +194,9 @@ async def newest(
     after = 0 if found is None or _is_retry_in_array(found) else number_of(found.task_id)
     async with aclosing(client.jobs(owner=owner, newest_first=True, limit=MAX_JOBS, stale=stale)) as jobs:
         async for job in jobs:
-            if job.name == name and _last_task(job) >= after:
+            if _last_task(job) < after:
+                break
+            if job.name == name:
                 return job
     if found is not None and is_job(ident := _submission_of(found)):
         return await client.job(ident, stale=stale)
@@ -234,7 +236,7 @@ async def _with_unfinished(client: Reader, latest: Task | Job, *, runs: bool, st
         name,
         owner,
         # Running work comes last, because its end frees slots. Newer work comes first, because it may wait for older.
-        unfinished=tuple(map(id_of, sorted(found[::-1], key=_is_running))),
+        unfinished=tuple(map(id_of, sorted(found, key=lambda one: (_is_running(one), -_last_task(one))))),
         ignored=frozenset(id_of(one) for one in others if _is_cancelled(one)),
         last_task=_last_task(latest),
         age=ago(ended_ms, now) if ended_ms and now - ended_ms > OLD_MS and ident == id_of(latest) else "",

@@ -41,7 +41,8 @@ def test_no_lock_is_taken_twice_and_each_date_has_one_run_or_is_merged(
         three.run("node", "kill", leader)
         both_go_on()
         three.run("node", "start", leader)
-    three.run("cancel", "tick", job)
+    [schedule] = three.tasks("--state", "scheduled")
+    three.run("cancel", schedule["task_id"], job)  # its name would also cancel an open run
     three.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
 
     assert "1" not in locks.read_text().split(), "flock has found the lock taken"

@@ -357,6 +357,8 @@ class Books:
             if any(one.condition is Condition.EACH for one in command.after):
                 self._trace.count("arrays paired")
                 return limited, [(command.spec, after) for _, after in made]
+            if command.replaces:  # it takes over the pause
+                return False, [(structs.replace(command.spec, paused=made[0][0].paused), ())]
             return limited, [(command.spec, command.after)] * reply.count
         if isinstance(command, SubmitGraph):
             self._trace.count("graph accepted")
@@ -525,6 +527,11 @@ class Books:
         asked = any(
             isinstance(command, Cancel) and task.id in self._reached_by(command) for command, _ in answered
         )
+        if task.spec.cron:
+            new = [
+                command.spec for command, _ in answered if isinstance(command, Submit) and command.replaces
+            ]
+            asked |= (task.spec.owner, task.spec.name) in [(spec.owner, spec.name) for spec in new]
         limited = any(job.limited and task.id in job.reached_ids for job in self._jobs.values())
         if not asked and not limited and not self._cannot_run(task) and not self._waits_for_retries(task):
             raise Broken("DependenciesHold", f"t{task.id} was cancelled without a reason")

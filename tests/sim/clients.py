@@ -170,14 +170,19 @@ class Client:
             await self._propose(replace(command, paused=False))
 
     async def _schedule(self) -> None:
-        """Submit a schedule that runs every second, and pause some of them."""
-        spec = replace(self._new_spec(), cron="* * * * * *", zone="UTC", delay_ms=0)
+        """Submit a schedule that runs every second, or replace one. Try and pause some of them."""
+        spec = replace(self._new_spec(), cron="* * * * * *", zone="UTC", delay_ms=0, name="tick")
         date_ms = EPOCH_MS + int(self._world.loop.time()) * 1000
         schedule = Schedule(last_date_ms=date_ms, next_date_ms=date_ms + 1000)
-        command = Submit(self._new_id(), request_digest(spec, None, ()), 0, spec, schedule=schedule)
+        command = Submit(
+            self._new_id(), request_digest(spec, None, ()), 0, spec, schedule=schedule, replaces=True
+        )
         self._note(command, reply := await self._propose(command))
         if isinstance(reply, Accepted) and self._random.random() < 0.5:
             await self._pause(SetPaused(True, reply.first_task_id))
+        if isinstance(reply, Accepted) and self._random.random() < 0.5:
+            task_id = reply.first_task_id
+            await self._submit(Retry(task_id, self._new_id(), retry_digest(task_id), 0), patient=False)
 
     # Requests.
 

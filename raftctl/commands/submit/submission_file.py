@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from raftctl.client.errors import InvalidRequest, NotFound
 from raftctl.client.models import ArrayRange, Graph, GraphEdge, GraphTask, Submission
 from raftctl.commands.submit.earlier_work import EarlierWork, split_condition
 from raftctl.commands.submit.option_values import (
@@ -130,7 +131,7 @@ def _naming(place: str) -> Iterator[None]:
         raise UsageError(f"{place}: {problem}", f"correct it; a task looks like {_EXAMPLE}") from None
     except UnicodeEncodeError as error:  # JSON can contain half of a character, such as \ud800
         raise UsageError(f"{place}: {error.object!a:.80} is not valid text") from None
-    except CliError as error:
+    except (CliError, InvalidRequest, NotFound) as error:
         raise CliError(f"{place}: {error.message}", error.try_, error.exit_code) from None
 
 

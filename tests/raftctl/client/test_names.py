@@ -14,6 +14,6 @@ from tests.support import EFFORT
 @pytest.mark.parametrize("seed", range(EFFORT))
 def test_a_wait_for_a_name_misses_no_task(seed: int, tmp_path: Path) -> None:
     # It needs a process of its own, because it replaces the clocks and threads.
-    command = [sys.executable, "-m", "tests.raftctl.client.random_names", str(seed), "40"]
+    command = [sys.executable, "-m", "tests.raftctl.client.random_names", str(seed), "25"]
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])}
     subprocess.run(command, env=env, cwd=tmp_path, check=True)

@@ -95,6 +95,7 @@ def test_a_name_means_the_newest_task_or_job_with_it(
     shell("submit", "noop", "--name", "exp1")
     shell("submit", "noop", "--name", "exp1")
     shell("submit", "noop")
+    cluster.end("t5")
     assert shell("task", "info", "exp1", "-q").out == "t6\n"
     assert shell("task", "list", "--name", "exp1", "-q").out == "t5\nt6\n"
     cluster.write("t6", b"six\n")

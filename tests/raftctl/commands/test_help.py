@@ -61,7 +61,8 @@ def test_the_commands_in_the_documentation_exist(tmp_path: Path, monkeypatch: py
         Path(name).touch()  # commands of the documentation read these files
     block = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
     typed = re.compile(
-        r"^(?:\$ |\w+=\$\()?(raftctl (?!-).*?)\)?(?: +#.*| {2,}.*| \| .*|; .*)?$", re.MULTILINE
+        r"^(?:\$ |\w+=\$\()?(raftctl (?!-)(?:'[^'\n]*'|[^'\n])*?)\)?(?: +#.*| {2,}.*| \| .*|; .*)?$",
+        re.MULTILINE,
     )
     checked = [
         check_example(line)

@@ -143,7 +143,7 @@ def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster
     for task_id in ("t1", "t3", "t4"):
         cluster.end(task_id)
     assert shell("wait", "ex").code == 0
-    assert ids("cancel", "ex") == ["j1", "t4"]
+    assert ids("cancel", "ex") == ["j1"]
 
 
 def test_cancel_all_cancels_what_runs_last(
