@@ -27,6 +27,7 @@ from raftd.scheduler.state.model import (
     BlobRef,
     Dependency,
     Eligibility,
+    ReusedTask,
     Schedule,
     TaskSpec,
     TaskState,
@@ -98,6 +99,11 @@ def test_a_schedule_does_not_start_or_expire_and_its_run_is_a_copy_with_the_date
     world.place()
     assert (world.task(1).state, world.task(2).spec.name) == (TaskState.SCHEDULED, "backup")
     assert queries.assignment(world.task(2)).env == {"RAFTD_SCHEDULED_AT": "2027-01-04T12:30:00Z"}
+
+
+def test_an_array_cannot_reuse_a_schedule() -> None:
+    world = Scheduled(new_schedule("* * * * *"))
+    world.refused(submission("array", TaskSpec("noop"), ArraySpec(1, 2, reused=(ReusedTask(1, 0),))))
 
 
 def test_a_paused_schedule_skips_its_times() -> None:

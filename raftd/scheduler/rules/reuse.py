@@ -39,6 +39,10 @@ def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
                 f"t{one.task_id} cannot be reused: it was deleted or retried, is named twice, or is not yours"
             )
             return Refused("rejected", message, "run the command again")
+        if task.spec.cron:  # the job would wait for it for ever
+            return Refused(
+                "invalid_request", f"t{task.id} cannot be reused: it is a schedule", "another --name"
+            )
         if one.index in taken or array.first_index <= one.index <= array.last_index:
             return Refused("invalid_request", f"the array would have two tasks with the index {one.index}")
         taken.add(one.index)
