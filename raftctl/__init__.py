@@ -1,50 +1,77 @@
-"""The command line and the Python SDK of the scheduler.
+"""The command line and the Python SDK of the scheduler. Programs import all that they need from here.
 
 The classes of the SDK are imported at their first use. The processes that run functions import this package too, and
 must not load gRPC.
 """
 
 import importlib
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.calls.futures import Future
-    from raftctl.client.executor import RaftExecutor
-    from raftctl.client.models import ArrayRange, Backoff, Submission
-    from raftctl.client.sync_client import Client
-    from raftctl.cluster.local_cluster import LocalCluster
+from typing import TYPE_CHECKING
 
 __version__ = "0.4.0.dev0"
 
 __all__ = [
-    "ArrayRange",
-    "AsyncClient",
-    "Backoff",
-    "Client",
-    "Future",
-    "LocalCluster",
-    "RaftExecutor",
-    "Submission",
-    "__version__",
-]
+    "Accepted", "Affected", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome", "Backoff",
+    "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "Caller", "Change", "ChangePending", "CliError", "Client",
+    "ClientClosed", "ClusterLost", "ClusterView", "Condition", "ConfigError", "Cut", "DeadlinePassed", "Demand",
+    "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "Explanation", "FencingToken", "FreeNodeRow", "Future",
+    "Graph", "GraphEdge", "GraphTask", "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job",
+    "JobNotFound", "JobRow", "KeyRenewal", "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone",
+    "MajorityLost", "Member", "Membership", "NameTaken", "Needs", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog",
+    "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict", "NotFound", "NotInBackup", "NotLeader", "NotRunning",
+    "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused", "PayloadTooLarge", "PeerProgress", "Purged",
+    "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate", "RaftdError", "ReadInfo", "Refused", "Rejected",
+    "RequestExpired", "RequestIdConflict", "ResultUnreadable", "ReusedTask", "Schedule", "Setting", "ShuttingDown",
+    "SnapshotTaken", "Status", "StorageError", "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound",
+    "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated",
+    "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage", "UsageError", "Value", "VersionTooOld",
+    "WaitTimedOut", "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
+]  # fmt: skip
 
-_HOMES = {
-    "ArrayRange": "raftctl.client.models",
-    "AsyncClient": "raftctl.client.async_client",
-    "Backoff": "raftctl.client.models",
-    "Client": "raftctl.client.sync_client",
-    "Future": "raftctl.client.calls.futures",
-    "LocalCluster": "raftctl.cluster.local_cluster",
-    "RaftExecutor": "raftctl.client.executor",
-    "Submission": "raftctl.client.models",
-}
+# A name is looked for in this order. The modules that do not load gRPC come first.
+_MODULES = (
+    "errors", "client.errors", "client.models", "client.nodes", "discovery.endpoints", "client.calls.futures",
+    "client.calls.caller", "client.reads.cluster_view", "client.reads.history", "client.async_client",
+    "client.sync_client", "client.executor", "cluster.local_cluster",
+)  # fmt: skip
 
-
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+if TYPE_CHECKING:
+    # isort: off
+    from raftctl.client.async_client import AsyncClient
+    from raftctl.client.calls.caller import Caller
+    from raftctl.client.calls.futures import Future
+    from raftctl.client.errors import (
+        BlobDamaged, BlobNotFound, ChangePending, ClientClosed, ClusterLost, ConfigError, DeadlinePassed, DiskFull,
+        InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost, NameTaken, NoLeader,
+        NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader, NotRunning, OutcomeUnknown,
+        Overloaded, PathRefused, PayloadTooLarge, QueueFull, RaftdError, Refused, Rejected, RequestExpired,
+        RequestIdConflict, ResultUnreadable, ShuttingDown, StorageError, TaskCancelled, TaskFailed, TaskNotFound,
+        TooManyUncommitted, TooManyWaiting, TransferFailed, Unauthenticated, Unavailable, UnknownFormat, UnknownKind,
+        UnknownName, VersionTooOld, WaitTimedOut, WaitsForMembers, WrongIdentity,
+    )  # fmt: skip
+    from raftctl.client.executor import RaftExecutor
+    from raftctl.client.models import (
+        Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition, Demand,
+        Dependency, ExecutingRow, Explanation, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask, Job, JobRow,
+        LogChunk, Needs, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, ReusedTask, Schedule, Status,
+        Submission, Task, TaskResult, TaskState, Usage, Value, WaitingClass, WatchBatch, WhoAmI,
+    )  # fmt: skip
+    from raftctl.client.nodes import (
+        Cut, Invitation, KeyRenewal, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress, RaftEvent,
+        RaftUpdate, Setting, SnapshotTaken,
+    )  # fmt: skip
+    from raftctl.client.reads.cluster_view import ClusterView
+    from raftctl.client.reads.history import AttemptHistory
+    from raftctl.client.sync_client import Client
+    from raftctl.cluster.local_cluster import LocalCluster
+    from raftctl.discovery.endpoints import Endpoints
+    from raftctl.errors import CliError, UsageError
+else:
+    # A type checker that sees this function accepts any name, also a misspelled one.
+    def __getattr__(name: str) -> object:
+        for module in _MODULES if name in __all__ else ():
+            if name in (found := vars(importlib.import_module(f"raftctl.{module}"))):
+                return globals().setdefault(name, found[name])
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_HOMES[name]), name)
 
 
 def __dir__() -> list[str]:

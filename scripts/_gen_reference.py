@@ -22,7 +22,7 @@ HEAD = """# Reference of the SDK
 
 [sdk.md](sdk.md) explains the SDK with examples. `scripts/gen_reference` makes this page from the docstrings. Names
 that end with `_s`, `_ms` and `_bytes` are seconds, milliseconds and bytes. `AsyncClient` has the methods of `Client`,
-as coroutines and asynchronous generators. See also `raftctl.client.errors` and `raftctl.client.models`.
+as coroutines and asynchronous generators. Import the classes and the errors from `raftctl`.
 """
 
 CLASSES = {

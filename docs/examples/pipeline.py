@@ -3,8 +3,7 @@
 The programs can run on different machines. The cluster takes the files from one task to the next.
 """
 
-from raftctl import Client, Submission
-from raftctl.client.models import Graph, GraphTask
+from raftctl import Client, Graph, GraphTask, Submission
 
 
 def main() -> None:

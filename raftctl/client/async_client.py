@@ -14,6 +14,7 @@ from typing import Any, Never, Self, TypeVar
 
 from msgspec.structs import replace
 
+from raftctl.base.arguments import checked, checked_methods
 from raftctl.base.identifiers import is_job
 from raftctl.client import errors, names, wire
 from raftctl.client import models as m
@@ -48,6 +49,7 @@ PAGE_COUNT = 500
 READS_AT_ONCE = 16
 
 
+@checked_methods(but="submit")  # it is called most often, and has its own check
 class AsyncClient(Caller, FileTransfers):
     """A client of one cluster, for programs with an event loop.
 
@@ -58,6 +60,7 @@ class AsyncClient(Caller, FileTransfers):
     It has the methods of `Client`, as coroutines and asynchronous generators.
     """
 
+    @checked
     def __init__(
         self,
         cluster: str | Endpoints | None = None,
@@ -128,7 +131,7 @@ class AsyncClient(Caller, FileTransfers):
         """
         if others:  # as in `RaftExecutor.submit`, where a function and its arguments follow
             raise wire.not_a_submission(submission, *others)
-        [accepted] = await self.submit_many([submission])
+        [accepted] = await self._submit_many([submission], None)
         if isinstance(accepted, Exception):
             raise accepted
         return accepted
@@ -141,6 +144,11 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             Unavailable: see `submit`.
         """
+        return await self._submit_many(submissions, timeout_s)
+
+    async def _submit_many(
+        self, submissions: Sequence[m.Submission], timeout_s: float | None
+    ) -> list[m.Accepted | Exception]:
         messages, invalid, blobs = requests.messages_of(submissions, self._surroundings)
         try:
             if blobs:
@@ -221,7 +229,7 @@ class AsyncClient(Caller, FileTransfers):
         return self._note(wire.accepted_or_raise(answer.replies[0]))
 
     async def purge(
-        self, *ids: str, older_than_ms: int | None = None, states: Iterable[m.TaskState] = ()
+        self, *ids: str, older_than_ms: int | None = None, states: Iterable[m.TaskState | str] = ()
     ) -> m.Purged:
         """Delete the records of ended tasks and jobs. One call deletes at most a few thousand records.
 
@@ -460,7 +468,7 @@ class AsyncClient(Caller, FileTransfers):
     async def tasks(
         self,
         *,
-        states: Iterable[m.TaskState] = (),
+        states: Iterable[m.TaskState | str] = (),
         job_id: str = "",
         name: str = "",
         name_pattern: str = "",
@@ -477,7 +485,7 @@ class AsyncClient(Caller, FileTransfers):
         """Yield tasks; more are fetched as you iterate.
 
         Args:
-            states: only tasks in these states.
+            states: only tasks in these states, such as ``"failed"`` or ``["pending", "running"]``.
             job_id: only the tasks of this job and those that it reuses, each replaced by its newest retry.
             name: only tasks with this name.
             name_pattern: only tasks whose name matches this. ``*`` stands for any text, and ``?`` for one character.

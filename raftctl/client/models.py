@@ -5,11 +5,15 @@ since 1970; None means "not yet" or "unknown".
 """
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
+from os import PathLike
+from typing import Any
 
 from msgspec import field
+from msgspec.structs import astuple, force_setattr
 
+from raftctl.base.arguments import Takes, convert_fields, converted
 from raftctl.base.record import Answer, Record
 from raftctl.client.user import user_name
 from raftd.scheduler.state.model import (
@@ -31,6 +35,10 @@ __all__ = [
 ]  # fmt: skip
 
 ArrayRange = ArraySpec
+
+# Type checkers accept only Any as the default of a field with `Takes`.
+_EMPTY: Any = ()
+_NONE: Any = None
 
 
 class TaskState(StrEnum):
@@ -89,13 +97,16 @@ class Dependency(Record):
     id: str
     condition: Condition = Condition.OK
 
+    def __post_init__(self) -> None:
+        convert_fields(self)
+
 
 class Submission(Record):
     """A task to run, or with `array` a job of many tasks.
 
     Attributes:
         kind: the kind of task: ``shell``, ``sleep``, ...; see ``raftctl submit --help``.
-        args: its arguments; in an array, ``{}`` stands for the index.
+        args: its arguments, as a list or tuple; in an array, ``{}`` stands for the index.
         payload: the task's standard input.
         env: environment variables. Their values can be secrets: they are not in the log of the cluster or in any
             answer.
@@ -106,10 +117,10 @@ class Submission(Record):
         run_timeout_ms: how long one attempt may run; 0 means no limit.
         queue_timeout_ms: how long it may wait for a free slot before its first attempt; 0 means no limit.
         delay_ms: wait at least this long before starting.
-        after: tasks and jobs that must end before this task may start.
+        after: tasks and jobs that must end before this task may start, such as ``"t1"`` or ``["t1", "j2:any"]``.
         require: labels that its node must have.
         slots: how many slots of one node it needs at the same time.
-        array: run one task for each index of a range.
+        array: run one task for each index of an `ArrayRange`, or of a range such as ``range(3)``.
         request_id: if two submissions have the same id, the cluster creates only one task. If this is empty, the client
             creates an id.
         owner: the user who submits it. This counts only with the cluster's token; otherwise see `Client.whoami`.
@@ -143,7 +154,7 @@ class Submission(Record):
     """
 
     kind: str
-    args: tuple[str, ...] = ()
+    args: Takes[tuple[str, ...], Iterable[str | PathLike[str]]] = _EMPTY
     payload: bytes = b""
     env: Mapping[str, str] = field(default_factory=dict)
     name: str = ""
@@ -153,22 +164,22 @@ class Submission(Record):
     run_timeout_ms: int = 0
     queue_timeout_ms: int = 0
     delay_ms: int = 0
-    after: tuple[Dependency, ...] = ()
+    after: Takes[tuple[Dependency, ...], Dependency | Iterable[Dependency | str]] = _EMPTY
     require: Mapping[str, str] = field(default_factory=dict)
     slots: int = 1
-    array: ArrayRange | None = None
+    array: Takes[ArrayRange | None, range] = _NONE
     request_id: str = ""
     owner: str = field(default_factory=user_name)
     files: Mapping[str, str] = field(default_factory=dict)
     client: str = ""
-    outputs: tuple[str, ...] = ()
+    outputs: Takes[tuple[str, ...], Iterable[str]] = _EMPTY
     cwd: str = ""
-    inherit_env: tuple[str, ...] = ()
+    inherit_env: Takes[tuple[str, ...], Iterable[str]] = _EMPTY
     complete_output: bool = False
-    inputs: tuple[str, ...] = ()
+    inputs: Takes[tuple[str, ...], Iterable[str]] = _EMPTY
     cpus: int = 0
     mem: str = ""
-    gpus: float = 0
+    gpus: float = 0.0
     limits: Mapping[str, int] = field(default_factory=dict)
     grace_ms: int = 0
     cron: str = ""
@@ -176,6 +187,35 @@ class Submission(Record):
     stdout: str = ""
     stderr: str = ""
     replace: bool = False
+
+    def __post_init__(self) -> None:
+        # Most submissions need no conversion, and a program can create thousands in a second.
+        if (
+            tuple(map(type, astuple(self))) in _usual_types
+            and not (self.after or self.env or self.require or self.files or self.limits)
+            and {str}.issuperset(map(type, self.args + self.outputs + self.inputs + self.inherit_env))
+        ):
+            return
+        args: object = self.args
+        array: object = self.array
+        if isinstance(args, str):
+            meant = ["sh", "-c", args] if self.kind == "shell" and " " in args else args.split()
+            raise TypeError(f"Submission: args must be a list of arguments, not one text; try: {meant}")
+        if isinstance(array, range):
+            force_setattr(self, "array", ArrayRange.of(array))
+        after = converted("Submission", "after", self.after, Iterable[Dependency | str])
+        force_setattr(self, "after", [_dependency(one) if isinstance(one, str) else one for one in after])
+        convert_fields(self)
+        _usual_types.add(tuple(map(type, astuple(self))))
+
+
+_usual_types: set[tuple[type, ...]] = set()
+"""The types of all fields of the submissions that were converted so far."""
+
+
+def _dependency(text: str) -> Dependency:
+    ident, _, condition = text.partition(":")
+    return Dependency(ident, converted("Submission", "after", condition or "ok", Condition))
 
 
 class Needs(Record):
@@ -192,6 +232,9 @@ class GraphEdge(Record):
     position: int
     condition: Condition = Condition.OK
 
+    def __post_init__(self) -> None:
+        convert_fields(self)
+
 
 class GraphTask(Record):
     """One task of a graph.
@@ -202,16 +245,22 @@ class GraphTask(Record):
     """
 
     submission: Submission
-    after: tuple[GraphEdge, ...] = ()
+    after: Takes[tuple[GraphEdge, ...], Iterable[GraphEdge]] = _EMPTY
+
+    def __post_init__(self) -> None:
+        convert_fields(self)
 
 
 class Graph(Record):
     """Tasks that depend on each other: one job, accepted as a whole or not at all."""
 
-    tasks: tuple[GraphTask, ...]
+    tasks: Takes[tuple[GraphTask, ...], Iterable[GraphTask]]
     name: str = ""
     max_failures: int = 0  # 0: no limit
     request_id: str = ""
+
+    def __post_init__(self) -> None:
+        convert_fields(self)
 
 
 class Accepted(Record):

@@ -12,6 +12,7 @@ import re
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
+from raftctl.base.arguments import checked
 from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.caller import Caller
@@ -113,9 +114,10 @@ class Client(Caller, _Blocking[AsyncClient]):
     the methods for operators.
 
     Each method finds the leader by itself. If a request fails but may succeed later, the method repeats it for up to
-    `timeout_s` seconds, and then raises a `raftctl.client.errors.RaftdError`.
+    `timeout_s` seconds, and then raises a `RaftdError`.
     """
 
+    @checked
     def __init__(
         self,
         cluster: str | Endpoints | None = None,
@@ -223,6 +225,7 @@ class Client(Caller, _Blocking[AsyncClient]):
     upload_project = _waiting(AsyncClient.upload_project)
     download_files = _waiting(AsyncClient.download_files)
 
+    @checked
     def gather(
         self,
         futures: Iterable[Future[Any]],

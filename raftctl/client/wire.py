@@ -11,6 +11,7 @@ import reprlib
 
 from msgspec.structs import fields, replace
 
+from raftctl.base.arguments import converted
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
@@ -101,8 +102,7 @@ def _add_needs(submission: m.Submission, message: pb.Submission) -> None:
             raise InvalidRequest("cpus is another name for slots, and they differ", "leave out one of them")
         message.slots = submission.cpus
     if submission.mem or submission.gpus or submission.limits:
-        # With str, mem=8 gets the error that asks for a unit.
-        needs = new_needs(str(submission.mem or ""), submission.gpus, submission.limits)
+        needs = new_needs(submission.mem, submission.gpus, submission.limits)
         message.needs.CopyFrom(_NEEDS.to_message(needs))
 
 
@@ -169,9 +169,9 @@ def graph_to_wire(graph: m.Graph) -> pb.Graph:
         raise
 
 
-def state_to_wire(state: m.TaskState) -> pb.TaskState.ValueType:
+def state_to_wire(state: m.TaskState | str) -> pb.TaskState.ValueType:
     """Return the number that messages use for a state."""
-    return pb.TaskState.Value(f"TASK_STATE_{state.name}")
+    return pb.TaskState.Value(f"TASK_STATE_{converted('tasks', 'states', state, m.TaskState).name}")
 
 
 def accepted(reply: pb.SubmitReply) -> m.Accepted | Exception:

@@ -9,6 +9,7 @@ from collections.abc import Coroutine, Iterable
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from raftctl.base.arguments import checked
 from raftctl.base.text import count_of
 from raftctl.client.executor import RaftExecutor, wait_at_exit
 from raftctl.client.home_process import HomeProcess
@@ -36,6 +37,7 @@ class LocalCluster:
         name: its name, for ``Client(cluster.name)`` and ``raftctl -c NAME``.
     """
 
+    @checked
     def __init__(
         self,
         nodes: int = DEFAULT_SIZE,
@@ -61,7 +63,7 @@ class LocalCluster:
             raise UsageError(f"a cluster cannot have {nodes} nodes", f"1 to {MAX_SIZE}")
         if slots is not None and slots < 0:
             raise UsageError(f"a node cannot have {slots} slots", "0 or more")
-        kinds = (allow,) if isinstance(allow, str) else None if allow is None else tuple(allow)
+        kinds = None if allow is None else tuple(allow)
         check_kinds(kinds or ())
         self.name = f"local-{secrets.token_hex(4)}"
         self._home = HomeProcess()

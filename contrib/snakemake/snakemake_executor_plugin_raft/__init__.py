@@ -19,10 +19,10 @@ from snakemake_interface_executor_plugins.jobs import JobExecutorInterface
 from snakemake_interface_executor_plugins.settings import CommonSettings
 
 import raftctl
-from raftd.errors import RaftdError, Unavailable
+from raftctl import RaftdError, Unavailable
 
 if TYPE_CHECKING:
-    from raftctl.client.models import Submission, Task
+    from raftctl import Submission, Task
 
 CHECK_EVERY_S = 0.5
 SUBMIT_TIMEOUT_S = 120.0  # how long the cluster may be without a leader when a job is submitted

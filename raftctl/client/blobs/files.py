@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
 
+from raftctl.base.arguments import checked_methods
 from raftctl.client import errors, wire
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.store import BlobStore
@@ -47,11 +48,12 @@ __all__ = [
 _LEFT_OUT = {".git", ".venv", "__pycache__"}
 
 
+@checked_methods()
 class FileTransfers(BlobStore):
     """The methods of `AsyncClient` for the files of tasks."""
 
     async def upload_files(
-        self, *paths: str | os.PathLike[str], array: ArrayRange | None = None
+        self, *paths: str | os.PathLike[str], array: ArrayRange | range | None = None
     ) -> dict[str, str]:
         """Store files and directories for a task that reads them. Return the value for `Submission.files`.
 
@@ -69,6 +71,7 @@ class FileTransfers(BlobStore):
             InvalidRequest: two files have the same name, or there are too many.
             OSError: a file does not exist or cannot be read.
         """
+        array = ArrayRange.of(array) if isinstance(array, range) else array
         files = await asyncio.to_thread(input_names, paths, array)
         return {name: (await self._upload(name, path)).digest for name, path in files.items()}
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
 
+from raftctl.base.arguments import checked_methods
 from raftctl.client import errors
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.blobs.uploads import Uploads
@@ -23,6 +24,7 @@ _DIGEST = re.compile(r"[0-9a-f]{64}")
 _LOOK = "raftctl blob list"  # shows whether a change of names or blobs took effect
 
 
+@checked_methods()
 class BlobStore:
     """The methods of `AsyncClient` for blobs.
 

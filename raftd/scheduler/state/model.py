@@ -442,6 +442,8 @@ class ArraySpec(Record):
             ValueError: there are no values, or the names in `zipped` are unknown or differ in their number of values.
         """
         named = values if isinstance(values, Mapping) else {"": values}
+        if any(isinstance(one, str) for one in (zipped, *named.values())):
+            raise TypeError("each needs lists, and would split a text into letters; try: [text]")
         columns = [name for name in named if name in zipped]
         parameters = tuple(
             Parameter(name, tuple([to_utf8(str(one)) for one in named[name]]), name in columns[1:])

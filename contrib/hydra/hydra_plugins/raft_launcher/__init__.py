@@ -18,8 +18,7 @@ from hydra.types import HydraContext, TaskFunction
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 import raftctl
-from raftctl.client.models import Submission
-from raftd.errors import RaftdError
+from raftctl import RaftdError, Submission
 
 log = logging.getLogger(__name__)
 
@@ -91,13 +90,9 @@ def _checked(options: dict[str, Any]) -> dict[str, Any]:
 @contextmanager
 def _connected(options: dict[str, Any]) -> Iterator[raftctl.Client]:
     """Yield a client. Report a missing cluster and invalid options once and without a traceback, not for each job."""
-    from raftctl.client.wire import (
-        submission_to_wire,  # slow to import, and each program with Hydra imports this file
-    )
-
     try:
-        submission_to_wire(Submission("python", **options))
         with raftctl.Client() as client:
+            client.with_options(**options)
             client.whoami()
             yield client
     except RaftdError as error:

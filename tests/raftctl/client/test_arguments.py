@@ -1,0 +1,167 @@
+"""The SDK takes what a Python user would write, or says what it wants. All of it is imported from `raftctl`."""
+
+import inspect
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, assert_type
+
+import pytest
+
+import raftctl
+from raftctl import (
+    ArrayRange,
+    Client,
+    Condition,
+    Dependency,
+    Graph,
+    GraphEdge,
+    GraphTask,
+    RaftExecutor,
+    Submission,
+)
+from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.harness.cluster import ThreadedCluster
+
+ROOT = Path(__file__).parents[3]
+
+
+def test_the_classes_and_errors_of_the_reference_are_in_raftctl() -> None:
+    reference = "".join((ROOT / "docs" / name).read_text() for name in ("reference.md", "sdk.md"))
+    named = set(re.findall(r"\b[A-Z]\w+", " ".join(re.findall(r"`[^`\n]+`", reference))))
+    sources = [
+        *ROOT.glob("raftctl/client/**/*.py"),
+        *ROOT.glob("raftd/errors/*.py"),
+        ROOT / "raftctl/errors.py",
+    ]
+    ours = {name for path in sources for name in re.findall(r"(?m)^class (\w+)", path.read_text())}
+    only_for_commands = {"Destination", "FollowerReads"}
+    assert named & ours - set(raftctl.__all__) == only_for_commands
+    with pytest.raises(AttributeError):
+        _ = raftctl.Clinet  # type: ignore[attr-defined]  # mypy reports this comment if it accepts the name
+
+
+def test_errors_and_values_do_not_load_grpc() -> None:
+    program = "import sys; from raftctl import RaftdError, Submission, Task; assert 'grpc' not in sys.modules"
+    subprocess.check_call([sys.executable, "-c", program])
+
+
+def test_examples_and_plugins_that_submit_work_import_only_raftctl() -> None:
+    pages = [path for path in ROOT.glob("docs/*.md") if path.name != "CONTRIBUTING.md"]
+    for path in [
+        ROOT / "README.md",
+        *pages,
+        *ROOT.glob("docs/examples/**/*.py"),
+        *ROOT.glob("contrib/**/*.py"),
+    ]:
+        imported = set(re.findall(r"(?m)^\s*(?:from|import) (raft(?:d|ctl)\b[\w.]*)", path.read_text()))
+        if any(name.startswith("raftctl") for name in imported):
+            assert imported <= {"raftctl", "raftctl.joblib"}, path
+
+
+def test_all_that_is_public_in_a_client_is_in_the_reference(cluster: ThreadedCluster) -> None:
+    documented = set(re.findall(r"\*\*`(\w+)`", (ROOT / "docs/reference.md").read_text()))
+    with Client(cluster.endpoints) as client:
+        assert {name for name in dir(client) if name[0] != "_"} - documented == {"admin", "cluster"}
+
+
+def test_a_submission_takes_plain_values() -> None:
+    made = Submission("shell", ["cat", Path("a")], array=range(3), after=["t1", "j2:any"], outputs="a.png")
+    assert assert_type(made.array, ArrayRange | None) == ArrayRange(0, 2)
+    assert (made.args, made.outputs) == (("cat", "a"), ("a.png",))
+    assert made.after == (Dependency("t1"), Dependency("j2", Condition.ANY))
+    assert Submission("shell", (Path("a"),)).args == ("a",)
+    assert Submission("noop", array=range(1, 6, 2)).array == ArrayRange.of([1, 3, 5])
+
+
+def test_a_text_is_never_split_into_letters() -> None:
+    with pytest.raises(TypeError, match=re.escape("try: ['sh', '-c', 'echo hi']")):
+        Submission("shell", "echo hi")
+    for values in ("a.png", {"lr": "0.1"}):
+        with pytest.raises(TypeError, match="letters"):
+            ArrayRange.each(values)
+
+
+def test_methods_take_one_item_for_a_list_and_a_word_for_a_state(cluster: ThreadedCluster) -> None:
+    with Client(cluster.endpoints) as client:
+        client.submit(Submission("noop", array=range(3)))
+        client.submit_graph(Graph([GraphTask(Submission("noop", after="t1"))]))
+        assert client.task("t4").waiting_for == (Dependency("t1"),)
+        cluster.end("t2", pb.TASK_STATE_FAILED)
+        for found in (client.wait("t2"), client.tasks(states="failed"), client.tasks(task_ids="t2")):
+            assert [task.task_id for task in found] == ["t2"]
+        with pytest.raises(ValueError, match=r"'faild' is not a TaskState; try: .*failed"):
+            list(client.tasks(states="faild"))
+        untyped: Any = client
+        assert [one.id for one in untyped.cancel(["t3", "t4"])] == ["t3", "t4"]
+        assert client.purge(older_than_ms=10**6, states="failed").count == 0
+
+
+# --- wrong arguments, generated from the signatures -------------------------------------------------------------------
+
+RIGHT: dict[str, object] = {
+    "Callable": abs, "Mapping": {}, "Iterable|Sequence|tuple": (), "Submission": Submission("noop"), "str": "t1",
+    "Graph": Graph(()), "int": 1, "bytes": b"", "bool": True,
+}  # fmt: skip
+"""A value for a required argument, by the first pattern that is found in its annotation."""
+
+WRONG: list[tuple[object, str]] = [
+    (object(), "Any"),
+    ([object()], "Any"),
+    ({object(): object()}, "Any"),
+    (None, "Any|None"),
+    (1.5, "Any|float"),
+    (7, "Any|float|int|bool"),
+    ("x", "Any|str|Condition|Dependency"),
+]
+"""Values, each with the annotations for which it can be right."""
+
+
+def wrong_calls(
+    function: Callable[..., Any], right: dict[str, object]
+) -> Iterator[tuple[str, inspect.BoundArguments]]:
+    """Yield arguments of which one is wrong, with its name."""
+    signature = inspect.signature(function)
+    parameters = [one for one in signature.parameters.values() if one.kind is not one.VAR_KEYWORD]
+    required = {
+        one.name: next(value for pattern, value in right.items() if re.search(pattern, str(one.annotation)))
+        for one in parameters
+        if one.default is one.empty and one.kind is not one.VAR_POSITIONAL
+    }
+    for one in parameters:
+        for value, fits in WRONG:
+            if not re.search(rf"\b({fits})\b", str(one.annotation).replace("Future[Any]", "Future")):
+                bound = signature.bind_partial()
+                bound.arguments |= {
+                    **required,
+                    one.name: (value,) if one.kind is one.VAR_POSITIONAL else value,
+                }
+                yield one.name, bound
+
+
+def test_each_wrong_type_is_refused_with_the_name_of_the_argument(
+    cluster: ThreadedCluster, joined: str
+) -> None:
+    functions: list[Any] = [Client, raftctl.AsyncClient, RaftExecutor, raftctl.LocalCluster]
+    functions += [Submission, Dependency, Graph, GraphTask, GraphEdge]
+    own_words = "submit needs|cannot be called|must be a callable"
+    problems = []
+    cluster.submit()
+    with Client() as client, RaftExecutor() as executor:
+        right = RIGHT | {"Task": client.task("t1")}
+        for owner in (client, client.admin, executor):
+            functions += [one for name, one in inspect.getmembers(owner, inspect.ismethod) if name[0] != "_"]
+        calls = [(one, *wrong) for one in functions for wrong in wrong_calls(one, right)]
+        for name, bound in wrong_calls(Submission, right):
+            option = inspect.signature(client.with_options).bind(**{name: bound.arguments[name]})
+            calls.append((client.with_options, name, option))
+        for function, name, bound in calls:
+            try:
+                outcome = function(*bound.args, **bound.kwargs)
+            except Exception as error:
+                outcome = error
+            if not (isinstance(outcome, TypeError) and re.search(rf"\b{name}\b|{own_words}", str(outcome))):
+                problems.append(f"{function.__qualname__}({bound.arguments}): {outcome!r}")
+    assert not problems, "\n".join(problems)
