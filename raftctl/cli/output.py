@@ -78,7 +78,7 @@ def one_or_all(values: list[Any]) -> Any:
 
 def _show_drawn(drawn: RenderableType | str) -> None:
     if not isinstance(drawn, str):
-        console().print(drawn)
+        console().print(drawn, crop=False)
     elif drawn:
         show(drawn)
 

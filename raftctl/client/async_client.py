@@ -7,6 +7,7 @@ The methods for operators are in `administration`.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -47,6 +48,7 @@ Page = TypeVar("Page", bound=pb.ListResponse | pb.ListJobsResponse)
 
 PAGE_COUNT = 500
 READS_AT_ONCE = 16
+PURGE_COUNT = 2_000  # how many records one request deletes at most
 
 
 @checked_methods(but="submit")  # it is called most often, and has its own check
@@ -231,21 +233,38 @@ class AsyncClient(Caller, FileTransfers):
     async def purge(
         self, *ids: str, older_than_ms: int | None = None, states: Iterable[m.TaskState | str] = ()
     ) -> m.Purged:
-        """Delete the records of ended tasks and jobs. One call deletes at most a few thousand records.
+        """Delete the records of ended tasks and jobs.
 
         Args:
             ids: the tasks and jobs to delete. If there are no ids, `older_than_ms` selects the tasks.
             older_than_ms: delete what ended more than this many milliseconds ago.
             states: with `older_than_ms`, delete only tasks in these states.
         """
-        request = pb.PurgeRequest(
-            ids=ids,
-            older_than_ms=older_than_ms,
-            states=[wire.state_to_wire(state) for state in states],
-        )
-        return wire.purged(
-            await self._sender.call_once(lambda s: s.scheduler.Purge, request, look="raftctl task list")
-        )
+        task_ids = [ident for ident in ids if not is_job(ident)]
+        parts = [task_ids[start : start + PURGE_COUNT] for start in range(0, len(task_ids), PURGE_COUNT)]
+        parts += [[ident] for ident in ids if is_job(ident)]
+        numbers = [wire.state_to_wire(state) for state in states]
+        done = [
+            await self._purge(pb.PurgeRequest(ids=part, older_than_ms=older_than_ms, states=numbers))
+            for part in parts or [[]]
+        ]
+        return m.Purged(sum(one.count for one in done), tuple(why for one in done for why in one.refused))
+
+    async def _purge(self, request: pb.PurgeRequest) -> m.Purged:
+        """Repeat a request for some tasks, one job or an age until nothing of it is left."""
+        count, age_ms, began_s = 0, request.older_than_ms, time.monotonic()
+        while True:
+            answer = await self._sender.call_once(
+                lambda s: s.scheduler.Purge, request, look="raftctl task list"
+            )
+            purged = wire.purged(answer)
+            if count and any(isinstance(error, errors.JobNotFound) for _, error in purged.refused):
+                return m.Purged(count, ())  # the job was deleted with its last task
+            count += purged.count
+            if purged.count < PURGE_COUNT or not all(map(is_job, request.ids)):
+                return m.Purged(count, purged.refused)
+            if not request.ids:  # leave out tasks that have ended meanwhile, or the loop might never end
+                request.older_than_ms = age_ms + round((time.monotonic() - began_s) * 1000)
 
     async def cancel(self, *work: str | Future[Any]) -> list[m.Affected]:
         """Cancel tasks, jobs and calls; return for each how many tasks were cancelled.

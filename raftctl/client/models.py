@@ -492,6 +492,7 @@ class Job(Answer):
         graph: whether its tasks depend on each other.
         paused: whether some or all of its unfinished tasks are paused.
         reused_count: how many of `total` it reuses, as a job of ``--resume`` or of a retry.
+        args: the arguments of an array, with their placeholders. `Client.jobs` leaves them out.
         read: how fresh this answer is.
         title: its name, or else the program and the arguments of its tasks.
     """
@@ -513,6 +514,7 @@ class Job(Answer):
     stopping: bool = False
     graph: bool = False
     max_running: int = 0
+    args: tuple[str, ...] = ()
     read: ReadInfo | None = None
     title: str = ""
     owner: str = ""

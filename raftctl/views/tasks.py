@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Iterable, Sequence
+from itertools import groupby
 
+from msgspec.structs import replace
 from rich.console import Group, RenderableType
+from rich.segment import Segment, Segments
 from rich.table import Table
 from rich.text import Text
 
@@ -21,10 +26,12 @@ from raftctl.client.models import (
     ReadInfo,
     Schedule,
     Task,
+    TaskState,
     Usage,
 )
+from raftctl.client.placeholders import from_utf8
 from raftctl.views import data, failures, resources, style
-from raftctl.views.reasons import Failures
+from raftctl.views.reasons import Failures, group
 from raftd.base.cron import date_text
 from raftd.scheduler.state.resources import MIB, format_memory
 
@@ -141,7 +148,7 @@ def detail(task: Task, now: int) -> Group:
         ("task", Text(task.task_id, style="bold")),
         ("name", task.name or None),
         ("kind", task.kind),
-        ("args", " ".join(task.args) or None),
+        _command(task),
         ("env", " ".join(task.env_names) or None),
         ("state", style.state(str(task.state))),
         (
@@ -271,7 +278,7 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
             ("job", Text(found.job_id, style="bold")),
             ("name", found.name or None),
             ("kind", found.kind or "graph"),
-            ("task", None if found.title in ("", found.name, found.kind or "graph") else found.title),
+            _command(found),
             ("owner", found.owner or None),
             ("tasks", f"{found.total} ({span})" if span else str(found.total)),
             ("progress", style.bar(found.ended / found.total if found.total else 1.0)),
@@ -297,14 +304,37 @@ def _usage(usage: Usage | None, peak_of: str = "", time_of: str = "") -> list[tu
     ]
 
 
-def _fields(fields: list[tuple[str, RenderableType | None]]) -> Table:
-    grid = Table.grid(padding=(0, 2, 0, 0))
-    grid.add_column(style="dim", no_wrap=True)
-    grid.add_column(overflow="fold")
-    for name, value in fields:
-        if value is not None:
-            grid.add_row(name, value)
-    return grid
+def _command(found: Task | Job) -> tuple[str, Segments | None]:
+    """Return the field with the arguments, as one line that can be pasted into a shell."""
+    line = " ".join(_quoted(from_utf8(word)) for word in found.args)
+    return "command" if found.kind == "shell" else "args", Segments(
+        [Segment(line), Segment.line()]
+    ) if line else None
+
+
+def _quoted(word: str) -> str:
+    """Quote a word for a shell. One with control characters, such as a line break, needs the form ``$'...'``."""
+    if printable(word) == word:
+        return shlex.quote(word)
+    escaped = word.encode(errors="surrogateescape").decode("latin-1").encode("unicode_escape").decode()
+    return "$'" + escaped.replace("'", r"\'") + "'"
+
+
+def _fields(fields: list[tuple[str, RenderableType | None]]) -> Group:
+    shown = [(name, value) for name, value in fields if value is not None]
+    width = max(len(name) for name, _ in shown)
+    parts: list[RenderableType] = []
+    for is_line, rows in groupby(shown, lambda row: isinstance(row[1], Segments)):
+        if is_line:  # a table would add line breaks to a long command
+            parts += [Group(Text(name.ljust(width + 2), style="dim", end=""), value) for name, value in rows]
+            continue
+        grid = Table.grid(padding=(0, 2, 0, 0))
+        grid.add_column(style="dim", no_wrap=True)
+        grid.add_column(overflow="fold")
+        for name, value in rows:
+            grid.add_row(name.ljust(width), value)
+        parts.append(grid)
+    return Group(*parts)
 
 
 def _moment(ms: int | None, now: int) -> str:
@@ -355,6 +385,26 @@ def explanation(found: Explanation) -> RenderableType:
             table.add_row(one.node, _word(one.fits), _word(one.available), "; ".join(one.reasons))
         parts += [Text(), table]
     return Group(*parts)
+
+
+def explanations(found: Sequence[Explanation]) -> Group:
+    """Return each reason once, with the number of its tasks: ``9 x waits for a slot to become free (2, 3, 4, ...)``."""
+    tasks = [replace(one.task, reason=_shared_reason(one)) for one in found]
+    stale = style.staleness(found[0].read)
+    lines = [] if stale is None else [stale]
+    for state in TaskState:
+        lines += map(Text, failures.groups(group(task for task in tasks if task.state is state)))
+    return Group(*lines)
+
+
+def _shared_reason(found: Explanation) -> str:
+    """Return the summary without the id of its task and its place in the queue. If no node fits, add why."""
+    reason = re.sub(
+        r"^t\d+ |; \d+ tasks? \w+ before it in the queue$|, after t\d+(, t\d+)*$", "", found.summary
+    )
+    if found.nodes and not any(node.fits for node in found.nodes):
+        reason += ": " + "; ".join(dict.fromkeys(why for node in found.nodes for why in node.reasons))
+    return reason
 
 
 def _word(holds: bool) -> Text:

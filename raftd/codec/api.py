@@ -79,7 +79,7 @@ _JOB = Mirror(
         "more_cancelled",
         "failed_again",
     ],
-    only_message=["graph", "reused_count", "title"],
+    only_message=["graph", "reused_count", "title", "args"],
 )
 _EXPLANATION = Mirror(
     Explanation,

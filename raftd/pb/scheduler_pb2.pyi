@@ -1912,6 +1912,7 @@ class Job(_message.Message):
     STOPPING_FIELD_NUMBER: _builtins.int
     GRAPH_FIELD_NUMBER: _builtins.int
     MAX_RUNNING_FIELD_NUMBER: _builtins.int
+    ARGS_FIELD_NUMBER: _builtins.int
     TITLE_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
@@ -1946,6 +1947,10 @@ class Job(_message.Message):
     """some or all of its unfinished tasks are paused"""
     reused_count: _builtins.int
     @_builtins.property
+    def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of an array, with their placeholders; ListJobs leaves them out"""
+
+    @_builtins.property
     def usage(self) -> Global___Usage:
         """of the attempts that have ended"""
 
@@ -1969,6 +1974,7 @@ class Job(_message.Message):
         stopping: _builtins.bool = ...,
         graph: _builtins.bool = ...,
         max_running: _builtins.int = ...,
+        args: _abc.Iterable[_builtins.str] | None = ...,
         title: _builtins.str = ...,
         owner: _builtins.str = ...,
         usage: Global___Usage | None = ...,
@@ -1977,7 +1983,7 @@ class Job(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "paused", b"paused", "pending", b"pending", "reused_count", b"reused_count", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "paused", b"paused", "pending", b"pending", "reused_count", b"reused_count", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -220,16 +220,19 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             raise JobNotFound(f"there is no job j{job_id}")
         lists_ids = request.with_task_ids and (job.reused or job.last_retry_id)
         return pb.GetJobResponse(
-            job=self._encode_job(job),
+            job=self._encode_job(job, with_args=True),
             read=self._view.read_info(request.options.stale),
             reused=map(REUSED.to_message, job.reused if request.with_reused else ()),
             task_ids=job_progress.current_task_ids(self._member.state, job) if lists_ids else (),
         )
 
-    def _encode_job(self, job: Job) -> pb.Job:
+    def _encode_job(self, job: Job, *, with_args: bool = False) -> pb.Job:
         state = self._member.state
         spec = owners.shown_spec(job_progress.spec_of(state, job))
-        return encode_job(job_progress.with_retries(state, job), state.dates, spec)
+        message = encode_job(job_progress.with_retries(state, job), state.dates, spec)
+        if with_args and job.kind:  # in a list, they could exceed the size of a message
+            message.args.extend(spec.args)
+        return message
 
     @served
     async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:

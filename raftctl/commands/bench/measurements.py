@@ -98,8 +98,7 @@ class Workbench:
         for job_id in jobs:
             await self.client.cancel(job_id)
             await self.client.wait_job(job_id)
-            while (await self.client.purge(job_id)).count:
-                continue  # each request deletes a limited number of tasks
+            await self.client.purge(job_id)
 
     async def clean_after_error(self) -> None:
         """Delete all tasks, also those whose ids are unknown because the error interrupted their submission."""

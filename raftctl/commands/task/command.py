@@ -1,7 +1,6 @@
 """``raftctl task``: list, explain, wait for, retry and cancel tasks, and print their results and output."""
 
 import os
-import time
 from typing import Annotated
 
 import typer
@@ -10,7 +9,7 @@ from raftctl import views
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import count_of
-from raftctl.cli import interrupts, output
+from raftctl.cli import output
 from raftctl.cli.commands import Commands
 from raftctl.cli.ids import Want, named, newest_named
 from raftctl.cli.options import Invocation
@@ -33,6 +32,7 @@ from raftctl.commands.task.results import print_results, save_outputs
 from raftctl.commands.waiting.following import follow_several
 from raftctl.commands.waiting.messages import submitted_text
 from raftctl.commands.waiting.printing import print_output, print_several, with_last_runs
+from raftctl.commands.waiting.reading import read_each, read_tasks, refuse_missing
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_named
 from raftctl.errors import CliError, UsageError
 
@@ -111,13 +111,14 @@ async def info(asked: Invocation, client: AsyncClient, ids: Ids, stale: Stale = 
       raftctl task info last
     """
     task_ids = await named(client, ids, Want.TASKS, stale=stale)
-    tasks = [await client.task(task_id, stale=stale) for task_id in task_ids]
+    tasks = await read_tasks(client, task_ids, stale=stale)
     output.emit(
         asked,
         output.one_or_all([views.data.task(task) for task in tasks]),
-        task_ids,
+        [task.task_id for task in tasks],
         lambda: views.tasks.below_each_other([views.tasks.detail(task, now_ms(task.read)) for task in tasks]),
     )
+    refuse_missing(task_ids, tasks)
 
 
 @app.command()
@@ -151,6 +152,7 @@ async def result(
 ) -> None:
     """Print the results of tasks and jobs, or write their files.
 
+    If some tasks have not succeeded, print the results of the others, and exit with code 5.
     With -o FILE, write the result of one task to a file.
 
     Examples:
@@ -158,7 +160,8 @@ async def result(
       raftctl result j3 --into frames
     """
     ids = await newest_named(asked, client, ids, runs=True)
-    tasks = [await client.task(task_id) for task_id in await named(client, ids, Want.TASKS)]
+    task_ids = await named(client, ids, Want.TASKS)
+    tasks = await read_tasks(client, task_ids)
     refuse_hidden(*tasks)
     for task in tasks:
         refuse_schedule(task)
@@ -168,28 +171,39 @@ async def result(
             )
     if into:
         await save_outputs(asked, client, tasks, into)
-        return
-    results = {task.task_id: await client.result(task) for task in tasks}
-    with interrupts.raising():  # the program that reads stdout may be slow
-        print_results(asked, results)
+    else:
+        await print_results(asked, client, tasks)
+    refuse_missing(task_ids, tasks)
 
 
 @app.command()
 async def explain(asked: Invocation, client: AsyncClient, ids: Ids, stale: Stale = False) -> None:
     """Explain why tasks do not run, and which nodes could run them.
 
+    For a job, print each reason once, with the number of its tasks.
+
     Examples:
       raftctl task explain last
     """
     task_ids = await named(client, ids, Want.TASKS, stale=stale)
-    found = [await client.explain(task_id, stale=stale) for task_id in task_ids]
+    tasks = await read_tasks(client, task_ids, stale=stale)
+    found = [one async for _, one in read_each(tasks, lambda task: client.explain(task.task_id, stale=stale))]
+    is_many = len(task_ids) > len(ids)
     output.emit(
         asked,
         output.one_or_all([views.data.explanation(one) for one in found]),
         dict.fromkeys(node.node for one in found for node in one.nodes if node.available),
-        lambda: views.tasks.below_each_other([views.tasks.explanation(one) for one in found]),
-        brief=lambda: "\n".join(one.summary for one in found),
+        lambda: (
+            views.tasks.explanations(found)
+            if is_many
+            else views.tasks.below_each_other([views.tasks.explanation(one) for one in found])
+        ),
+        brief=lambda: views.tasks.explanations(found) if is_many else "\n".join(one.summary for one in found),
     )
+    if not is_many:
+        refuse_missing(task_ids, tasks)
+    elif missing := len(task_ids) - len(tasks):
+        output.say(asked, f"and {count_of(missing, 'task')} without a record: deleted, or not created yet")
 
 
 @app.command()
@@ -271,20 +285,15 @@ async def purge(
     states = _states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
     chosen = await named(client, ids or (), own=True)
-    count, began_s = 0, time.monotonic()
-    while True:  # one request deletes only some of the old records
-        # Leave out tasks that have ended since the command began. Otherwise, the loop might never end.
-        meanwhile_ms = round((time.monotonic() - began_s) * 1000)
-        older_than_ms = None if age_ms is None else age_ms + meanwhile_ms
-        purged = await client.purge(*chosen, older_than_ms=older_than_ms, states=states)
-        count += purged.count
-        if chosen or not purged.count:
-            break
+    purged = await client.purge(*chosen, older_than_ms=age_ms, states=states)
     output.emit(
         asked,
-        {"purged": count, "refused": [{"id": ident, "error": str(error)} for ident, error in purged.refused]},
+        {
+            "purged": purged.count,
+            "refused": [{"id": ident, "error": str(error)} for ident, error in purged.refused],
+        },
         [],
-        lambda: f"deleted {count_of(count, 'record')}",
+        lambda: f"deleted {count_of(purged.count, 'record')}",
     )
     for _, error in purged.refused:
         raise error

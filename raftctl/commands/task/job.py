@@ -76,7 +76,10 @@ async def _emit(asked: Invocation, client: AsyncClient, ids: list[str], found: S
             details.append(views.tasks.detail(one, now_ms(one.read)))
         else:
             failures = await failures_of(client, one)
-            values.append(views.data.job(one) | {"failures": [views.data.failures(why) for why in failures]})
+            values.append(
+                views.data.job(one)
+                | {"args": list(one.args), "failures": [views.data.failures(why) for why in failures]}
+            )
             details.append(views.tasks.job(one, now_ms(one.read), failures))
     output.emit(asked, output.one_or_all(values), ids, lambda: views.tasks.below_each_other(details))
 

@@ -2,12 +2,12 @@
 
 import pickle
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from raftctl import views
-from raftctl.base.text import count_of, printable
-from raftctl.cli import output
+from raftctl.base.text import printable
+from raftctl.cli import interrupts, output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskFailed
@@ -15,30 +15,39 @@ from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.pickling import load_plain
 from raftctl.commands.render.picture import MAGIC, SUFFIXES, Picture, read_tile, write_picture
 from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.waiting.reading import read_each, these_have
 from raftctl.errors import CliError, UsageError, naming_file
 
 
-def print_results(asked: Invocation, results: Mapping[str, bytes]) -> None:
-    """Print results, which are given by task id, or write one of them to the file of ``-o``."""
+async def print_results(asked: Invocation, client: AsyncClient, tasks: Sequence[Task]) -> None:
+    """Print the results of ended tasks, or write the result of one to the file of ``-o``.
+
+    Raises:
+        TaskFailed: a task has not succeeded. The results of the others were printed.
+    """
+    if asked.output_file is not None and len(tasks) > 1:
+        raise UsageError(
+            f"-o {asked.output_file} can hold the result of one task, not of {len(tasks)}",
+            f"raftctl result {tasks[0].task_id} -o {asked.output_file}",
+        )
+    # For a single task that has failed, `result` raises an error with its reason.
+    wanted = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
+    results = {}
+    async for task, content in read_each(wanted, client.result):
+        with interrupts.raising():  # the program that reads stdout may be slow
+            if asked.machine:
+                results[task.task_id] = views.data.result(TaskResult(inline=content, blob=None))
+            elif (file := asked.output_file) is not None:
+                with naming_file(file):
+                    _write_result(content, file)
+                output.say(asked, f"wrote {file.stat().st_size} bytes to {file}")
+            else:
+                _print_result(task.task_id, content)
     if asked.machine:
-        values = [
-            {"task_id": task_id, "result": views.data.result(TaskResult(inline=content, blob=None))}
-            for task_id, content in results.items()
-        ]
-        output.emit(asked, output.one_or_all(values), results, lambda: "")
-    elif asked.output_file is not None:
-        if len(results) > 1:
-            raise UsageError(
-                f"-o {asked.output_file} can hold the result of one task, not of {len(results)}",
-                f"raftctl result {next(iter(results))} -o {asked.output_file}",
-            )
-        [content] = results.values()
-        with naming_file(asked.output_file):
-            _write_result(content, asked.output_file)
-        output.say(asked, f"wrote {asked.output_file.stat().st_size} bytes to {asked.output_file}")
-    else:
-        for task_id, content in results.items():
-            _print_result(task_id, content)
+        values = [{"task_id": task.task_id, "result": results.get(task.task_id)} for task in tasks]
+        with interrupts.raising():
+            output.emit(asked, output.one_or_all(values), results, lambda: "")
+    _refuse_failed(tasks, "no result, because only tasks that succeed have one")
 
 
 def _write_result(content: bytes, file: Path) -> None:
@@ -98,10 +107,9 @@ async def save_outputs(asked: Invocation, client: AsyncClient, tasks: Sequence[T
             [path for paths in written.values() for path in paths],
             downloads.summary,
         )
+    _refuse_failed(tasks, "no output files, because only tasks that succeed return files")
+
+
+def _refuse_failed(tasks: Sequence[Task], lack: str) -> None:
     if failed := [task.task_id for task in tasks if task.state is not TaskState.SUCCEEDED]:
-        first, *others = failed
-        subject = f"{first} and {count_of(len(others), 'other task')} have" if others else f"{first} has"
-        raise TaskFailed(
-            f"{subject} no output files, because only tasks that succeed return files",
-            f"raftctl task info {first}",
-        )
+        raise TaskFailed(f"{these_have(failed)} {lack}", f"raftctl task info {failed[0]}")

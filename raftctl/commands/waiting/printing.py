@@ -22,12 +22,10 @@ from raftctl.client.names import last_run
 from raftctl.client.reads.task_output import stdout_in_record
 from raftctl.client.wire import refuse_hidden
 from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.waiting.reading import read_each
 from raftctl.commands.waiting.transcript import streams_in_files
 from raftctl.errors import CliError
 from raftd.errors import LogsGone, RaftdError
-
-READS_AT_ONCE = 16
-"""The output of this many tasks is fetched at the same time. Each has at most 1 MiB."""
 
 
 class LogWriter:
@@ -108,12 +106,10 @@ def _print_chunks(asked: Invocation, chunks: Sequence[LogChunk], heading: str = 
     return not any(chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT for chunk in chunks)
 
 
-async def _with_output(
+def _with_output(
     client: AsyncClient, tasks: Sequence[Task], attempt: int = 0, *, skips_files: bool = False
 ) -> AsyncIterator[tuple[Task, list[LogChunk] | RaftdError]]:
     """Yield each task in turn with its output, or with the reason why that cannot be read.
-
-    No request is open while the caller prints. A reader such as `less` can block it until the request has timed out.
 
     Args:
         skips_files: leave out the streams that a task writes to files.
@@ -129,11 +125,7 @@ async def _with_output(
         except RaftdError as error:
             return error
 
-    for start in range(0, len(tasks), READS_AT_ONCE):
-        async with task_group() as group:
-            reads = [(task, group.create_task(read(task))) for task in tasks[start : start + READS_AT_ONCE]]
-        for task, reading in reads:
-            yield task, reading.result()
+    return read_each(tasks, read)
 
 
 async def print_several(
