@@ -13,18 +13,19 @@ __all__ = [
     "Accepted", "Affected", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome", "Backoff",
     "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "Caller", "Change", "ChangePending", "CliError", "Client",
     "ClientClosed", "ClusterLost", "ClusterView", "Condition", "ConfigError", "Cut", "DeadlinePassed", "Demand",
-    "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "Explanation", "FencingToken", "FreeNodeRow", "Future",
-    "Graph", "GraphEdge", "GraphTask", "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job",
-    "JobNotFound", "JobRow", "KeyRenewal", "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone",
-    "MajorityLost", "Member", "Membership", "NameTaken", "Needs", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog",
-    "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict", "NotFound", "NotInBackup", "NotLeader", "NotRunning",
-    "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused", "PayloadTooLarge", "PeerProgress", "Purged",
-    "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate", "RaftdError", "ReadInfo", "Refused", "Rejected",
-    "RequestExpired", "RequestIdConflict", "ResultUnreadable", "ReusedTask", "Schedule", "Setting", "ShuttingDown",
-    "SnapshotTaken", "Status", "StorageError", "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound",
-    "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated",
-    "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage", "UsageError", "Value", "VersionTooOld",
-    "WaitTimedOut", "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
+    "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions", "Explanation", "FencingToken",
+    "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask", "InvalidArguments", "InvalidChange", "InvalidRequest",
+    "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal", "Leadership", "LocalCluster", "LogChunk", "LogRow",
+    "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken", "Needs", "NoLeader", "NoQuorum", "NodeInfo",
+    "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict", "NotFound", "NotInBackup", "NotLeader",
+    "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded", "PathRefused", "PayloadTooLarge", "PeerProgress",
+    "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate", "RaftdError", "ReadInfo", "Refused",
+    "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable", "ReusedTask", "Schedule", "Setting",
+    "ShuttingDown", "SnapshotTaken", "Status", "StorageError", "Submission", "Task", "TaskCancelled", "TaskFailed",
+    "TaskNotFound", "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting", "TransferFailed",
+    "Unauthenticated", "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage", "UsageError", "Value",
+    "VersionTooOld", "WaitTimedOut", "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity",
+    "__version__",
 ]  # fmt: skip
 
 # A name is looked for in this order. The modules that do not load gRPC come first.
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
         TooManyUncommitted, TooManyWaiting, TransferFailed, Unauthenticated, Unavailable, UnknownFormat, UnknownKind,
         UnknownName, VersionTooOld, WaitTimedOut, WaitsForMembers, WrongIdentity,
     )  # fmt: skip
-    from raftctl.client.executor import RaftExecutor
+    from raftctl.client.executor import ExecutorOptions, RaftExecutor
     from raftctl.client.models import (
         Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition, Demand,
         Dependency, ExecutingRow, Explanation, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask, Job, JobRow,

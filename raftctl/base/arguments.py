@@ -65,7 +65,7 @@ def _convert(value: Any, wanted: Any) -> Any:
             with suppress(_Wrong):
                 return _convert(value, part)
         return _convert(value, parts[0])
-    if kind in _LISTS:
+    if kind in _LISTS and parts[0] is not Any:
         is_one = isinstance(value, str | bytes) or not isinstance(value, Iterable)
         return tuple([_convert(item, parts[0]) for item in ((value,) if is_one else value)])
     if kind is Mapping and isinstance(value, Mapping):

@@ -17,6 +17,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 
+from raftctl.base.arguments import checked
 from raftctl.client.calls.arrays import NamedMap
 from raftctl.client.calls.chunks import Chunks
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
@@ -34,6 +35,8 @@ from raftd.tasks.surroundings import SETUP_FAILED
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
+else:
+    BaseContext = Any  # for `checked`; multiprocessing is slow to import
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -95,6 +98,7 @@ class RaftExecutor(concurrent.futures.Executor):
     cancels them. If the process is killed, its calls continue, unless `cancel_on_disconnect` is set.
     """
 
+    @checked
     def __init__(
         self,
         max_workers: int | None = None,
@@ -137,8 +141,8 @@ class RaftExecutor(concurrent.futures.Executor):
             raise ValueError("max_workers must be greater than 0")
         if max_tasks_per_child is not None:
             raise ValueError("max_tasks_per_child is not supported; try: leave it out")
-        if initializer is not None and not callable(initializer):
-            raise TypeError("initializer must be a callable")
+        if mp_context is not None and not hasattr(mp_context, "get_start_method"):
+            raise TypeError("mp_context must be a context; try: multiprocessing.get_context('spawn')")
         endpoints = find_endpoints(cluster, address, token)
         chosen: dict[str, Any] = dict(options)
         imports_main = _imports_main(mp_context)

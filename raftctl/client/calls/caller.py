@@ -158,16 +158,19 @@ class Caller:
 
         Raises:
             TypeError: `Submission` has no such field, or `call` itself sets this field, for example ``args``.
-            InvalidRequest: there is no such directory, or an environment variable is invalid.
+            InvalidRequest: there is no such directory, or the value of an option is invalid.
         """
+        known = {field.name for field in fields(Submission)} - _NO_OPTIONS
+        for name in options.keys() - known - {"send_modules", "setup"}:
+            raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
+        given = Submission("python", **{name: options[name] for name in known & options.keys()})
+        wire.submission_to_wire(given)  # refuse an invalid option once, and not in each call
+        options = {name: getattr(given, name, value) for name, value in options.items()}
         names = {"cwd", "inherit_env", "env", "send_modules", "setup"}
         own: dict[str, Any] = {name: options.pop(name) for name in names & options.keys()}
         if PROJECT in options.get("files", {}):
             own["send_modules"] = False  # the task already gets all modules with the files of its project
         surroundings = self._surroundings.with_options(**own) if own else self._surroundings
-        known = {field.name for field in fields(Submission)} - _NO_OPTIONS
-        for name in options.keys() - known:
-            raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
         return Caller(self._maps, surroundings, replace(self._template, **options))
 
     @property

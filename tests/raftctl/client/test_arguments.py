@@ -132,7 +132,7 @@ def wrong_calls(
     }
     for one in parameters:
         for value, fits in WRONG:
-            if not re.search(rf"\b({fits})\b", str(one.annotation).replace("Future[Any]", "Future")):
+            if not re.search(rf"\b({fits}|P.args)\b", str(one.annotation).replace("Future[Any]", "Future")):
                 bound = signature.bind_partial()
                 bound.arguments |= {
                     **required,
@@ -146,7 +146,7 @@ def test_each_wrong_type_is_refused_with_the_name_of_the_argument(
 ) -> None:
     functions: list[Any] = [Client, raftctl.AsyncClient, RaftExecutor, raftctl.LocalCluster]
     functions += [Submission, Dependency, Graph, GraphTask, GraphEdge]
-    own_words = "submit needs|cannot be called|must be a callable"
+    own_words = "submit needs|cannot be called"
     problems = []
     cluster.submit()
     with Client() as client, RaftExecutor() as executor:
@@ -162,6 +162,14 @@ def test_each_wrong_type_is_refused_with_the_name_of_the_argument(
                 outcome = function(*bound.args, **bound.kwargs)
             except Exception as error:
                 outcome = error
-            if not (isinstance(outcome, TypeError) and re.search(rf"\b{name}\b|{own_words}", str(outcome))):
+            is_right = isinstance(outcome, TypeError) and bool(
+                re.search(rf"\b{name}\b|{own_words}", str(outcome))
+            )
+            if function.__name__ in (
+                "map",
+                "shutdown",
+            ):  # they check as little as those of the standard library
+                is_right = not isinstance(outcome, AttributeError)
+            if not is_right:
                 problems.append(f"{function.__qualname__}({bound.arguments}): {outcome!r}")
     assert not problems, "\n".join(problems)

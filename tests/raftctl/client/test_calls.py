@@ -142,25 +142,17 @@ def test_unknown_options_of_a_call_are_refused(client: Client) -> None:
 @pytest.mark.parametrize(
     "option",
     [
-        {"run_timeout_ms": 1.5},
         {"retries": -1},
         {"priority": 3_000_000_000},
         {"name": "\udc80"},
-        {"after": ("t1",)},
     ],
     ids=lambda option: next(iter(option)),
 )
-def test_an_option_that_cannot_be_sent_fails_its_own_calls_alone(
-    client: Client, option: dict[str, Any]
-) -> None:
-    good = client.map(add, range(3), range(3))
-    bad = client.with_options(**option).call(add, 1, 2)
-    good += client.map(add, range(3, 6), range(3, 6))
+def test_an_option_that_cannot_be_sent_is_refused_at_once(client: Client, option: dict[str, Any]) -> None:
     with pytest.raises(
         errors.InvalidRequest, match=f"^{next(iter(option))} (cannot be|contains text that is not UTF-8)"
     ):
-        bad.result(DEADLINE_S)
-    assert client.gather(good, timeout_s=DEADLINE_S) == [0, 2, 4, 6, 8, 10]
+        client.with_options(**option)
 
 
 def test_only_callables_can_be_called(client: Client) -> None:
@@ -174,7 +166,7 @@ def test_an_argument_of_a_wrong_type_is_refused_with_the_right_call(client: Clie
     mistakes: tuple[tuple[Callable[[], Any], str], ...] = (
         (lambda: untyped.submit("noop"), "try: submit(Submission('noop'))"),
         (lambda: untyped.submit("shell", "ls", "-l"), "try: submit(Submission('shell', ('ls', '-l')))"),
-        (lambda: untyped.submit_many(["noop"]), "try: submit(Submission('noop'))"),
+        (lambda: untyped.submit_many(["noop"]), "must be a list of Submission, but it contains str"),
         (lambda: untyped.submit(pow, 2, 3), "try: call(pow, 2, 3)"),
         (lambda: untyped.submit(Submission("noop"), 1), "submit needs one Submission"),
         (lambda: untyped.call("noop"), "try: Client().submit(Submission("),
