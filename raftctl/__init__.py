@@ -23,9 +23,9 @@ __all__ = [
     "Rejected", "RequestExpired", "RequestIdConflict", "ResultUnreadable", "ReusedTask", "Schedule", "Setting",
     "ShuttingDown", "SnapshotTaken", "Status", "StorageError", "Submission", "Task", "TaskCancelled", "TaskFailed",
     "TaskNotFound", "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting", "TransferFailed",
-    "Unauthenticated", "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage", "UsageError", "Value",
-    "VersionTooOld", "WaitTimedOut", "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity",
-    "__version__",
+    "Unauthenticated", "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "Usage",
+    "UsageError", "Value", "VersionTooOld", "WaitTimedOut", "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI",
+    "WrongIdentity", "__version__",
 ]  # fmt: skip
 
 # A name is looked for in this order. The modules that do not load gRPC come first.

@@ -642,7 +642,6 @@ class AsyncClient(Caller, FileTransfers):
             WaitTimedOut: not all have ended in time; they continue.
             TaskNotFound, JobNotFound, UnknownName: one of them does not exist.
         """
-        wire.refuse_accepted(task_ids, "wait")
         words = [task_ids] if isinstance(task_ids, str) else list(task_ids)
 
         async def wait_tasks(given: Iterable[str]) -> list[m.Task]:
@@ -726,7 +725,6 @@ class AsyncClient(Caller, FileTransfers):
             BlobNotFound, BlobDamaged: the result was stored as a blob, and no node has it any more.
             NotInBackup: the cluster was made from a backup without this result.
         """
-        wire.refuse_accepted(task, "result")
         if isinstance(task, str) and is_job(task := await names.find_one(self, task, runs=True)):
             raise errors.InvalidRequest(
                 f"{task} is a job, and each of its tasks has its own result",

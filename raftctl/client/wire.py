@@ -122,14 +122,6 @@ def not_a_submission(given: object, *others: object) -> TypeError:
     return TypeError("submit needs one Submission; try: submit(Submission('shell', ('echo', 'hello')))")
 
 
-def refuse_accepted(given: object, method: str) -> None:
-    """Refuse what ``submit`` returns as the argument of a method that needs ids. Raises TypeError."""
-    if isinstance(given, m.Accepted):
-        raise TypeError(
-            f"{method} needs task ids, not what submit returns; try: its task_id, or its task_ids for an array"
-        )
-
-
 def task_count(message: pb.Submission) -> int:
     """Return how many tasks a submission asks for."""
     return _ARRAY.from_message(message.array).size if message.HasField("array") else 1

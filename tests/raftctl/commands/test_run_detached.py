@@ -19,13 +19,13 @@ def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submission]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
     submissions: list[Submission] = []
-    submit_many = AsyncClient.submit_many
+    submit_many = AsyncClient._submit_many
 
-    async def recording(client: AsyncClient, batch: list[Submission]) -> object:
+    async def recording(client: AsyncClient, batch: list[Submission], timeout_s: float | None) -> object:
         submissions.extend(batch)
-        return await submit_many(client, batch)
+        return await submit_many(client, batch, timeout_s)
 
-    monkeypatch.setattr(AsyncClient, "submit_many", recording)
+    monkeypatch.setattr(AsyncClient, "_submit_many", recording)
     return submissions
 
 

@@ -94,7 +94,7 @@ def test_commands_that_read(shell: Shell, failed: list[str], succeeded: list[str
 
 @pytest.mark.parametrize("cancel", ["cancel six", "job cancel j1"])
 def test_commands_that_change(shell: Shell, failed: list[str], cancel: str) -> None:
-    for command in ("task priority j1 3", cancel):
+    for command in ("task priority j1 3", "pause j1", "resume j1", cancel):
         assert shell(*command.split()).out.startswith(f"j1: {6 - len(failed)} tasks "), command
 
 
