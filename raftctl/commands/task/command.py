@@ -16,6 +16,7 @@ from raftctl.cli.options import Invocation
 from raftctl.cli.running import stop_when_stdout_closes
 from raftctl.client import names
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import JobNotFound, Rejected
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.wire import refuse_hidden, refuse_schedule
 from raftctl.commands.task.affected import cancel_everything, show_affected, show_cancelled, show_paused
@@ -277,6 +278,8 @@ async def purge(
 ) -> None:
     """Delete the records of ended tasks and jobs.
 
+    A job includes the retries of its tasks, except those that are jobs of their own.
+
     Examples:
       raftctl task purge --older-than 1h --state succeeded
     """
@@ -285,7 +288,8 @@ async def purge(
     states = _states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
     chosen = await named(client, ids or (), own=True)
-    purged = await client.purge(*chosen, older_than_ms=age_ms, states=states)
+    chosen += [one for ident in chosen if is_job(ident) for one in await _single_retries(client, ident)]
+    purged = await client.purge(*dict.fromkeys(chosen), older_than_ms=age_ms, states=states)
     output.emit(
         asked,
         {
@@ -297,6 +301,23 @@ async def purge(
     )
     for _, error in purged.refused:
         raise error
+
+
+async def _single_retries(client: AsyncClient, job_id: str) -> list[str]:
+    """Return all retries of the tasks of a job that are not part of another job."""
+    try:
+        job = await client.job(job_id)
+    except JobNotFound:
+        return []  # the purge reports it, and goes on with the other ids
+    replaced = set(job.task_ids).difference(await client.current_task_ids(job_id))
+    if replaced and (count := job.total - job.ended):
+        raise Rejected(f"{count} tasks of job {job_id} have not ended", f"raftctl wait {job_id}")
+    found: list[str] = []
+    while replaced:
+        tasks = [task async for task in client.tasks(task_ids=list(replaced))]
+        found += [task.task_id for task in tasks if task.job_id is None]
+        replaced = {task.replaced_by for task in tasks if task.replaced_by}
+    return found
 
 
 @app.command()

@@ -78,7 +78,7 @@ def test_every_word_works_in_every_command(shell: Shell) -> None:
 def test_the_other_commands_take_lists_of_ids_and_names(shell: Shell) -> None:
     shell("cancel", "all")
     assert [line.split()[0] for line in shell("logs", "solo,t4").err.splitlines()] == ["t1", "t4"]
-    assert shell("result", "map,t4").err.startswith("error: t2 cancelled")
+    assert shell("result", "map,t4").err.startswith("error: t2 and 2 other tasks have no result")
     assert values(shell, "task purge t4,last")[0]["purged"] >= 3
     assert printed(shell, "task list") == "t1 t2 t3"
     assert [one["retry_of"] for one in values(shell, "retry solo,map")] == ["t1", "j1"]

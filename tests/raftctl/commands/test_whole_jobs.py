@@ -73,6 +73,16 @@ def test_purge(shell: Shell, cluster: ThreadedCluster, words: str) -> None:
     assert shell("task", "purge", "j1").code == 3
 
 
+def test_purge_includes_the_retries_of_single_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "noop", "--array", "1-1")
+    for task_id in ("t1", "t2"):
+        cluster.end(task_id, pb.TASK_STATE_FAILED)
+        shell("retry", task_id)
+    assert "have not ended" in shell("task", "purge", "j1").err
+    cluster.end("t3")
+    assert shell("task", "purge", "j1").out == "deleted 3 records\n"
+
+
 def test_explain(shell: Shell, failed: list[str]) -> None:
     shell("node", "cordon", "n1")
     waiting, *others = shell("task", "explain", "j1").out.splitlines()
