@@ -660,7 +660,8 @@ class AsyncClient(Caller, FileTransfers):
                     raise errors.InvalidRequest(
                         "with job_id, wait takes only ids of tasks", "leave out job_id"
                     )
-                awaited, found = names.Awaited(self, await names.find(self, words, runs=True)), {}
+                awaited = names.Awaited(self, await names.find(self, words, runs=True))
+                found: dict[str, list[m.Task]] = {}
                 while ids := await awaited.next():
                     found |= {
                         task.task_id: [task] for task in await wait_tasks(filter(names.is_task_id, ids))

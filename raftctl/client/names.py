@@ -227,7 +227,8 @@ async def _with_unfinished(client: Reader, latest: Task | Job, *, runs: bool, st
     else:  # a run by hand with the same name does not hide the schedule
         ident = next((one.task_id for one in tasks if one.schedule is not None), ident)
     single, continued = await _outside_of_jobs(client, tasks, jobs, ident, stale=stale)
-    found = sorted([*jobs, *single], key=_last_task)
+    found: list[Task | Job] = [*jobs, *single]
+    found.sort(key=_last_task)
     others = [one for one in found if id_of(one) != ident and id_of(one) not in continued]
     now, ended_ms = now_ms(latest.read), latest.finished_at_ms
     return Meaning(

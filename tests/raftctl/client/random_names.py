@@ -73,7 +73,7 @@ async def check(client: AsyncClient, state: State, random: Random, rounds: int) 
             await change(client, state, random)
         waiting = asyncio.create_task(wait(client, state, random.choice("ab")))
         for _ in range(3):
-            await asyncio.sleep(random.choice((0, 0.002, 0.05)))
+            await asyncio.wait([waiting], timeout=random.choice((0, 0.002, 0.05)))
             await change(client, state, random)
         count += await waiting
     assert count > rounds, "the waits had too little to wait for"
