@@ -7,6 +7,7 @@ since 1970; None means "not yet" or "unknown".
 import time
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
+from operator import attrgetter
 from os import PathLike
 from typing import Any
 
@@ -192,8 +193,8 @@ class Submission(Record):
         # Most submissions need no conversion, and a program can create thousands in a second.
         if (
             tuple(map(type, astuple(self))) in _usual_types
-            and not (self.after or self.env or self.require or self.files or self.limits)
-            and {str}.issuperset(map(type, self.args + self.outputs + self.inputs + self.inherit_env))
+            and not any(_collections_of(self))
+            and {str}.issuperset(map(type, self.args))
         ):
             return
         args: object = self.args
@@ -208,6 +209,8 @@ class Submission(Record):
         convert_fields(self)
         _usual_types.add(tuple(map(type, astuple(self))))
 
+
+_collections_of = attrgetter("after", "env", "require", "files", "limits", "outputs", "inputs", "inherit_env")
 
 _usual_types: set[tuple[type, ...]] = set()
 """The types of all fields of the submissions that were converted so far."""
