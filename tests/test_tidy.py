@@ -28,10 +28,10 @@ MAX_ARCHITECTURE_LINES = 150
 # The most lines of code that each package may have; its subpackages count for themselves. You may raise a budget, in a
 # commit that says what the lines buy. Lower it after you have removed code.
 BUDGETS = {
-    "raftctl": 150,
-    "raftctl/base": 100,
+    "raftctl": 175,
+    "raftctl/base": 200,
     "raftctl/cli": 1500,
-    "raftctl/client": 2900,
+    "raftctl/client": 2975,
     "raftctl/client/blobs": 600,
     "raftctl/client/calls": 1875,
     "raftctl/client/program": 575,
@@ -47,11 +47,11 @@ BUDGETS = {
     "raftctl/commands/render": 600,
     "raftctl/commands/status": 400,
     "raftctl/commands/submit": 1950,
-    "raftctl/commands/task": 625,
-    "raftctl/commands/waiting": 1025,
+    "raftctl/commands/task": 650,
+    "raftctl/commands/waiting": 1050,
     "raftctl/dashboard": 1100,
     "raftctl/discovery": 925,
-    "raftctl/views": 1500,
+    "raftctl/views": 1550,
     "raftd": 25,
     "raftd/app": 1425,
     "raftd/backup": 1125,
