@@ -19,7 +19,7 @@ def test_the_line_shows_counts_and_an_estimate() -> None:
 
     def line(**counts: int) -> str:
         if counts:
-            progress.update(**counts)
+            progress.update(paused=False, **counts)
         return progress.__rich__().plain
 
     empty, twelve = "─" * 20, "━" * 12 + "─" * 8
