@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Mapping
-from functools import cache
+from functools import cache, lru_cache
 from itertools import groupby
 from typing import Any
 
@@ -55,6 +55,15 @@ class MapInput:
         return pickling.dump_call(run_row, (digests, table), {}), blobs
 
 
+@lru_cache(maxsize=3)  # for the function, the table and the arguments
+def _small_blob(digest: str) -> bytes | None:
+    """Return the bytes of a blob; None if it is large. Asking the node each time would slow down short calls."""
+    from raftd.tasks.context import current_context
+
+    path = current_context().input(digest)
+    return path.read_bytes() if path.stat().st_size <= 2 * PART_BYTES else None
+
+
 def run_row(digests: Mapping[int, str], table: int) -> Any:
     """Run the call with the index of this task. `digests` are the blobs by offset, and `table` is an offset."""
     from raftd.tasks.context import current_context
@@ -66,6 +75,8 @@ def run_row(digests: Mapping[int, str], table: int) -> Any:
 
     def read(offset: int, length: int) -> bytes:
         start = max(one for one in digests if one <= offset)
+        if (content := _small_blob(digests[start])) is not None:
+            return content[offset - start : offset - start + length]
         with path_of(digests[start]).open("rb") as file:
             file.seek(offset - start)
             return file.read(length)
