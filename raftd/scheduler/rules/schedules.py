@@ -98,6 +98,8 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedu
             submitted_on=new.submitted_on,
         )
         spec = replace(spec, paused=task.spec.paused)
+    else:  # only the rules set these fields
+        new = replace(new, last_run=None, last_run_state="", last_run_by_hand=False)
     added = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=new)
     ctx.state.next_task_id += 1
     if same:
