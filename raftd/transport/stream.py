@@ -131,6 +131,9 @@ async def upload(
     except AioRpcError as status:
         if status.code() is not grpc.StatusCode.OK:
             raise
+        # The traceback and this frame refer to each other. Until the next garbage collection, they would keep the blob
+        # in memory, and from Python 3.12 on also the variables of all callers, such as futures with their results.
+        status.__traceback__ = None
     finally:
         call.cancel()
         for task in tasks:
