@@ -198,7 +198,7 @@ def test_a_running_call_can_be_cancelled_by_the_client(client: Client) -> None:
 
 def test_a_call_that_always_kills_its_slot_fails(client: Client) -> None:
     with pytest.raises(errors.TaskFailed, match="process or node died 5 times"):
-        client.call(os._exit, 3).result(DEADLINE_S)
+        client.call(lambda: os._exit(3)).result(DEADLINE_S)
     assert client.call(abs, -1).result(DEADLINE_S) == 1
 
 

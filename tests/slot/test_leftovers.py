@@ -183,7 +183,7 @@ async def test_only_own_shared_memory_is_removed(tmp_path: Path, prefix: str, ho
         with (SHM / f"{prefix}used").open("r+b") as file:
             used = mmap.mmap(file.fileno(), 1)
         if how == "interpreter":
-            assert (await one.run(call(2, os._exit, 1))).outcome is AttemptOutcome.CRASHED
+            assert (await one.run(call(2, lambda: os._exit(1)))).outcome is AttemptOutcome.CRASHED
         elif how == "slot":
             os.kill(slot_pid(one), signal.SIGKILL)
         if how != "node":

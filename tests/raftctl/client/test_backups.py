@@ -96,12 +96,13 @@ async def test_a_pipe_is_never_replaced(cluster: ThreadedCluster, tmp_path: Path
 def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
     with Client(endpoints) as client:
         digest = client.blob_put(WHOLE).digest
-        _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+        soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # writes fail as on a full disk
         for write in (client.admin.backup, partial(client.blob_get_file, digest)):
             with pytest.raises(OSError, match="File too large") as failure:
                 write(path)
             assert failure.value.filename == str(path)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))  # scripts/coverage writes a file at the exit
 
 
 @pytest.mark.ci
