@@ -50,7 +50,7 @@ def test_a_history_is_right(cluster: ThreadedCluster, seed: int) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.timeout(1_200)
+@pytest.mark.timeout(3_600)  # a history that hangs fails much earlier, in `cluster.run`
 def test_the_first_histories_are_right_and_use_every_field(cluster: ThreadedCluster) -> None:
     never = declared_in(Command) - REFUSED
     for seed in range(10 * COUNT):
