@@ -428,3 +428,46 @@ def test_unknown_orphan_belongs_to_all_slots_that_may_have_died() -> None:
     slots[2].dying = True
     supervisor.update_trees(slots, {21, 30}, {21: me, 30: me})
     assert slots[2].tree == {30}
+
+
+def test_a_slot_that_cannot_start_is_tried_again_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "deleted"))
+    with socket.socket() as control:
+        one = supervisor.Supervisor(control, str(tmp_path), 1, 1, 0)
+        one._lock_fd = control.fileno()
+        before_ms = boottime_ms()
+        one._start_due_slots()
+    assert "cannot start slot 0: [Errno 2]" in capsys.readouterr().err
+    assert not one._slots
+    assert one._start_at_ms[0] > before_ms
+
+
+@pytest.mark.parametrize("has_group", [True, False])
+def test_without_a_process_table_only_dying_slots_are_killed(tmp_path: Path, has_group: bool) -> None:
+    with (
+        socket.socket() as control,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=has_group) as dying,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as healthy,
+    ):
+        one = supervisor.Supervisor(control, str(tmp_path), 1, 2, 0)
+        one._slots = [supervisor.SlotProcess(0, 1, dying.pid), supervisor.SlotProcess(1, 2, healthy.pid)]
+        one._slots[0].dying = True
+        one._kill_groups()
+    assert (dying.returncode, healthy.returncode) == (-signal.SIGKILL, 0)
+
+
+@pytest.mark.ci
+async def test_a_supervisor_that_reads_no_records_is_replaced(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Rig(tmp_path) as rig:
+        await rig.run(assignment(1))
+        client = rig.executor.supervisor
+        old = {client.pid, *children(client.pid, process_table())}
+        os.kill(client.pid, signal.SIGSTOP)
+        while "the supervisor does not respond" not in caplog.text:
+            client.set_lease(boottime_ms() + 600_000)
+        await eventually(lambda: gone(old) and client.pid not in {0, *old}, WAIT_S, "another supervisor")
+        assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED

@@ -11,10 +11,12 @@ import pytest
 from raftd.base.config import Config
 from raftd.errors import (
     ChangePending,
+    DeadlinePassed,
     DiskFull,
     InvalidChange,
     NameTaken,
     NodeNotFound,
+    NoLeader,
     NotLeader,
     ShuttingDown,
     StorageError,
@@ -24,7 +26,14 @@ from raftd.errors import (
 )
 from raftd.raft.types import HardState, Role, Snapshot
 from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retry_digest
-from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
+from raftd.scheduler.state.commands import (
+    GraphTask,
+    MembershipChange,
+    MembershipChangeKind,
+    Retry,
+    Submit,
+    SubmitGraph,
+)
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Accepted
@@ -315,6 +324,26 @@ async def test_removed_stores_and_invalid_changes_are_refused() -> None:
         follower = next(m for m in cluster.members if m not in (leader, gone))
         with pytest.raises(NotLeader):
             await follower.membership.remove(leader.name, timeout=10)
+
+
+async def test_a_change_that_cannot_be_appended_is_refused_with_its_reason() -> None:
+    async with MemberCluster(3) as cluster:
+        leader = await cluster.leader()
+        await submit_many(cluster, "r", 1)
+        other = next(one.store_id for one in cluster.members if one is not leader)
+        before, change = standing(leader), leader.node.change_membership
+        removal = MembershipChange(MembershipChangeKind.REMOVE, other)
+        with pytest.raises(DeadlinePassed):
+            await change([removal], timeout=0)
+        with pytest.raises(InvalidChange, match="already have these roles"):
+            await change([MembershipChange(MembershipChangeKind.ADD_VOTER, other)], timeout=60)
+        with pytest.raises(InvalidChange, match="cannot be written to the log"):
+            await change([MembershipChange(MembershipChangeKind.REMOVE, other, replaces=2**64)], timeout=60)
+        cluster.wire.isolate(other)
+        leader.node.transfer_leadership(other)
+        with pytest.raises(NoLeader, match="being transferred"):
+            await change([removal], timeout=60)
+        assert standing(leader) == before
 
 
 async def test_a_second_membership_change_waits_for_the_first() -> None:

@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.cluster import machines, ports
+from raftctl.cluster.launcher import Launcher
 from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import OLD_FORMAT, ClusterRecord
 from raftctl.discovery.locks import exclusive, trying
@@ -263,3 +264,21 @@ def test_new_ports_are_neither_those_of_stopped_clusters_nor_those_for_outgoing_
     monkeypatch.setattr(ports, "PORTS", [node.port for node in stopped.nodes])
     with ports.chosen_ports(1, 1.0) as (port,):
         assert port not in ports.PORTS
+
+
+@pytest.mark.usefixtures("stopped")
+def test_the_list_has_a_row_for_each_cluster_or_says_how_to_create_one(raftctl: Raftctl) -> None:
+    rows = [line.split() for line in raftctl("cluster list").out.splitlines()]
+    assert ["c", "stopped", "4", "0", "now", "in", "use"] in rows
+    raftctl("cluster down --purge")
+    assert "no local clusters; to create one" in raftctl("cluster list").out
+
+
+async def test_an_emptied_member_keeps_only_its_name_and_address(
+    directory: ClusterDirectory, stopped: ClusterRecord
+) -> None:
+    await Launcher(directory).empty("n2")
+    node = directory.require().node("n2")
+    assert node == replace(stopped.node("n2"), store_id="", joined=False)
+    assert directory.join_file(node).exists()
+    assert {name for name in stopped.names if not directory.data(name).exists()} == {"n2"}

@@ -1,0 +1,23 @@
+"""How ``raftctl settings`` reads its arguments."""
+
+from raftd.errors import ExitCode
+from tests.raftctl.commands.conftest import Shell
+
+
+def test_a_value_is_a_number_a_duration_or_a_placement(shell: Shell) -> None:
+    ran = shell("settings", "max_queue=77", "tasks_kept_ms=2m", "placement=binpack", "-o", "json")
+    values = {one["name"]: one["value"] for one in ran.value}
+    assert values.items() >= {"max_queue": 77, "tasks_kept_ms": 120_000, "placement": 2}.items()
+
+
+def test_a_wrong_argument_changes_no_setting(shell: Shell) -> None:
+    before = shell("settings").out
+    for word, reason in (
+        ("max_queue", "not of the form NAME=VALUE"),
+        ("max_queue=2m", "must be a whole number"),
+        ("placement=random", "must be spread or binpack"),
+    ):
+        ran = shell("settings", "tasks_kept=5", word)
+        assert ran.code == ExitCode.USAGE
+        assert reason in ran.err
+    assert shell("settings").out == before
