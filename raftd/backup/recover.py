@@ -398,7 +398,7 @@ class _Blobs:
         # A copy that a node has fetched for its own use is a file, even if it is small.
         for directory in self._directories:
             if (download := open_left(directory, ref.digest)) is not None:
-                return Frames(ref, download.read(), download)
+                return Frames(ref, download=download)
         self.missing.add(blob_key(ref.digest))
         return None
 

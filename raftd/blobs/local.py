@@ -93,7 +93,7 @@ class Frames:
         download: reads those of a large one.
     """
 
-    def __init__(self, ref: BlobRef, data: bytes, download: Download | None = None) -> None:
+    def __init__(self, ref: BlobRef, data: bytes = b"", *, download: Download | None = None) -> None:
         self.ref = ref
         self._data = data
         self._download = download
@@ -278,7 +278,7 @@ class LocalBlobs:
         """Open a blob. A file is verified first: raises ``BlobNotFound`` if it is missing or damaged."""
         if blob.data is not None:
             return Frames(blob.ref, blob.data)
-        return Frames(blob.ref, b"", await asyncio.to_thread(self.disk.open, blob.ref.digest))
+        return Frames(blob.ref, download=await asyncio.to_thread(self.disk.open, blob.ref.digest))
 
     async def send(self, group: Sequence[Blob], receiver: str) -> AsyncGenerator[Piece, None]:
         """Yield a group for another node, in pieces that suit the connection. Raises like ``open``."""
