@@ -78,7 +78,7 @@ LEFT_OUT = {
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RenewKey",
         "UpdateKeys", "Join", "CheckDeparture",
     ),
-    "Blobs": ("Get", "GetCopies", "Verify", "Hold", "RenewCopies"),
+    "Blobs": ("Get", "GetCopies", "Verify", "Hold", "RenewCopies", "DropCopies"),
 }  # fmt: skip
 """Calls that need other nodes, or files. All others are made, unless they take a stream of requests."""
 

@@ -52,6 +52,7 @@ class Writes:
 
 @pytest.fixture
 def writes(monkeypatch: pytest.MonkeyPatch) -> Writes:
+    monkeypatch.setattr("raftd.base.pace.MIN_FRAME_BYTES", LARGE)  # a file is then one message
     return Writes(monkeypatch)
 
 

@@ -119,7 +119,7 @@ class NodeBlobs:
         idle_ms = round(1000 * GRACE_S)
         return (
             Upkeep(member, again_s=6.0, lost_after_ms=10_000),
-            Departures(member, check_s=0.25, abandoned_s=3.0),
+            Departures(member, abandoned_s=3.0),
             Cleanup(
                 member,
                 self._write_barrier,

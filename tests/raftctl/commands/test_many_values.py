@@ -54,6 +54,7 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
     monkeypatch.setattr(task_output, "PAUSES_S", (0.0, 0.0))
     cluster.refuse("Logs", Failure("peer_unreachable"))
     running = started(shell, cluster, "run", "--array", "1-1", "cat", "{}")
+    cluster.write("t1", b"x" * size)
     cluster.end("t1", inline=b"x" * size)
     ran = running.result()
     assert (ran.code, ran.out) == ((0, "x" * size) if size < STDOUT_RESULT_BYTES else (ExitCode.NOT_RUN, ""))
