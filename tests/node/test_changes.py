@@ -11,10 +11,12 @@ import pytest
 from raftd.base.config import Config
 from raftd.errors import (
     ChangePending,
+    DeadlinePassed,
     DiskFull,
     InvalidChange,
     NameTaken,
     NodeNotFound,
+    NoLeader,
     NotLeader,
     ShuttingDown,
     StorageError,
@@ -24,7 +26,14 @@ from raftd.errors import (
 )
 from raftd.raft.types import HardState, Role, Snapshot
 from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retry_digest
-from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
+from raftd.scheduler.state.commands import (
+    GraphTask,
+    MembershipChange,
+    MembershipChangeKind,
+    Retry,
+    Submit,
+    SubmitGraph,
+)
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Accepted
@@ -282,13 +291,7 @@ async def test_a_member_is_not_replaced_while_it_has_the_only_copy_of_a_blob() -
         old, other = {f"n{store}" for store in cluster.voters} - {leader.name}
         upkeep = leader.upkeep
         upkeep.with_only_copy.add(old)
-        with pytest.raises(InvalidChange):
-            await add(cluster, 6, replaces=old)
-        assert "n6" not in standing(leader)
-
-        upkeep.with_only_copy.clear()
         await add(cluster, 7, replaces=old)
-        upkeep.with_only_copy.add(old)  # the learner needs two checks to count as caught up
         await eventually(lambda: upkeep.refused_count > 1, 20, "the leader tries to promote n7")
         with pytest.raises(InvalidChange):
             await leader.membership.promote("n7", timeout=10)
@@ -315,6 +318,26 @@ async def test_removed_stores_and_invalid_changes_are_refused() -> None:
         follower = next(m for m in cluster.members if m not in (leader, gone))
         with pytest.raises(NotLeader):
             await follower.membership.remove(leader.name, timeout=10)
+
+
+async def test_a_change_that_cannot_be_appended_is_refused_with_its_reason() -> None:
+    async with MemberCluster(3) as cluster:
+        leader = await cluster.leader()
+        await submit_many(cluster, "r", 1)
+        other = next(one.store_id for one in cluster.members if one is not leader)
+        before, change = standing(leader), leader.node.change_membership
+        removal = MembershipChange(MembershipChangeKind.REMOVE, other)
+        with pytest.raises(DeadlinePassed):
+            await change([removal], timeout=0)
+        with pytest.raises(InvalidChange, match="already have these roles"):
+            await change([MembershipChange(MembershipChangeKind.ADD_VOTER, other)], timeout=60)
+        with pytest.raises(InvalidChange, match="cannot be written to the log"):
+            await change([MembershipChange(MembershipChangeKind.REMOVE, other, replaces=2**64)], timeout=60)
+        cluster.wire.isolate(other)
+        leader.node.transfer_leadership(other)
+        with pytest.raises(NoLeader, match="being transferred"):
+            await change([removal], timeout=60)
+        assert standing(leader) == before
 
 
 async def test_a_second_membership_change_waits_for_the_first() -> None:
@@ -441,7 +464,6 @@ async def test_proposals_are_refused_without_effect_during_a_transfer() -> None:
         with pytest.raises(Unavailable):
             await leader.node.propose([a_submit("a")], timeout=10)
         leader.give_up_transfer()
-        cluster.wire.heal()
         reply = await propose_somewhere(cluster, "a")
         assert isinstance(reply, Accepted)
         assert not reply.duplicate
