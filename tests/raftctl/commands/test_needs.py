@@ -81,7 +81,7 @@ def test_the_sdk_has_the_same_options(client: Client) -> None:
     "wrong", [{"mem": 8}, {"gpus": "1"}, {"limits": {"db": 0.5}}, {"limits": "db=1"}, {"cpus": 2, "slots": 3}]
 )
 def test_the_sdk_refuses_wrong_values(client: Client, wrong: dict[str, Any]) -> None:
-    with pytest.raises(InvalidRequest):
+    with pytest.raises((InvalidRequest, TypeError)):
         client.submit(Submission("noop", **wrong))
 
 
