@@ -229,7 +229,7 @@ def test_many_threads_can_store_the_same_bytes(tmp_path: Path) -> None:
     for thread in threads:
         thread.join()
     assert refs == [ref_of(BIG)] * 8
-    assert files(tmp_path) == {f"pinned/{refs[0].digest}"}
+    assert files(tmp_path) - {f"cache/{refs[0].digest}"} == {f"pinned/{refs[0].digest}"}
     assert b"".join(blobs.read(refs[0].digest)) == BIG
 
 

@@ -60,8 +60,8 @@ MUTANTS = (
         (
             Edit(
                 "raftctl/client/calls/chunks.py",
-                "task.cancelled() or isinstance(error, errors.TaskCancelled)",
-                "task.cancelled()",
+                "len(members) == 1 or isinstance(error, errors.TaskCancelled)",
+                "len(members) == 1",
             ),
         ),
         checks=(TESTS,),

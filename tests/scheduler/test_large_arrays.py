@@ -38,7 +38,7 @@ def job_of(world: SchedulerWorld, job_id: int = 1) -> tuple[int, int, int, int, 
 
 
 def test_the_next_task_gets_its_record_when_one_has_ended() -> None:
-    world = world_with(ArraySpec.each("abcdefg"))
+    world = world_with(ArraySpec.each(list("abcdefg")))
     other = world.submit()
     assert other == 8  # the ids of all tasks of the array are reserved
     assert list(world.state.tasks.values()) == [world.task(at) for at in (1, 2, 3, 8)]
@@ -52,7 +52,7 @@ def test_the_next_task_gets_its_record_when_one_has_ended() -> None:
 
 
 def test_a_snapshot_contains_the_tasks_without_records() -> None:
-    world = world_with(ArraySpec.each("abcde"))
+    world = world_with(ArraySpec.each(list("abcde")))
     world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.run(1)
     assert task_args(world.task(4)) == ("d",)
@@ -68,7 +68,7 @@ def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
 
 
 def test_a_retry_of_a_large_array_includes_tasks_without_records() -> None:
-    world = world_with(ArraySpec.each("abcdef"))
+    world = world_with(ArraySpec.each(list("abcdef")))
     world.run(1)
     world.cancel_job(1)
     again = world.accept(job_resubmission("again", 1, failed_only=True))
@@ -81,7 +81,7 @@ def test_a_retry_of_a_large_array_includes_tasks_without_records() -> None:
 @pytest.mark.parametrize("max_array", [3, 10], ids=["large", "small"])
 def test_a_retry_does_not_leave_out_tasks_whose_records_were_deleted(max_array: int) -> None:
     settings = replace(SMALL, max_array=max_array, tasks_kept=4)
-    world = world_with(ArraySpec.each("abcdef"), settings=settings)
+    world = world_with(ArraySpec.each(list("abcdef")), settings=settings)
     for task_id in range(1, 7):
         world.run(task_id, AttemptOutcome.FAILED if task_id < 4 else AttemptOutcome.SUCCEEDED)
     assert [task.id for task in world.state.tasks.values()] == [3, 4, 5, 6]

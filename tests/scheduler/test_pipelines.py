@@ -37,7 +37,7 @@ from tests.scheduler import invariants
 from tests.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 from tests.support import EFFORT
 
-SAMPLES = ArraySpec.each({"sample": "abc"})
+SAMPLES = ArraySpec.each({"sample": list("abc")})
 
 
 def each(job_id: int) -> Dependency:
@@ -120,8 +120,8 @@ def test_a_task_that_waits_for_its_partner_does_not_use_up_a_turn(world: Pipelin
 @pytest.mark.parametrize(
     ("array", "after", "words"),
     [
-        (ArraySpec.each({"sample": "ab"}), each(1), "j1 has 3 tasks, this one 2"),
-        (ArraySpec.each({"sample": "acb"}), each(1), "{sample} is 'c' here and 'b' in t2"),
+        (ArraySpec.each({"sample": list("ab")}), each(1), "j1 has 3 tasks, this one 2"),
+        (ArraySpec.each({"sample": list("acb")}), each(1), "{sample} is 'c' here and 'b' in t2"),
         (ArraySpec(1, 3), each(1), "no task with the index 3"),
         (ArraySpec(0, 4), each(1), "the limit is 4"),
         (None, each(1), "two arrays"),
@@ -133,11 +133,11 @@ def test_arrays_that_do_not_match_are_refused(array: ArraySpec | None, after: De
     world = Pipeline(Settings(max_array=4))
     world.stages(1)
     assert words in world.why(world.command(after, array=array))
-    world.add(each(1), array=ArraySpec.each({"other": "xyz"}))
+    world.add(each(1), array=ArraySpec.each({"other": list("xyz")}))
 
 
 def test_rows_and_the_missing_part_of_an_array_find_their_partners(world: Pipeline) -> None:
-    world.add(array=ArraySpec.each({"sample": "abc", "reads": "xyz"}, zipped=("sample", "reads")))
+    world.add(array=ArraySpec.each({"sample": list("abc"), "reads": list("xyz")}, zipped=("sample", "reads")))
     assert world.task(world.add(each(1), array=resumed("abc", a=1, b=2))).after == (Dependency(3),)
 
 
@@ -268,7 +268,7 @@ def resumed(values: str, **reused: int) -> ArraySpec:
     """Return the array for these samples, without those for which an earlier task is given."""
     missing = [index for index, sample in enumerate(values) if sample not in reused]
     earlier = tuple(ReusedTask(task_id, values.index(sample)) for sample, task_id in reused.items())
-    return replace(ArraySpec.each({"sample": values}).only(missing), reused=earlier)
+    return replace(ArraySpec.each({"sample": list(values)}).only(missing), reused=earlier)
 
 
 def test_a_resumed_job_includes_the_earlier_tasks_for_those_that_depend_on_it(world: Pipeline) -> None:

@@ -130,7 +130,7 @@ def test_a_program_is_shown_without_its_kind() -> None:
 
 
 def test_zipped_values_are_rows_and_a_part_of_an_array_keeps_them() -> None:
-    array = ArraySpec.each({"a": "12", "k": "xy", "b": "34"}, zipped=("a", "b"))
+    array = ArraySpec.each({"a": list("12"), "k": list("xy"), "b": list("34")}, zipped=("a", "b"))
     spec = TaskSpec("noop", ("{a}{b}{k}",))
     whole, part = tasks_of(array, spec), tasks_of(array.only([1, 2]), spec)
     assert [task_args(whole.task(number)) for number in (1, 2, 3, 4)] == [
@@ -141,7 +141,7 @@ def test_zipped_values_are_rows_and_a_part_of_an_array_keeps_them() -> None:
     ]
     assert [task_args(part.task(number)) for number in (1, 2)] == [("13y",), ("24x",)]
     with pytest.raises(ValueError, match="same number"):
-        ArraySpec.each({"a": "12", "b": "3"}, zipped=("a", "b"))
+        ArraySpec.each({"a": list("12"), "b": list("3")}, zipped=("a", "b"))
     first, second, third = array.parameters
     for wrong in (
         array.only([4]),

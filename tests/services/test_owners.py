@@ -288,7 +288,7 @@ CHECKED_FIELDS: dict[Any, int] = {
     pb.Job: 20,
     pb.JobRow: 10,
     pb.ExecutingRow: 11,
-    pb.StatusResponse: 25,
+    pb.StatusResponse: 26,
     pb.ExplainResponse: 6,
     pb.Change: 7,
     pb.ListAttemptsResponse: 12,

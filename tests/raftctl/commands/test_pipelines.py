@@ -243,7 +243,7 @@ def test_resume_runs_again_what_was_purged(shell: Shell, cluster: ThreadedCluste
 @pytest.mark.parametrize("other", ["ab", "bc"])
 async def test_two_resumes_at_once_submit_each_value_once(cluster: ThreadedCluster, other: str) -> None:
     async def one(values: str) -> None:
-        submission = Submission("shell", ("{}",), name="sweep", array=ArrayRange.each(values))
+        submission = Submission("shell", ("{}",), name="sweep", array=ArrayRange.each(list(values)))
         async with AsyncClient(cluster.endpoints) as client:
             await resume(Invocation(quiet=True), client, submission, "", None)
 
