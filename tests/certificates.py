@@ -14,7 +14,6 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from raftd.scheduler.state.commands import Invite
 from raftd.security.certificates import Signer, create_key, create_signer, issue, public_key
 from raftd.security.encryption import Encryption, Owner
 from raftd.security.join_file import MEMBER, JoinFile, write
@@ -48,10 +47,6 @@ def member_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     """Return a member with its certificate and ``TOKEN``. ``msgspec.structs.replace`` sets the other fields."""
     encryption = certified(Owner(store_id, cluster_id), signer_of(cluster_id))
     return LocalNode(cluster_id, store_id, name, encryption, {encryption.keys[0]: TOKEN})
-
-
-INVITE_WORKERS = Invite("workers", "worker", bytes(32))
-"""The command after which a member accepts ``worker_node``."""
 
 
 @cache

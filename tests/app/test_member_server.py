@@ -42,7 +42,8 @@ from raftd.storage.identity import Identity
 from raftd.storage.refusals import Condemned, CopiedDirectory, StorageFailed
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, call_metadata
-from tests.certificates import INVITE_WORKERS, worker_node, write_join_file
+from tests.certificates import worker_node, write_join_file
+from tests.scheduler.world import INVITE_WORKERS
 from tests.services.hosts import CLUSTER, channel_of, channel_to, failure_of
 from tests.sim.disk import SimulatedDisk
 from tests.support import eventually, free_ports, put_back

@@ -124,6 +124,8 @@ def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
 
     replace(LoopThread, __init__=use_the_loop, run=lambda _, coroutine: loop.run_until_complete(coroutine))
     replace(Completer, run=lambda _, step: loop.call_soon(step))
-    replace(Future, _bind_to_thread=lambda _: None)
+    # `scripts/budget --against` also runs older versions, in which this method was public.
+    name = "bind_to_thread" if hasattr(Future, "bind_to_thread") else "_bind_to_thread"
+    replace(Future, **{name: lambda _: None})
     replace(threading.Condition, wait=wait)
     replace(threading.Thread, start=refuse)

@@ -23,6 +23,7 @@ from raftd.scheduler.state.commands import (
     Command,
     GraphTask,
     Header,
+    Invite,
     MarkStopping,
     NodeLost,
     Occupy,
@@ -65,6 +66,9 @@ GENESIS = Genesis(
     epoch=1,
     members=tuple(Member(f"n{number}", number, f"127.0.0.1:{7000 + number}") for number in range(1, 6)),
 )
+
+INVITE_WORKERS = Invite("workers", "worker", bytes(32))
+"""The command after which a member accepts ``tests.certificates.worker_node``."""
 
 
 def store_of(name: str) -> int:

@@ -14,8 +14,9 @@ from raftd.scheduler.state.attach import AttachDown, AttachUp, Heartbeat, Hello
 from raftd.transport.attach_client import AttachStream, AttachTransport
 from raftd.transport.caller import Caller
 from raftd.transport.cuts import FaultTable
-from tests.certificates import INVITE_WORKERS, worker_node
+from tests.certificates import worker_node
 from tests.node.cluster import CLUSTER_ID
+from tests.scheduler.world import INVITE_WORKERS
 from tests.services.members import ServedMember, served_cluster
 from tests.support import eventually
 

@@ -15,8 +15,9 @@ from raftd.scheduler.state.attach import Assignment, AttachDown
 from raftd.scheduler.state.model import FencingToken, Invitation
 from raftd.transport.channels import RemoteNode, call_metadata
 from raftd.transport.stream import Stream
-from tests.certificates import INVITE_WORKERS, worker_node
+from tests.certificates import worker_node
 from tests.node.cluster import CLUSTER_ID
+from tests.scheduler.world import INVITE_WORKERS
 from tests.services.hosts import failure_of
 from tests.services.members import ServedMember, served_cluster
 from tests.services.test_task_calls import STALE, a_task, ready, submit
