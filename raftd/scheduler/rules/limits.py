@@ -144,16 +144,23 @@ def refuse_kind(state: State, kind: str) -> Refused | None:
     )
 
 
-def refuse_named_limits(state: State, specs: Iterable[TaskSpec]) -> Refused | None:
-    """Return why the named limits of new tasks are too many, or do not agree with those of other tasks; or None."""
+def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: int = 0) -> Refused | None:
+    """Return why the named limits of new tasks are too many, or do not agree with those of other tasks; or None.
+
+    They need not agree with those of the schedule ``replaced_id``, which ends in the same step.
+    """
     known, limits_of = state.indexes.limits, state.indexes.limits_of
     new: dict[str, int] = {}
     new_of: dict[str, set[str]] = {}
     for spec in specs:
         for name, most in () if spec.needs is None else spec.needs.limits:
             other = known[name].most if name in known else new.setdefault(name, most)
+            user = ""
             if other != most:
-                user = _first_user(state, name) if name in known else "another task of this request"
+                user = (
+                    _first_user(state, name, replaced_id) if name in known else "another task of this request"
+                )
+            if user:
                 return Refused(
                     "invalid_request",
                     f"the limit {name} cannot be {most}: {user} has {name}={other} and has not ended",
@@ -181,9 +188,10 @@ def refuse_named_limits(state: State, specs: Iterable[TaskSpec]) -> Refused | No
     )
 
 
-def _first_user(state: State, name: str) -> str:
-    """Return the oldest unfinished task with this limit, and its owner."""
-    return with_owner(state, next(iter(state.indexes.limits[name].task_ids)))
+def _first_user(state: State, name: str, except_id: int = 0) -> str:
+    """Return the oldest unfinished task with this limit, and its owner; empty if there is only ``except_id``."""
+    task_ids = state.indexes.limits[name].task_ids
+    return next((with_owner(state, one) for one in task_ids if one != except_id), "")
 
 
 def with_owner(state: State, task_id: int) -> str:

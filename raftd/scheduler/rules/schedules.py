@@ -55,7 +55,7 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
             return Refused(
                 "invalid_request", f"--cron cannot be combined with {what}", f"raftctl run -d {instead}"
             )
-    if same := _with_same_name(state, spec):
+    if same := with_same_name(state, spec):
         message = f"there is already a schedule with the name {spec.name!r}: t{same[0].id}"
         return (
             None if command.replaces else Refused("rejected", message, "add --replace, or use another name")
@@ -77,7 +77,8 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
     return None
 
 
-def _with_same_name(state: State, spec: TaskSpec) -> tuple[Task, Schedule] | None:
+def with_same_name(state: State, spec: TaskSpec) -> tuple[Task, Schedule] | None:
+    """Return the schedule that has the owner and the name of this spec, or None."""
     own = state.schedules_of(spec.owner) if spec.name else []
     return next((one for one in own if one[0].spec.name == spec.name), None)
 
@@ -85,7 +86,7 @@ def _with_same_name(state: State, spec: TaskSpec) -> tuple[Task, Schedule] | Non
 def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedule) -> None:
     """Create a schedule. If its owner has one with this name, end that one, and take over its last run and pause."""
     ctx.by = f"{new.submitted_by} on {new.submitted_on}".removesuffix(" on ")
-    if same := _with_same_name(ctx.state, spec):
+    if same := with_same_name(ctx.state, spec):
         task, old = same
         # With the same times, keep the dates. Otherwise, a time that is due now would get no run.
         dates = old if (spec.cron, spec.zone) == (task.spec.cron, task.spec.zone) else new

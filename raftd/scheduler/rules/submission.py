@@ -50,7 +50,7 @@ from raftd.scheduler.rules.returned_files import (
     with_task_ids,
 )
 from raftd.scheduler.rules.reuse import refuse_reused, reuse
-from raftd.scheduler.rules.schedules import add_schedule, refuse_schedule
+from raftd.scheduler.rules.schedules import add_schedule, refuse_schedule, with_same_name
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import (
     ArraySpec,
@@ -183,7 +183,8 @@ def _refuse_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> 
         refusal = refusal or refuse_edges(state, created * after_count + waiting)
     refusal = refusal or refuse_inputs_of(spec, settings, count)
     if spec.needs is not None:
-        refusal = refusal or refuse_named_limits(state, (spec,))
+        same = with_same_name(state, spec) if command.replaces else None
+        refusal = refusal or refuse_named_limits(state, (spec,), same[0].id if same else 0)
     refusal = refusal or refuse_queue(state, count)
     return refusal or refuse_inputs(state, specs, 0 if array is None else array_bytes(array, spec, settings))
 

@@ -372,6 +372,7 @@ class Indexes:
             limit = self.limits.setdefault(name, Limit(most, OrderedKeys()))
             if by > 0:
                 limit.task_ids.add(task.id, by)
+                limit.most = most  # it changes if a schedule replaces the only task with this limit
             else:
                 limit.task_ids.remove(task.id)
             if task.state is TaskState.RUNNING:

@@ -80,6 +80,18 @@ def test_a_schedule_is_tried_and_replaced_by_its_name(shell: Shell, cluster: Thr
         assert "t3 failed" in shell(*command.split()).out, command
 
 
+def test_a_replacement_can_change_a_limit_that_no_other_task_has(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    words = ("submit", "noop", "-q", "--name", "backup", "--cron", RARE, "--replace", "--limit")
+    shell(*words, "db=1")
+    shell("retry", "backup")
+    assert "cannot be 2: t2 " in shell(*words, "db=2").err
+    cluster.end("t2")
+    assert shell(*words, "db=2").out == "t3\n"
+    assert "has db=2" in shell("submit", "noop", "--limit", "db=1").err
+
+
 def test_a_call_cannot_be_a_schedule_because_its_future_would_never_end(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client, pytest.raises(TypeError, match="cron"):
         client.with_options(cron=RARE)
