@@ -400,7 +400,9 @@ def explanations(found: Sequence[Explanation]) -> Group:
 def _shared_reason(found: Explanation) -> str:
     """Return the summary without the id of its task and its place in the queue. If no node fits, add why."""
     reason = re.sub(
-        r"^t\d+ |; \d+ tasks? \w+ before it in the queue$|, after t\d+(, t\d+)*$", "", found.summary
+        r"^t\d+ |; \d+ tasks? \w+ before it in the queue$|, after t\d+(, t\d+)*$|(?<=it is paused), and \d+ more$",
+        "",
+        found.summary,
     )
     if found.nodes and not any(node.fits for node in found.nodes):
         reason += ": " + "; ".join(dict.fromkeys(why for node in found.nodes for why in node.reasons))

@@ -91,6 +91,13 @@ def test_explain(shell: Shell, failed: list[str]) -> None:
     assert others == ["2 x has failed: no file … (1, 4)"] * bool(failed)
 
 
+def test_explain_gives_a_pause_once(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.hold()
+    shell("submit", "noop", "--array", "1-3", "--at-once", "1")
+    shell("pause", "j1")
+    assert shell("task", "explain", "j1").out.startswith("3 x waits for `raftctl resume j1`")
+
+
 def test_commands_that_read(shell: Shell, failed: list[str], succeeded: list[str]) -> None:
     for command in ("task info", "task list", "task list --job", "task explain", "wait"):
         assert [one["task_id"] for one in shell(*command.split(), "j1", "-o", "json").value] == ALL, command
