@@ -33,6 +33,7 @@ from raftctl.commands.task.results import print_results, save_outputs
 from raftctl.commands.waiting.following import follow_several
 from raftctl.commands.waiting.messages import submitted_text
 from raftctl.commands.waiting.printing import print_output, print_several, with_last_runs
+from raftctl.commands.waiting.progress import say_paused
 from raftctl.commands.waiting.reading import read_each, read_tasks, refuse_missing
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_named
 from raftctl.errors import CliError, UsageError
@@ -221,6 +222,8 @@ async def retry(
     Each task becomes a new task. The tasks of a job become one new job, with the same array indexes. They get the same
     input files and environment as before. If you have changed a file that you sent with --in, submit again instead.
 
+    Tasks that the job reuses, after --failed or --resume, run again only if they have failed or were cancelled.
+
     Your tasks that were cancelled because of the failure come back, too. Their names then mean the new tasks.
 
     A schedule gets a run now.
@@ -278,7 +281,7 @@ async def purge(
 ) -> None:
     """Delete the records of ended tasks and jobs.
 
-    A job includes the retries of its tasks, except those that are jobs of their own.
+    A job includes the retries of its tasks, except those that are jobs of their own. The tasks that it reuses stay.
 
     Examples:
       raftctl task purge --older-than 1h --state succeeded
@@ -407,7 +410,11 @@ async def resume(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl resume last
     """
-    show_paused(asked, await client.resume(*ids), "resumed")
+    replies = await client.resume(*ids)
+    show_paused(asked, replies, "resumed")
+    for reply in replies:
+        if is_job(reply.id) and (await client.job(reply.id)).paused:  # it reuses paused tasks
+            await say_paused(asked, client, reply.id)
 
 
 @app.command(context_settings={"ignore_unknown_options": True})  # a negative N looks like an option

@@ -18,6 +18,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Job, Task, TaskState
 from raftctl.client.progress import WIDTH, TaskProgress, bar, rough_time
+from raftctl.commands.waiting.reading import read_tasks
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
@@ -59,8 +60,19 @@ async def _note_pause(
         await asyncio.sleep(delay_s := min(2 * delay_s, LONGEST_LOOK_S))
         with suppress(RaftdError):  # the wait itself gets the same error, and handles it
             if ident := await _first_paused(client, [one for one in ids if one not in ended]):
-                output.say(asked, f"note: {ident} is paused; to let it go on: raftctl resume {ident}")
+                await say_paused(asked, client, ident)
                 return
+
+
+async def say_paused(asked: Invocation, client: AsyncClient, ident: str) -> None:
+    """Say that a task or job is paused, and how to resume it."""
+    paused: set[str] = set()
+    # Resuming a job does not reach the tasks that it reuses, so name their own jobs.
+    if is_job(ident) and (await client.job(ident)).reused_count:
+        tasks = await read_tasks(client, await client.current_task_ids(ident))
+        paused = {task.job_id or task.task_id for task in tasks if task.paused and not task.state.terminal}
+    ids = " ".join(sorted(paused)) or ident
+    output.say(asked, f"note: {ident} is paused; to let it go on: raftctl resume {ids}")
 
 
 async def _first_paused(client: AsyncClient, ids: Sequence[str]) -> str:

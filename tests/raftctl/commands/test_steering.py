@@ -94,6 +94,18 @@ def test_wait_says_that_the_work_is_paused(
     assert said[0] == f"note: {ident} is paused; to let it go on: raftctl resume {ident}"
 
 
+def test_resume_names_the_job_of_reused_tasks_that_stay_paused(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    cluster.hold()
+    cluster.submit(array=ArraySpec(1, 2))
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    shell("pause", "j1")
+    shell("retry", "j1", "--failed")
+    assert shell("resume", "j2").err == "note: j2 is paused; to let it go on: raftctl resume j1\n"
+    assert shell("resume", "j1", "j2").err == ""
+
+
 def test_the_bar_has_no_time_left_during_a_pause() -> None:
     line = TaskProgress("j1", 9)
     line.update(ended=1, running=1, failed=0)
