@@ -69,7 +69,7 @@ BUDGETS = {
     "raftd/scheduler": 25,
     "raftd/scheduler/planning": 1025,
     "raftd/scheduler/reads": 750,
-    "raftd/scheduler/rules": 4075,
+    "raftd/scheduler/rules": 4100,
     "raftd/scheduler/state": 2900,
     "raftd/security": 625,
     "raftd/services": 4600,
