@@ -85,7 +85,7 @@ async def note_problems(
     *,
     waits: bool = False,
 ) -> None:
-    """Print a note for each submitted task that no node can run, or that was cancelled at once.
+    """Print a note for each submitted task that no node can run, that is paused, or that was cancelled at once.
 
     For example, a task is cancelled at once if it depends on a task that has failed. Check at most ``MAX_EXPLAINED``
     tasks, and only one of several with the same needs and dependencies. If the cluster does not answer soon, print
@@ -113,7 +113,9 @@ async def note_problems(
     for explanation in found:
         if explanation.task.state is TaskState.CANCELLED and not waits:
             output.say(asked, f"note: {views.tasks.ending(explanation.task)}")
-        elif explanation.nodes and not any(one.fits for one in explanation.nodes):
+        elif explanation.task.paused or (
+            explanation.nodes and not any(one.fits for one in explanation.nodes)
+        ):
             await say_why_waiting(asked, client, explanation, "note: ")
 
 

@@ -92,6 +92,14 @@ def test_a_replacement_can_change_a_limit_that_no_other_task_has(
     assert "has db=2" in shell("submit", "noop", "--limit", "db=1").err
 
 
+def test_a_replacement_says_that_it_is_still_paused(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftctl.commands.waiting.messages.EXPLAIN_S", 30)
+    words = ("submit", "noop", "--name", "backup", "--cron", RARE, "--replace")
+    shell(*words)
+    shell("pause", "backup")
+    assert "raftctl resume t2" in shell(*words).err
+
+
 def test_a_call_cannot_be_a_schedule_because_its_future_would_never_end(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client, pytest.raises(TypeError, match="cron"):
         client.with_options(cron=RARE)
