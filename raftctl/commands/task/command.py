@@ -313,7 +313,7 @@ async def _single_retries(client: AsyncClient, job_id: str) -> list[str]:
     except JobNotFound:
         return []  # the purge reports it, and goes on with the other ids
     replaced = set(job.task_ids).difference(await client.current_task_ids(job_id))
-    if replaced and (count := job.total - job.ended):
+    if (replaced or job.reused_count) and (count := job.total - job.ended):
         raise Rejected(f"{count} tasks of job {job_id} have not ended", f"raftctl wait {job_id}")
     found: list[str] = []
     while replaced:

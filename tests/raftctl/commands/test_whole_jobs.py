@@ -83,6 +83,15 @@ def test_purge_includes_the_retries_of_single_tasks(shell: Shell, cluster: Threa
     assert shell("task", "purge", "j1").out == "deleted 3 records\n"
 
 
+def test_purge_refuses_a_job_whose_reused_task_has_not_ended(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "noop", "--array", "1-2")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    shell("retry", "j1", "--failed")
+    cluster.end("t3")
+    assert "have not ended" in shell("task", "purge", "j2").err
+    assert "t3" in cluster.tasks
+
+
 def test_explain(shell: Shell, failed: list[str]) -> None:
     shell("node", "cordon", "n1")
     waiting, *others = shell("task", "explain", "j1").out.splitlines()
