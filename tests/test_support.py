@@ -39,8 +39,7 @@ def test_free_ports_are_distinct_and_can_be_bound() -> None:
     ports = free_ports(3)
     assert len(set(ports)) == 3
     for port in ports:
-        with socket.socket() as one:
-            one.bind(("127.0.0.1", port))
+        socket.create_server(("127.0.0.1", port)).close()  # a plain bind fails after a closed connection
 
 
 @pytest.mark.steady_time

@@ -285,8 +285,8 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
 
 
 CHECKED_FIELDS: dict[Any, int] = {
-    pb.Job: 20,
-    pb.JobRow: 10,
+    pb.Job: 23,
+    pb.JobRow: 11,
     pb.ExecutingRow: 11,
     pb.StatusResponse: 26,
     pb.ExplainResponse: 6,
