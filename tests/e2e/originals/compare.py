@@ -1,0 +1,132 @@
+"""Runs one program on an original and on a cluster, and returns what a user can observe of each.
+
+The two runs differ only in their first lines. For example, these give the name ``Executor`` to a process pool or to
+``RaftExecutor``. A program prints its results, and anything else that should be compared.
+"""
+
+import os
+import re
+import signal
+import stat
+import subprocess
+import sys
+import tempfile
+import textwrap
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from raftctl.discovery.process import marked_with, send_signal, wait_gone
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster
+
+PYTHON = (sys.executable, "program.py")
+SHELL = ("sh", "-e", "program.sh")
+
+_MARK = "RAFTCTL_TEST_PROGRAM"
+_EXIT_TIMEOUT_S = 30.0
+_EXCEPTION = re.compile(r"^Traceback .*\n(?: .*\n)+(.+)", re.MULTILINE)
+_WARNING = re.compile(r"^.+?:\d+: (\w*Warning: .*)", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class File:
+    """A file, a directory or a link.
+
+    Attributes:
+        mode: its type and rights, as ``ls -l`` shows them.
+        content: its bytes, or the target of a link.
+        modified_s: its time, if the program has set one. None stands for any time during the run.
+    """
+
+    mode: str
+    content: bytes
+    modified_s: int | None
+
+
+@dataclass(frozen=True)
+class Observed:
+    """What a program has done.
+
+    Attributes:
+        exception: the type and message of the last traceback that it has printed.
+        processes_left: how many of its processes did not end with it.
+        stderr: not compared, because tracebacks have other frames.
+    """
+
+    exit_code: int
+    stdout: str
+    exception: str
+    warnings: list[str]
+    files: dict[str, File]
+    processes_left: int
+    stderr: str = field(compare=False)
+
+
+@dataclass(frozen=True)
+class Original:
+    """A tool that we stand in for.
+
+    Attributes:
+        command: runs a program. Its last word is the program's file.
+        there: the first lines of a program that uses the original.
+        here: the first lines of a program that uses a cluster.
+    """
+
+    command: tuple[str, ...]
+    there: str
+    here: str
+
+    def run_both(self, cluster: ProcessCluster, program: str) -> tuple[Observed, Observed]:
+        """Return what a program does on the original, and on the cluster."""
+        return self._run(cluster, self.there, program), self._run(cluster, self.here, program)
+
+    def assert_same(self, cluster: ProcessCluster, program: str, exit_code: int = 0) -> None:
+        """Fail if a user could see a difference. A broken program fails alike on both, so check its exit code, too."""
+        there, here = self.run_both(cluster, program)
+        assert there.exit_code == exit_code, there.stderr
+        assert here == there, f"\nthere: {there}\nhere:  {here}"
+
+    def _run(self, cluster: ProcessCluster, first_lines: str, program: str) -> Observed:
+        directory = Path(tempfile.mkdtemp(prefix="a program ", dir=cluster.home))
+        source = directory / self.command[-1]
+        source.write_text(f"{textwrap.dedent(first_lines)}\n{textwrap.dedent(program)}")
+        began_s = int(source.stat().st_mtime)
+        environment = {**cluster.environment, _MARK: str(directory)}
+        environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
+        try:
+            ended = subprocess.run(
+                self.command,
+                cwd=directory,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                errors="backslashreplace",
+                timeout=COMMAND_TIMEOUT_S,
+                check=False,
+            )
+        finally:
+            left = wait_gone(marked_with(_MARK, [str(directory)]), _EXIT_TIMEOUT_S)
+            for process in left:
+                send_signal(process, signal.SIGKILL)
+        source.touch()  # the clock of files can be behind that of `time`
+        during = range(began_s, int(source.stat().st_mtime) + 1)
+        stdout, stderr = (text.replace(str(directory), ".") for text in (ended.stdout, ended.stderr))
+        return Observed(
+            exit_code=ended.returncode,
+            stdout=stdout,
+            exception="".join(_EXCEPTION.findall(stderr)[-1:]),
+            warnings=sorted(set(_WARNING.findall(stderr))),
+            files={
+                str(path.relative_to(directory)): _read(path, during)
+                for path in directory.rglob("*")
+                if path != source and "__pycache__" not in path.parts
+            },
+            processes_left=len(left),
+            stderr=stderr,
+        )
+
+
+def _read(path: Path, during: range) -> File:
+    status = path.lstat()
+    content = bytes(path.readlink()) if path.is_symlink() else path.read_bytes() if path.is_file() else b""
+    modified_s = int(status.st_mtime)
+    return File(stat.filemode(status.st_mode), content, None if modified_s in during else modified_s)
