@@ -136,8 +136,8 @@ def test_work_goes_on_while_the_leader_is_killed(three: ProcessCluster, page: Pa
     three.run("submit", "--array", "0-9", "sleep", "100")
     page.wait("document.querySelector('#job-rows tr:nth-child(2)') !== null", TIMEOUT_S)
     assert page.press("#job-rows tr:first-child button + button") == "Pause"
-    wait_for_text(page, "#job-rows tr:first-child", "0 of 10, paused")
     wait_for_text(page, "#notice", "Paused 10 tasks")
+    wait_for_text(page, "#job-rows tr:first-child", "0 of 10, paused")
     assert page.press("#job-rows tr:first-child button + button") == "Resume"
     wait_for_text(page, "#job-rows tr:first-child", "Pause")
     page.press("#job-rows tr:first-child button")
@@ -262,6 +262,20 @@ def test_a_retry_says_how_many_tasks_have_come_back(three: ProcessCluster, page:
     assert page.press("#chosen button") == "Retry"
     wait_for_text(page, "#notice", "with 1 task that the failure had cancelled")
     page.run("location.hash = ''")
+
+
+def test_no_earlier_timer_hides_an_error(page: Page) -> None:
+    shown = page.run("""import('/page/actions.js').then(async ({ attempt }) => {
+        const [real, timers] = [{ setTimeout, clearTimeout }, new Set()]
+        window.setTimeout = action => { timers.add(action); return action }
+        window.clearTimeout = timer => timers.delete(timer) || real.clearTimeout.call(window, timer)
+        await attempt({}, async () => ['done'])
+        await attempt({}, async () => { throw new Error('refused') })
+        Object.assign(window, real)
+        for (const action of timers) action()
+        return document.querySelector('#notice').textContent
+    })""")
+    assert shown == "refused"
 
 
 def test_streams_are_requested_so_that_the_proxy_of_jupyter_passes_them_on(page: Page) -> None:

@@ -20,7 +20,7 @@ function notify(parts, isError = false) {
   notice.className = isError ? 'error' : ''
   notice.replaceChildren(...parts)
   notice.onclick = () => notice.replaceChildren()
-  if (!isError) timer = setTimeout(notice.onclick, NOTICE_MS)
+  if (parts.length && !isError) timer = setTimeout(notice.onclick, NOTICE_MS)
 }
 
 /** Show why something has failed, unless the user has closed what asked for it. */
