@@ -21,6 +21,7 @@ __all__ = [
     "any_of",
     "fill",
     "from_utf8",
+    "misspelt_in",
     "placeholders",
     "refuse_escape",
     "refuse_mistakes",
@@ -39,7 +40,7 @@ _OF_POSITION = r"""(?x)
     | (?<![^\s/_='">}]) \{[1-9]\d?\}       # only if it cannot be the repetition in a{2}
     """
 
-_NAMED = r"(?<!\$)\{ *(\w[\w-]*)(?:\+?[./]*|[.:!][^\s{}]+) *\}"
+_NAMED = r"(?<!\$)\{ *(%s)(?:\+?[./]*|[.:!][^\s{}]+) *\}"
 """A name in braces, also in the forms ``{ lr }``, ``{lr..}`` and ``{lr:.3f}``, but not ``{n++}`` of awk."""
 
 _OF_AWK = ("print", "next", "exit")
@@ -57,6 +58,14 @@ def unknown_in(texts: Sequence[str], names: tuple[str, ...]) -> list[str]:
     return [one[0] for one in found if one[0] not in placeholders(names) and one[1] not in _OF_AWK]
 
 
+def misspelt_in(texts: Sequence[str], names: tuple[str, ...]) -> list[str]:
+    """Return the texts in braces that are nearly `placeholders` for these names, such as ``{Sample Id}``."""
+    letter = rf"[\w{re.escape(''.join(names).replace(' ', ''))}-]"  # a column can be called "mass (kg)"
+    words = rf"(?!print |-){letter}+(?: +{letter}+)*"
+    found = [one for text in texts for one in re.finditer(_NAMED % words, text)]
+    return [one[0] for one in found if one[0] not in placeholders(names) and _is_similar(one[1], names)]
+
+
 def refuse_mistakes(texts: Sequence[str], names: tuple[str, ...]) -> None:
     """Raise InvalidRequest for a placeholder that only GNU parallel knows, and for a misspelt one.
 
@@ -68,7 +77,7 @@ def refuse_mistakes(texts: Sequence[str], names: tuple[str, ...]) -> None:
         found = re.findall(_OF_PARALLEL, text)
         if "{0}" not in text:  # otherwise, it is a format of Python
             found += re.findall(_OF_POSITION, text)
-        found += [one[0] for one in re.finditer(_NAMED, text) if _is_similar(one[1], names)]
+        found += misspelt_in([text], names)
         if wrong := next((one for one in found if one not in known), None):
             own = " ".join(one for one, (name, _) in known.items() if name in (names or ("",)))
             raise InvalidRequest(

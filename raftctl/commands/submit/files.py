@@ -26,13 +26,17 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, input_names, special_below
 from raftctl.client.errors import UnknownName
 from raftctl.client.models import Submission
-from raftctl.client.placeholders import fill, refuse_escape
+from raftctl.client.placeholders import fill, refuse_escape, used_in
 from raftctl.commands.submit.earlier_work import EarlierWork
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError, naming_file
 
 _PATH = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
 """Values of ``--in`` that are paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png`` and ``2024-01``."""
+
+_QUOTED = r"""'[^']*'|"(?:\\.|[^"\\])*"|\\."""
+_REDIRECTION = rf"{_QUOTED}|[<>]>|>\|?[ \t]*((?:{_QUOTED}|\{{[^{{}}]*\}}|[^\s;&|<>()])+)"
+"""Its group is the word after a ``>`` in a command line. It also matches quotes and ``>>``, to skip them."""
 
 _STREAMS = ("-", "/dev/stdout", "/dev/stderr")
 _READING_S = 2.0
@@ -56,6 +60,7 @@ async def with_files(
         sent = dict.fromkeys(names if options.project is None else [*names, PROJECT], "")
         directory = client._surroundings.directory_of(replace(submission, files=sent))
         _check_log_files(submission, directory, is_local=client._surroundings.is_local)
+        _note_overwriting(asked, submission, directory)
         if not directory and options.project is None:
             patterns = [text.partition(":")[2] or "*" for text in returned]
             _check_program(asked, submission.args, [*names, *patterns])
@@ -125,6 +130,25 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
                 )
         if is_local:
             _check_writable(option, map(os.path.dirname, writers))
+
+
+def _note_overwriting(asked: Invocation, submission: Submission, directory: str) -> None:
+    """Print a note if a ``>`` with a placeholder gives several tasks the same file. See `_check_log_files`."""
+    shell = re.match(r"(?:[^\0]*/)?(?:ba|da|z)?sh\0-\w*c\0([^\0]*)", "\0".join(submission.args))
+    if shell is None or submission.array is None:
+        return
+    line = re.split(r"\bcd [^;&\n]*\{", shell[1])[0]  # after `cd {dir}`, equal names can be different files
+    writers: dict[str, int] = {}
+    for word in re.findall(_REDIRECTION, line):
+        target = os.path.expandvars(re.sub(r"""['"\\]""", "", word))
+        if "$" in target or not used_in([target], submission.array.names):
+            continue
+        for position, given in enumerate(_filled(target, submission)):
+            path = os.path.normpath(os.path.join(directory, given))
+            if os.path.isabs(path) and writers.setdefault(path, position) != position:
+                text = f"several tasks write {printable(given)} with >, and overwrite each other"
+                output.say(asked, f"note: {text}; add a value that differs to the name of the file")
+                return
 
 
 def _filled(text: str, submission: Submission) -> list[str]:

@@ -2,11 +2,12 @@
 
 import csv
 import io
+import re
 from collections.abc import Sequence
 
 from raftctl.base.text import count_of
 from raftctl.cli.options import Invocation
-from raftctl.client.placeholders import MAX_KIND_CHARS, unknown_in, used_in
+from raftctl.client.placeholders import MAX_KIND_CHARS, misspelt_in, unknown_in, used_in
 from raftctl.commands.submit.option_values import content
 from raftctl.errors import UsageError
 
@@ -34,8 +35,9 @@ def read_table(
     header = [name.strip() for name in rows.pop(first)]
     names = tuple(filter(None, header))
     used = {name for name, _ in used_in(texts, (*names, *others)).values() if name in names}
+    unknown = unknown_in(texts, (*names, *others)) or misspelt_in(texts, (*names, *others))
     # If the command has only {1}, as in GNU parallel, a first row that begins with 1 is not a header.
-    if (unknown := unknown_in(texts, (*names, *others))) or all(map(str.isdecimal, used)):
+    if unknown or all(map(str.isdecimal, used)):
         problem = f"has no column {unknown[0]}" if unknown else "has no column that the command uses"
         as_text = "".join(f"; to keep it as text: {{text}} and --each 'text={one}'" for one in unknown[:1])
         raise UsageError(
@@ -57,10 +59,18 @@ def read_table(
     return {name: [cells[at] for cells in rows.values()] for at, name in enumerate(header) if name in kept}
 
 
+def _delimiter(text: str) -> str:
+    """Return what separates the cells. Spreadsheets in Europe write semicolons, and do not put commas in quotes."""
+    header, *rows = re.findall(r"[^\r\n]+", re.sub(r'"[^"]*"', "x", text)) or [""]
+    found = [one for one in "\t;," if one in header]
+    return max(found, key=lambda one: sum(one in row for row in rows), default=",")
+
+
 def _rows(text: str, file: str) -> dict[int, list[str]]:
     """Return the rows by the number of their first line, without those that have only empty cells."""
-    header = text.lstrip("\r\n").partition("\n")[0]
-    delimiter = next((one for one in "\t,;" if one in header), ",")  # spreadsheets in Europe write semicolons
+    if named := re.match(r'(?i)"?sep=([^"\r\n ])"?\1*(?=[\r\n])', text):  # a first line for Excel
+        text = text[named.end() :]
+    delimiter = named[1] if named else _delimiter(text)
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
     )

@@ -113,7 +113,7 @@ def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Refused | Non
             return Refused(
                 "payload_too_large",
                 f"the task has {text_bytes} bytes without its payload, the limit is {settings.max_args_bytes}",
-                "pass large inputs as the payload or as a blob",
+                "pass large inputs in a file, or allow up to 1 MiB: raftctl settings max_args_bytes=1048576",
             )
     return None
 

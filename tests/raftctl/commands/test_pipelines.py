@@ -249,3 +249,55 @@ async def test_two_resumes_at_once_submit_each_value_once(cluster: ThreadedClust
 
     await asyncio.gather(one("ab"), one(other))
     assert sorted(commands(cluster)) == sorted({*"ab", *other})
+
+
+def test_rows_that_overwrite_one_file_get_a_note(shell: Shell) -> None:
+    Path("s.csv").write_text("the id,r\na,L1\na,L2\n")
+    words = ("run", "--dry-run", "--each-row", "s.csv", "--cwd")
+    for end in ("> {the id}.sam", '2>"my dir/{the id}"', "&>{the id};true", ">| $HOME/{the id}", ">{r//}/x"):
+        assert "several tasks write" in shell(*words, ".", "cat {r} " + end).err, end
+    for end in (
+        ">> {the id}",
+        ">{the id}.{r}",
+        "'>{the id}'",
+        ">{the id}.$$",
+        "; cd {r}; ls >{the id}",
+        ">x",
+    ):
+        assert shell(*words, ".", "cat {r} " + end).err == "", end
+    assert "write a with >" in shell(*words, ".", "bash", "-ec", "cat {r} >{the id}").err
+    assert shell(*words, "private", "cat {r} >{the id}").err == ""
+
+
+@pytest.mark.parametrize("more", [0, 20])
+def test_a_placeholder_that_is_nearly_a_column_is_refused(shell: Shell, more: int) -> None:
+    header = "r,Sample ID,read_group,mass (kg)" + "".join(f",c{at}" for at in range(more))
+    Path("s.csv").write_text(f"{header}\n1,2,3,4{',5' * more}\n")
+    words = ("run", "--dry-run", "--each-row", "s.csv", "echo", "{r}")
+    for text in ("{Sample Id}", "{ Sample ID }", "{sample  id/.}", "{read group}", "{Mass (kg)}"):
+        ran = shell(*words, text)
+        assert (ran.code, text in ran.err) == (ExitCode.NOT_RUN, True), text
+    assert shell(*words, "{Sample ID.}", "{print read_group}", "{r++}", '{"r": 1}').code == 0
+
+
+def test_the_separator_of_a_table_is_found(shell: Shell) -> None:
+    for table in (
+        "\ufeffsep=;\r\na;b\r\n1;2\r\n",
+        '"sep=|"\na|b\n1|2\n',
+        "a;b;weight, kg\n1;2;3,5\n",
+        "a;b;weight, kg\r1;2;3\r",
+        'a,b,"c;d"\n1,2,3;4\n',
+        "a,b,c;d\n1,2,3\n",
+        '"c,\nd";a;b\n0;1;2\n',
+    ):
+        Path("s.csv").write_text(table)
+        assert shell("run", "--dry-run", "--each-row", "s.csv", "echo {a} {b}").out == "echo 1 2\n", table
+    Path("s.csv").write_text("sep=;\na;b\n1\n")
+    assert "line 3" in shell("run", "--each-row", "s.csv", "echo {a}").err
+
+
+def test_a_long_command_line_names_the_setting_that_allows_it(shell: Shell) -> None:
+    words = ("run", "-d", "echo", *["x" * 1000] * 229)
+    assert "raftctl settings max_args_bytes=" in shell(*words).err
+    shell("settings", "max_args_bytes=300000")
+    assert shell(*words).code == 0
