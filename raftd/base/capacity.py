@@ -16,6 +16,9 @@ from pathlib import Path
 from raftd.base.addresses import GPU_NAME, MAX_TEXT_CHARS
 
 NVIDIA, AMD = "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+GPU_ORDER = "CUDA_DEVICE_ORDER"
+GPU_VARIABLES = (NVIDIA, AMD, "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", GPU_ORDER)
+"""These variables choose GPUs. AMD's HIP reads the first four, and lets the others choose among those of the second."""
 
 DRIVER_TIMEOUT_S = 10.0
 

@@ -107,6 +107,8 @@ class RunRequest(Frame, tag=1):
         env["RAFTD_FENCING_TOKEN"] = self.token
         if self.array_index is not None:
             env["RAFTD_ARRAY_INDEX"] = str(self.array_index)
+        if limits := [one for one in (self.memory_bytes, self.limits.memory_bytes) if one]:
+            env["RAFTD_MEMORY_MIB"] = str(min(limits) >> 20)
         return env
 
 

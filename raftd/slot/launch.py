@@ -57,17 +57,8 @@ _MAKE_FLAGS = frozenset((b"MAKEFLAGS", b"MFLAGS", b"CARGO_MAKEFLAGS"))
 _JOBSERVER = rb"(-j\d* (-\S+ )*)?--jobserver-\S+"
 """The options with which make shares its limit of jobs with its children, through a pipe that attempts do not have."""
 
-_GPU_ORDER = b"CUDA_DEVICE_ORDER"
-_GPU_VARIABLES = frozenset(
-    (
-        b"CUDA_VISIBLE_DEVICES",
-        b"ROCR_VISIBLE_DEVICES",
-        b"HIP_VISIBLE_DEVICES",
-        b"GPU_DEVICE_ORDINAL",
-        _GPU_ORDER,
-    )
-)
-"""These variables choose GPUs. AMD's HIP reads the first four, and lets the others choose among those of the second."""
+_GPU_ORDER = capacity.GPU_ORDER.encode()
+_GPU_VARIABLES = frozenset(map(str.encode, capacity.GPU_VARIABLES))
 
 _COUNT_EVERY_MS = 10_000
 
@@ -184,7 +175,9 @@ def with_gpus(
     """Return these variables, changed so that a process sees only the GPUs of an attempt."""
     changed = {name: value for name, value in env.items() if name not in _GPU_VARIABLES}
     changed[request.gpu_variable.encode()] = ",".join(request.gpus).encode()
-    if _GPU_ORDER in node_env:  # with the order of its submitter, GPU 0 could be GPU 1 of other tasks
+    if request.gpu_variable == capacity.NVIDIA and capacity.NVIDIA.encode() not in node_env:
+        changed[_GPU_ORDER] = b"PCI_BUS_ID"  # as nvidia-smi counts; CUDA would begin with the fastest GPU
+    elif _GPU_ORDER in node_env:  # with the order of its submitter, GPU 0 could be GPU 1 of other tasks
         changed[_GPU_ORDER] = node_env[_GPU_ORDER]
     return changed
 

@@ -122,7 +122,8 @@ def asked_memory_error(used_bytes: int, asked_bytes: int) -> str:
 
     used, asked = format_memory(used_bytes / MIB), format_memory(asked_bytes / MIB)
     enough = format_memory(rounded_up(math.ceil(1.25 * used_bytes / MIB)))
-    return f"used {'more than ' if used == asked else ''}{used}, asked for {asked}; try --mem {enough}"
+    used = f"more than {used}" if used == asked else used
+    return f"used {used}, asked for {asked}, and may need more; try --mem {enough}"
 
 
 def describe_status(status: int | None, limits: Limits = NONE) -> str:

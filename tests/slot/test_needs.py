@@ -142,7 +142,9 @@ async def test_only_memory_that_is_really_used_counts(tmp_path: Path, make: Any)
 
         end = await node.run(node.next(make(GROWS), mib=56))
         assert end.outcome is AttemptOutcome.FAILED
-        assert re.fullmatch(r"used (more than )?\d+M, asked for 56M; try --mem \d+M", end.reason)
+        assert re.fullmatch(
+            r"used (more than )?\d+M, asked for 56M, and may need more; try --mem \d+M", end.reason
+        )
         assert end.measured.usage is not None
         assert end.measured.usage.peak_memory_bytes > 56 * MIB
         assert end.started_at_ms
@@ -175,3 +177,18 @@ async def test_the_child_of_a_shell_gets_the_grace_period(tmp_path: Path) -> Non
         node.leader.stop(token(1))
         assert (await node.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
         assert node.output(1) == b"up\nsaved\n"
+
+
+@pytest.mark.parametrize("from_driver", [True, False])
+async def test_a_task_learns_its_memory_and_the_order_of_gpus(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, from_driver: bool
+) -> None:
+    monkeypatch.delenv("CUDA_DEVICE_ORDER", raising=False)
+    monkeypatch.setenv(NVIDIA, "1")
+    if from_driver:
+        monkeypatch.delenv(NVIDIA)
+    read = call(0, lambda: (os.getenv("RAFTD_MEMORY_MIB"), os.getenv("CUDA_DEVICE_ORDER")))
+    async with Node(tmp_path) as node:
+        found = await node.result(read, mib=400, gpus=("1",), env={"CUDA_DEVICE_ORDER": "FASTEST_FIRST"})
+        assert found == ("400", "PCI_BUS_ID" if from_driver else None)
+        assert await node.result(read) == (None, None)

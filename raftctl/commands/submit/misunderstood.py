@@ -15,6 +15,7 @@ from raftctl.cli.suggestions import as_run
 from raftctl.client.models import Submission
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
+from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
 
 _VALUES = ("{}", ":::")
 """Arguments with which GNU parallel runs a program for several values."""
@@ -60,6 +61,13 @@ def note_not_waiting(asked: Invocation, submission: Submission, ident: str) -> N
         say(asked, f"note: the file gets only the id of the task; for its output: raftctl logs -f {ident}")
     if submission.array is None:
         note_values(asked, submission.args)
+
+
+def note_gpu_variables(asked: Invocation, submission: Submission) -> None:
+    """Print a note for each variable of the user that a task with GPUs does not get."""
+    for name in GPU_VARIABLES if submission.gpus else ():
+        if name in submission.env or (name == GPU_ORDER and name in os.environ):
+            say(asked, f"note: your value of {name} is not used: with --gpus, the node chooses the GPUs")
 
 
 def note_values(asked: Invocation, program: Sequence[str]) -> None:

@@ -9,7 +9,7 @@ from raftctl.client.models import Submission
 from raftctl.commands.submit.arrays import array_for
 from raftctl.commands.submit.earlier_work import EarlierWork
 from raftctl.commands.submit.files import with_files
-from raftctl.commands.submit.misunderstood import refuse_misunderstood
+from raftctl.commands.submit.misunderstood import note_gpu_variables, refuse_misunderstood
 from raftctl.commands.submit.option_values import (
     backoff,
     check_resources,
@@ -70,6 +70,7 @@ async def new_submission(
         inherit_env=tuple(options.inherit_env or ()),
     )
     check_resources(submission)
+    note_gpu_variables(asked, submission)
     if submission.array and submission.array.size > _MAX_TASKS:
         raise UsageError(
             f"the array has {submission.array.size} tasks, which is too many", "submit it in parts"
