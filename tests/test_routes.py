@@ -67,6 +67,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORED} packed {SEEN}",
         "payload delay_ms complete_output": f"log digest {STORED} packed",
         "schedule_id scheduled_date_ms paused": f"log {STORED} packed {SEEN}",
+        "surroundings_digest": f"log {STORED} packed api sdk",
         "program payload_ref received": f"log {STORED} packed",
     },
     Task: {

@@ -40,6 +40,7 @@ from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.resources import new_needs
 
 T = TypeVar("T")
 ListRequest = TypeVar("ListRequest", bound=pb.ListRequest | pb.ListJobsRequest)
@@ -202,7 +203,9 @@ class AsyncClient(Caller, FileTransfers):
         self._uploads.submitted(digest for task in graph.tasks for digest in task.submission.files.values())
         return self._note(accepted)
 
-    async def retry(self, ident: str, *, failed_only: bool = False, request_id: str = "") -> m.Accepted:
+    async def retry(
+        self, ident: str, *, failed_only: bool = False, mem: str = "", request_id: str = ""
+    ) -> m.Accepted:
         """Run an ended task again, as a new task, or the tasks of an ended array, as a new job.
 
         Tasks of the same owner that were cancelled because of the failure come back, too (`Accepted.revived`).
@@ -211,6 +214,7 @@ class AsyncClient(Caller, FileTransfers):
             ident: a task (``t17``), a job (``j3``), or a name for the newest one. The tasks of the new job have the
                 same array indexes. A schedule gets a run now.
             failed_only: of a job, run only the tasks that failed or were cancelled. The others need not have ended.
+            mem: another `Submission.mem` for the new tasks, but not for those that come back with them.
 
         Raises:
             TaskNotFound, JobNotFound: the task or job does not exist, or the cluster has deleted its record.
@@ -219,6 +223,7 @@ class AsyncClient(Caller, FileTransfers):
         """
         ident = await names.find_one(self, ident, own=True)
         item = pb.RetryItem(request_id=request_id or new_request_id(), failed_only=failed_only)
+        item.memory_mib = new_needs(mem, 0, {}).memory_mib
         if is_job(ident):
             item.job_id = ident
         else:

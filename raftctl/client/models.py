@@ -425,6 +425,7 @@ class Task(Answer):
         schedule_id, scheduled_at_ms: if it is a run of a schedule, that schedule and the date for which it runs.
         replaced_by: if it has not succeeded, the retry that counts in its place.
         paused: it gets no new attempt until `resume`; a schedule skips its times.
+        surroundings_digest: of your own program with a name, stands for its directory and `Submission.env`.
         read: how fresh this answer is; None for the task of a `Change`.
     """
 
@@ -474,6 +475,7 @@ class Task(Answer):
     stderr: str = ""
     replaced_by: str | None = None
     paused: bool = False
+    surroundings_digest: str = ""
     read: ReadInfo | None = None
 
     @property

@@ -94,7 +94,7 @@ def _fields(kind: type[Any]) -> list[tuple[str, str, bool]]:
 def task(found: Task) -> Data:
     """Return a task with its attempts."""
     return {
-        **record(found, waiting_for="after", read=""),
+        **record(found, waiting_for="after", read="", surroundings_digest=""),
         "name": found.name or None,
         "values": {value.name or "{}": value.text for value in found.values} or None,
         "stdout": found.stdout or None,

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from raftctl.base.record import Record
 from raftctl.client.models import Task
+from raftd.scheduler.state.resources import parse_memory_mib
 
 _APART = r"\s'\"`()\[\]{}<>,:;="  # the characters that separate words
 _DATA = (
@@ -37,6 +38,13 @@ def brief(reason: str) -> str:
     ``exit status 1`` is left out if more is known, because most programs end with it after any error.
     """
     return reason.strip().partition("\n")[0].removeprefix("exit status 1: ")
+
+
+def more_memory(tasks: Iterable[Task]) -> str:
+    """Return `` --mem 160M`` with the largest size that the reasons of these tasks advise; empty if none does."""
+    advice = r"(?a)may need more; try --mem (\d{1,4}(?:\.\d\d?)?[MGT])"
+    sizes = [size for task in tasks for size in re.findall(advice, task.reason)]
+    return f" --mem {max(sizes, key=parse_memory_mib)}" if sizes else ""
 
 
 def values_of(task: Task) -> str:

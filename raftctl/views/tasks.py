@@ -31,7 +31,7 @@ from raftctl.client.models import (
 )
 from raftctl.client.placeholders import from_utf8
 from raftctl.views import data, failures, resources, style
-from raftctl.views.reasons import Failures, group
+from raftctl.views.reasons import Failures, group, more_memory
 from raftd.base.cron import date_text
 from raftd.scheduler.state.resources import MIB, format_memory
 
@@ -125,7 +125,10 @@ def ending(task: Task) -> str:
             text += f" in {format_duration(last.ended_at_ms - last.started_at_ms)}"
     if task.output_files:
         text += f" and returned {output_files([task])}"
-    return f"{text}: {printable(task.reason)}" if task.reason else text
+    reason = printable(task.reason)
+    if option := more_memory([task]):
+        reason = reason.replace(option, f": raftctl retry {task.task_id}{option}")
+    return f"{text}: {reason}" if reason else text
 
 
 def took(attempt: Attempt, now: int) -> str:

@@ -4,7 +4,7 @@ Each byte of a blob is hashed several times on its way, so the speed of the hash
 (docs/internals/decisions/storage.md).
 """
 
-from typing import BinaryIO
+from typing import IO
 
 from blake3 import blake3
 
@@ -31,7 +31,7 @@ def digest_of(data: bytes | memoryview) -> str:
     return blake3(data).hexdigest()
 
 
-def digest_of_file(file: BinaryIO) -> str:
+def digest_of_file(file: IO[bytes]) -> str:
     """Read a file to its end, and return the digest of what was read."""
     hashed = Hash()
     while data := file.read(READ_BYTES):

@@ -212,8 +212,8 @@ def decode_retry(item: pb.RetryItem, created_ms: int) -> Retry:
     """
     job_id = parse_id(item.job_id, "j") if item.job_id else None
     task_id = parse_id(item.task_id, "t") if job_id is None else 0
-    digest = retry_digest(task_id, job_id, item.failed_only)
-    return Retry(task_id, item.request_id, digest, created_ms, job_id, item.failed_only)
+    digest = retry_digest(task_id, job_id, item.failed_only, item.memory_mib)
+    return Retry(task_id, item.request_id, digest, created_ms, job_id, item.failed_only, item.memory_mib)
 
 
 def task_count(submission: pb.Submission) -> int:
@@ -450,6 +450,7 @@ def encode_change(change: TaskChanged | NodeChanged | JobChanged | ClusterChange
     match change:
         case TaskChanged():
             message.task.CopyFrom(encode_task(change.task, dates))
+            message.task.surroundings_digest = ""  # watchers with different names share this message
             message.node = change.node
             message.message = change.message
         case NodeChanged():

@@ -498,6 +498,7 @@ class Submission(_message.Message):
     REPLACE_FIELD_NUMBER: _builtins.int
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
+    SURROUNDINGS_DIGEST_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Chosen by the client. If the client repeats the call with the same id, it gets the first answer again and no second
     task. Without an id, a repeated call creates a second task. Each name in a token has ids of its own.
@@ -548,6 +549,10 @@ class Submission(_message.Message):
     stdout: _builtins.str
     """Files on the node that get the whole output of a program. A relative path begins at the task's directory."""
     stderr: _builtins.str
+    surroundings_digest: _builtins.str
+    """Digests of the task's directory and of the variables that the user has set, with a colon between them. The cluster
+    only stores this text; `raftctl run --resume` compares it.
+    """
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -619,10 +624,11 @@ class Submission(_message.Message):
         replace: _builtins.bool = ...,
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
+        surroundings_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "needs", b"needs", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "surroundings_digest", b"surroundings_digest", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -954,6 +960,7 @@ class RetryItem(_message.Message):
     REQUEST_AGE_MS_FIELD_NUMBER: _builtins.int
     JOB_ID_FIELD_NUMBER: _builtins.int
     FAILED_ONLY_FIELD_NUMBER: _builtins.int
+    MEMORY_MIB_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     request_id: _builtins.str
     """as in Submission"""
@@ -962,6 +969,8 @@ class RetryItem(_message.Message):
     """instead of task_id: submit the ended tasks of this array as a new job"""
     failed_only: _builtins.bool
     """with job_id: only tasks that have not succeeded"""
+    memory_mib: _builtins.int
+    """the memory that the new tasks need; 0 = as before"""
     def __init__(
         self,
         *,
@@ -970,10 +979,11 @@ class RetryItem(_message.Message):
         request_age_ms: _builtins.int | None = ...,
         job_id: _builtins.str = ...,
         failed_only: _builtins.bool = ...,
+        memory_mib: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "failed_only", b"failed_only", "job_id", b"job_id", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "failed_only", b"failed_only", "job_id", b"job_id", "memory_mib", b"memory_mib", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -1690,6 +1700,7 @@ class Task(_message.Message):
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
     REPLACED_BY_FIELD_NUMBER: _builtins.int
+    SURROUNDINGS_DIGEST_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     name: _builtins.str
@@ -1739,6 +1750,8 @@ class Task(_message.Message):
     stderr: _builtins.str
     replaced_by: _builtins.str
     """if it has not succeeded: the retry that counts in its place"""
+    surroundings_digest: _builtins.str
+    """as in Submission; only for its owner, and not in Watch"""
     paused: _builtins.bool
     """it gets no new attempt; a schedule skips its dates"""
     @_builtins.property
@@ -1833,11 +1846,12 @@ class Task(_message.Message):
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
         replaced_by: _builtins.str = ...,
+        surroundings_digest: _builtins.str = ...,
         paused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "replaced_by", b"replaced_by", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "surroundings_digest", b"surroundings_digest", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

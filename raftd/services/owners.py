@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftd.base.measured import Measured
 from raftd.codec.mirror import parse_id
 from raftd.errors import from_code
@@ -56,6 +58,13 @@ def is_hidden(spec: TaskSpec) -> bool:
 
 def shown(task: Task) -> Task:
     """Return what the caller may see of a task. Make all answers about a task from this record."""
+    if (
+        task.spec.surroundings_digest
+        and proved_caller().has_name
+        and task.spec.owner != proved_caller().owner
+    ):
+        # With the digest, a viewer could test guesses of a password.
+        task = replace(task, spec=replace(task.spec, surroundings_digest=""))
     if not is_hidden(task.spec):
         return task
     attempts = tuple(

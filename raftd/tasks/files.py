@@ -216,7 +216,12 @@ def unpack(archive: Path, directory: Path) -> None:
         unpack_to(file, directory.joinpath, archive.name)
 
 
-def unpack_to(archive: BinaryIO, path_of: Callable[[str], Path | None], title: str) -> None:
+def unpack_to(
+    archive: BinaryIO,
+    path_of: Callable[[str], Path | None],
+    title: str,
+    keeps: Callable[[Path, str], bool] | None = None,
+) -> None:
     """Write the files and directories of an archive. Existing files with the same names are replaced.
 
     Files and new empty directories get the modification times that they had when they were packed. A file
@@ -226,6 +231,7 @@ def unpack_to(archive: BinaryIO, path_of: Callable[[str], Path | None], title: s
         path_of: returns the path for the name of an entry, or None to leave it out. The name of a directory ends with
             ``/``. It can raise an exception.
         title: what errors call the archive.
+        keeps: gets the path of a file or link, and the digest of its bytes or target. Returns whether to leave it out.
 
     Raises:
         OSError: the archive is invalid, or has an entry that ``pack`` does not write; or a file cannot be written.
@@ -245,6 +251,8 @@ def unpack_to(archive: BinaryIO, path_of: Callable[[str], Path | None], title: s
                 if not (fits and is_relative and (member.isreg() or member.isdir())):
                     raise OSError(f"{title} has an entry that is not allowed: {member.name[:80]!r}")
                 if target := path_of(f"{member.name}/" if member.isdir() else member.name):
+                    if keeps and not member.isdir() and keeps(target, _digest_of_entry(tar, member)):
+                        continue
                     _extract(tar, member, target)
     except (tarfile.TarError, ValueError, OverflowError, MemoryError, RecursionError) as error:
         # tarfile does not check the numbers in headers, or how many headers an entry has.
@@ -265,6 +273,13 @@ def _extract(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path) -> Non
     with source, replacing(target, executable=bool(member.mode & 0o100)) as file:
         shutil.copyfileobj(source, file, _COPY_BYTES)
     os.utime(target, (member.mtime, member.mtime))
+
+
+def _digest_of_entry(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
+    from raftd.base.digests import digest_of, digest_of_file  # late: slots do not need it
+
+    source = tar.extractfile(member) if member.isreg() else None
+    return digest_of_file(source) if source else digest_of(os.fsencode(member.linkname))
 
 
 # --- on the node ------------------------------------------------------------------------------------------------------

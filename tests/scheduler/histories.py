@@ -457,7 +457,9 @@ class Historian:
         if random.random() < 0.6:
             return resubmission(request_id, self._task_id(state))
         job_id = random.choice((1, 2, 3, max(state.next_job_id - 1, 0), _U64))
-        return job_resubmission(request_id, job_id, failed_only=random.random() < 0.5)
+        drawn = random.random()
+        memory_mib = 64 if 0.4 < drawn < 0.6 else 0
+        return job_resubmission(request_id, job_id, failed_only=drawn < 0.5, memory_mib=memory_mib)
 
     def _purge(self, state: State) -> Command:
         random = self._random

@@ -120,9 +120,11 @@ def resubmission(request_id: str, task_id: int) -> Retry:
     return Retry(task_id, request_id, request_ids.retry_digest(task_id), made_ms(request_id))
 
 
-def job_resubmission(request_id: str, job_id: int, *, failed_only: bool = False) -> Retry:
-    digest = request_ids.retry_digest(0, job_id, failed_only)
-    return Retry(0, request_id, digest, made_ms(request_id), job_id, failed_only)
+def job_resubmission(
+    request_id: str, job_id: int, *, failed_only: bool = False, memory_mib: int = 0
+) -> Retry:
+    digest = request_ids.retry_digest(0, job_id, failed_only, memory_mib)
+    return Retry(0, request_id, digest, made_ms(request_id), job_id, failed_only, memory_mib)
 
 
 class SchedulerWorld:

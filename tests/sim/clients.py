@@ -145,9 +145,12 @@ class Client:
         elif what < 5:
             await self._pause(SetPaused(True, self._accepted[-1][1].first_task_id))
         elif what < 8:
-            failed_only = random.random() < 0.8
-            digest = retry_digest(0, job_id, failed_only)
-            await self._submit(Retry(0, self._new_id(), digest, 0, job_id, failed_only), patient=False)
+            drawn = random.random()
+            failed_only, memory_mib = drawn < 0.8, 1024 if drawn < 0.1 else 0
+            digest = retry_digest(0, job_id, failed_only, memory_mib)
+            await self._submit(
+                Retry(0, self._new_id(), digest, 0, job_id, failed_only, memory_mib), patient=False
+            )
         elif what < 9:
             await self._submit_new(ArraySpec(0, len(task_ids) - 1), Dependency(job_id, True, Condition.EACH))
         elif what < 10:

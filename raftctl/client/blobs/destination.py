@@ -14,6 +14,7 @@ from raftctl.base.identifiers import number_of
 from raftctl.client.errors import PathRefused
 from raftctl.client.models import Submission, Task, Value
 from raftctl.client.placeholders import any_of, fill, from_utf8, placeholders
+from raftd.base.digests import digest_of, digest_of_file
 from raftd.tasks.files import HERE, is_output
 
 
@@ -30,6 +31,8 @@ class Destination:
         directory: where the files go, if `path_of` allows it.
         left_out: the names that `path_of` has got, and that match none of `outputs`.
         missing: the patterns that no name has matched.
+        keeps_edits: whether local files that differ from those of the task stay as they are.
+        kept: these files.
     """
 
     def __init__(
@@ -45,6 +48,8 @@ class Destination:
         self.directory = root / below
         self.left_out: set[str] = set()
         self.missing = list(outputs or ())
+        self.keeps_edits = False
+        self.kept: list[Path] = []
 
     @classmethod
     def from_record(cls, into: str, task: Task) -> Destination:
@@ -102,6 +107,19 @@ class Destination:
                 )
         self.missing = [one for one in self.missing if not is_output(name, [one])]
         return self._root / relative
+
+    def keep_if_edited(self, path: Path, digest: str) -> bool:
+        """Return whether a local file or link exists with another digest. If so, add it to `kept`."""
+        if path.is_symlink():
+            found = digest_of(os.readlink(bytes(path)))
+        elif path.is_file():
+            with path.open("rb") as file:
+                found = digest_of_file(file)
+        else:
+            return False
+        if found != digest:
+            self.kept.append(path)
+        return found != digest
 
 
 def _leads_out(text: str) -> bool:

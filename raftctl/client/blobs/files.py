@@ -149,16 +149,24 @@ class FileTransfers(BlobStore):
             return path
 
         targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
+        keeps = destination.keep_if_edited if destination.keeps_edits else None
         # Archives come first, so that none replaces a file whose digest is in the record.
         for name in sorted(targets, key=lambda name: not name.endswith("/")):
             with naming_task(task.task_id):
-                await self._download(task, name, targets[name], prepare)
+                await self._download(task, name, targets[name], prepare, keeps)
         return list(targets.values())
 
     async def _download(
-        self, task: Task, name: str, target: Path, prepare: Callable[[str], Path | None]
+        self,
+        task: Task,
+        name: str,
+        target: Path,
+        prepare: Callable[[str], Path | None],
+        keeps: Callable[[Path, str], bool] | None,
     ) -> None:
         ref = task.output_files[name]
+        if keeps and not name.endswith("/") and await asyncio.to_thread(keeps, target, ref.digest):
+            return
         await self.blob_stat(ref.digest)  # its error says why a blob is gone
         await asyncio.to_thread(os.makedirs, target if name.endswith("/") else target.parent, exist_ok=True)
         if not name.endswith("/"):
@@ -170,7 +178,7 @@ class FileTransfers(BlobStore):
                 await self._receive(ref, archive)
                 archive.flush()
             prefix, title = name.removeprefix(HERE), f"the directory {name!r} of {task.task_id}"
-            await asyncio.to_thread(unpack_to, archive, lambda inner: prepare(prefix + inner), title)
+            await asyncio.to_thread(unpack_to, archive, lambda inner: prepare(prefix + inner), title, keeps)
 
 
 @contextmanager

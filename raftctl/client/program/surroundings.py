@@ -29,7 +29,7 @@ from raftctl.client.program.modules import PROGRAM
 from raftctl.client.program.process_limits import process_limits
 from raftd.base.digests import digest_of
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.files import KEPT, inputs_of
 from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
 
@@ -69,6 +69,7 @@ class SentSurroundings(Record):
         blobs: these blobs by digest. Store them before you submit.
         program: the name of the program; empty for that of this process.
         by_name: whether interpreters import the main file, so that calls need only the names of what it defines.
+        directory: the working directory that is sent; empty if there is none.
     """
 
     env: Mapping[str, str] = field(default_factory=dict)
@@ -76,6 +77,7 @@ class SentSurroundings(Record):
     blobs: Mapping[str, bytes] = field(default_factory=dict)
     program: str = ""
     by_name: bool = False
+    directory: str = ""
 
     def add_to(self, message: pb.Submission) -> None:
         """Add the variables and files to the message of a submission, and the name of this program."""
@@ -176,6 +178,14 @@ def _has_own_directory(submission: Submission) -> bool:
         or PROJECT in files
         or (submission.kind == "shell" and bool(inputs_of(files) or submission.inputs))
     )
+
+
+def surroundings_digest(submission: Submission, directory: str) -> str:
+    """Return the `Task.surroundings_digest` for a submission that is sent with this working directory."""
+    directory = "" if _has_own_directory(submission) else directory and os.path.realpath(directory)
+    env = sorted(one for one in submission.env.items() if one[0] != SHELL_VARIABLE)  # the shell is inherited
+    salt = submission.name
+    return ":".join(digest_of(ascii((salt, one)).encode())[:16] if one else "" for one in (directory, env))
 
 
 def _environment(inherit: Sequence[str], *, everything: bool) -> dict[bytes, bytes]:
@@ -315,6 +325,8 @@ class ProgramSurroundings:
             blobs.update(sent.blobs)
             for position, env in members.items():
                 sent.add_to(messages[position])
+                if common.kind == "shell" and (submission := submissions[position]).name:
+                    messages[position].surroundings_digest = surroundings_digest(submission, sent.directory)
                 if options.further_env:
                     messages[position].env.update({name: "" for name, _ in env})
                     messages[position].env[SURROUNDINGS_VARIABLE] += f":{numbers[env]}"
@@ -328,6 +340,12 @@ class ProgramSurroundings:
         """
         found = self._of(_options_of(submission))._found()
         return "" if _has_own_directory(submission) else found.cwd
+
+    def shared_root(self, directory: str) -> str:
+        """Return below which path this process sees the files of a task in this directory; empty if it sees none."""
+        if self.is_local:
+            return "/"
+        return directory if directory and _is_shared(os.stat(directory).st_dev) else ""
 
     def _of(self, options: _Options) -> ProgramSurroundings:
         found = self._of_submissions.get(options)
@@ -397,7 +415,7 @@ class ProgramSurroundings:
         if modules:
             files[f"blob:{found.modules}"] = found.modules
             blobs[found.modules] = modules
-        return SentSurroundings({**names, SURROUNDINGS_VARIABLE: key}, files, blobs)
+        return SentSurroundings({**names, SURROUNDINGS_VARIABLE: key}, files, blobs, directory=found.cwd)
 
     def _found(self) -> Surroundings:
         """Return the directory and the environment for the tasks, without modules."""

@@ -5,10 +5,12 @@ accepts only one. The other one gets the same answer if it has asked for the sam
 """
 
 import asyncio
+import os
 import shlex
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -31,7 +33,8 @@ from raftctl.client.models import (
     TaskState,
     Value,
 )
-from raftctl.client.placeholders import fill, used_in
+from raftctl.client.placeholders import fill, from_utf8, used_in
+from raftctl.client.program.surroundings import surroundings_digest
 from raftctl.commands.submit.sending import RESUME_ID, for_waiting, print_ids, send
 from raftctl.commands.submit.shell_values import words_like
 from raftctl.commands.waiting.downloads import Downloads
@@ -57,7 +60,8 @@ class Comparison:
         line: the command line in quotes that the user gave; empty if there is none.
         earlier: the tasks with the name and the owner of the submission, oldest first.
         partners: for each job of ``--after-each``, the ids of its tasks by index.
-        lost: the ids of the earlier tasks that have a lost result or output file.
+        lost: for each earlier task whose result is gone, by id, a text that says so.
+        digest: the `Task.surroundings_digest` of the submission.
 
     Attributes:
         done, awaited: the earlier tasks that have succeeded, and those that are on their way.
@@ -72,10 +76,11 @@ class Comparison:
         line: str,
         earlier: Sequence[Task],
         partners: Mapping[str, Partners],
-        lost: Collection[str] = (),
+        lost: Mapping[str, str],
+        digest: str,
     ) -> None:
         self._submission, self._line, self.earlier, self._partners = submission, line, earlier, partners
-        self._lost = lost
+        self._lost, self._digest = lost, digest
         array = submission.array
         texts = (
             *submission.args,
@@ -143,13 +148,22 @@ class Comparison:
             fill(one, task.array_index, task.values) for one in task.outputs
         }:
             return f"does not keep --out {min(lacking)}"
-        return "has a lost result or file" if task.task_id in self._lost else ""
+        if (task.stdout, task.stderr) != filled((new.stdout, new.stderr)):
+            return "has another --stdout or --stderr"
+        if task.surroundings_digest != self._digest:
+            is_here = _directory(task.surroundings_digest) == _directory(self._digest)
+            return "has another --env" if is_here else "has another directory"
+        return self._lost.get(task.task_id, "")
 
     def summary(self) -> str:
         """Return ``99 done, 21 to run``, and why nothing matches."""
         awaited = f"{len(self.awaited)} on the way, " if self.awaited else ""
         why = "" if self.done or self.awaited else f"; nothing matches: {printable(self._difference)}"
         return f"{len(self.done)} done, {awaited}{len(self.missing)} to run{why}"
+
+
+def _directory(digest: str) -> str:
+    return digest.partition(":")[0]
 
 
 def _inputs(files: Mapping[str, str], of_tasks: Iterable[str]) -> set[tuple[str, str]]:
@@ -182,7 +196,28 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
             )
     jobs = [one.id for one in submission.after if one.condition is Condition.EACH and submission.inputs]
     partners = {job_id: await _partners(client, job_id) for job_id in jobs if is_job(job_id)}
-    return Comparison(submission, line, earlier, partners, await _with_lost_results(client, earlier))
+    directory = client._surroundings.directory_of(submission)
+    lost = dict.fromkeys(await _with_lost_results(client, earlier), "has a lost result or file")
+    lost |= _with_lost_stdout(earlier, directory, client._surroundings.shared_root(directory))
+    return Comparison(submission, line, earlier, partners, lost, surroundings_digest(submission, directory))
+
+
+def _with_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -> dict[str, str]:
+    """Return the succeeded tasks whose ``--stdout`` file is missing, or belongs to a later task, as in `Comparison`."""
+    lost = {}
+    writers: dict[Path, str] = {}
+    for task in reversed(tasks):
+        if task.stdout in ("", os.devnull) or (task.state.terminal and not task.attempts):
+            continue
+        writer = writers.setdefault(Path(_directory(task.surroundings_digest), task.stdout), task.task_id)
+        if task.state is not TaskState.SUCCEEDED:
+            continue
+        path = Path(directory, from_utf8(task.stdout))
+        if writer != task.task_id:  # it may have failed after half of the file
+            lost[task.task_id] = f"wrote {task.stdout}, which now belongs to {writer}"
+        elif shared_root and path.is_relative_to(shared_root) and not path.exists():
+            lost[task.task_id] = f"wrote {task.stdout}, which is missing"
+    return lost
 
 
 async def _with_lost_results(client: AsyncClient, tasks: Sequence[Task]) -> set[str]:
@@ -277,7 +312,7 @@ async def resume(
             print_ids(asked, [accepted], as_list=False)
         await note_problems(asked, client, submitted)
         return
-    downloads.earlier = found.indexes
+    downloads.earlier, downloads.done = found.indexes, {task.task_id for task in found.done}
     task_ids = [task.task_id for task in found.awaited]
     async with task_group() as group:
         jobs = None
@@ -314,7 +349,10 @@ async def _point_to_earlier(asked: Invocation, client: AsyncClient, name: str, f
     wanted = [f"t{one.task_id}" for one in sorted(found.reused, key=lambda one: one.index or 0)]
     latest = names.id_of(await names.newest(client, name, newest.owner) or newest)
     meant = await named(client, [latest], Want.TASKS) if len(found.earlier) <= MAX_REUSED else wanted
-    work = {task.task_id: (task.state, task.args, _inputs(task.files, task.inputs)) for task in found.earlier}
+    work = {
+        task.task_id: (task.state, task.args, task.surroundings_digest, _inputs(task.files, task.inputs))
+        for task in found.earlier
+    }
     if [*map(work.get, meant)] != [*map(work.get, wanted)]:
         output.say(
             asked,

@@ -51,9 +51,9 @@ Resume = Annotated[
     bool,
     typer.Option(
         "--resume",
-        help="Leave out the tasks that have succeeded or are on their way with this --name, command line and --in "
-        "files. Other files, stdin, --after, the directory and the environment are not compared. The cluster forgets "
-        "tasks after tasks_kept_ms.",
+        help="Leave out the tasks that have succeeded or are on their way with this --name, command line, directory, "
+        "--env, --in, --stdout and --stderr. Other files, stdin, --after and resources are not compared. The cluster "
+        "forgets tasks after tasks_kept_ms.",
     ),
 ]
 Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]

@@ -216,6 +216,9 @@ async def retry(
     failed: Annotated[
         bool, typer.Option("--failed", help="Of a job, only the tasks that failed or were cancelled.")
     ] = False,
+    mem: Annotated[
+        str, typer.Option("--mem", metavar="8G", help="Give the new tasks this much memory.")
+    ] = "",
 ) -> None:
     """Submit ended tasks and jobs again.
 
@@ -237,7 +240,7 @@ async def retry(
     accepted: dict[str, Accepted] = {}
     try:
         for ident in chosen:
-            accepted[ident] = await client.retry(ident, failed_only=failed)
+            accepted[ident] = await client.retry(ident, failed_only=failed, mem=mem)
             if note := accepted[ident].note:
                 output.say(asked, f"note: {note}")
     finally:

@@ -30,6 +30,7 @@ class Downloads:
 
     Attributes:
         earlier: for each task of an earlier command that `submission` reuses, its index in `submission`.
+        done: those of them that had succeeded before. The user may have edited their files since.
     """
 
     def __init__(
@@ -42,6 +43,8 @@ class Downloads:
         array = submission.array if submission and into else None
         self._indexes = frozenset(array.indexes if array else [None])
         self.earlier: Mapping[str, int | None] = {}
+        self.done: set[str] = set()
+        self._kept: set[Path] = set()
         self._writers: dict[Path, str] = {}
         self._saved: list[Task] = []
         self._left_out: list[str] = []
@@ -76,7 +79,12 @@ class Downloads:
         """Write the files of a task that has succeeded, and return their paths."""
         destination = self._destination(task)
         claim = partial(self._claim, task, destination.directory)
+        destination.keeps_edits = task.task_id in self.done
         paths = await self._client.download_files(task, destination, check=claim)
+        self._kept.update(destination.kept)
+        for path in destination.kept:
+            text = f"kept {printable(str(path))}, which differs from the result of {task.task_id}"
+            output.say(self._asked, f"note: {text}; to get that, delete the file and repeat the command")
         if left_out := destination.left_out:
             text = f"{task.task_id} has returned {printable(min(left_out))}, which --out does not name"
             if task.task_id not in self.earlier:
@@ -86,7 +94,11 @@ class Downloads:
             raise CliError(
                 f"{task.task_id} has returned nothing for --out {printable(destination.missing[0])}"
             )
-        written = {name: ref for name, ref in task.output_files.items() if name not in left_out}
+        written = {
+            name: ref
+            for name, ref in task.output_files.items()
+            if name not in left_out and destination.directory / name not in self._kept
+        }
         self._saved.append(replace(task, output_files=written))
         return paths
 
@@ -125,6 +137,8 @@ class Downloads:
     def summary(self) -> str:
         """Return how many files were written, and where."""
         place = "this directory" if self._into == os.curdir else printable(self._into)
-        counts = Counter(self._writers.values())  # an archive is one blob with many files
+        # An archive is one blob with many files.
+        counts = Counter(task_id for path, task_id in self._writers.items() if path not in self._kept)
         count = sum(counts[task.task_id] for task in self._saved)
-        return f"wrote {views.tasks.output_files(self._saved, count)} to {place}"
+        saved = [] if self._kept and not count else self._saved
+        return f"wrote {views.tasks.output_files(saved, count)} to {place}"

@@ -21,7 +21,7 @@ from raftctl.commands.waiting.following import follow_task, transcript_of, watch
 from raftctl.commands.waiting.messages import after_submission, note_problems, say_continues, timed_out
 from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplete
 from raftctl.commands.waiting.progress import showing_progress
-from raftctl.views.reasons import Failures, group
+from raftctl.views.reasons import Failures, group, more_memory
 from raftd.errors import ExitCode, RaftdError
 
 JOBS_AT_ONCE = 16
@@ -188,13 +188,18 @@ async def _summarize(asked: Invocation, client: AsyncClient, job: Job, show: Cal
     """Print how the tasks of a job have ended, why some have failed, and how to run these again."""
     counts = {"succeeded": job.succeeded, "failed": job.failed, "cancelled": job.cancelled}
     show(f"{job.job_id} ended: " + ", ".join(f"{count} {word}" for word, count in counts.items() if count))
+    failures = []
     try:
-        for line in views.failures.groups(await failures_of(client, job)):
+        failures = await failures_of(client, job)
+        for line in views.failures.groups(failures):
             show(line)
     except RaftdError as error:  # the job has ended in any case
         output.say(asked, f"the reasons of the failures cannot be read: {error.message}")
     if job.failed:
-        output.say(asked, f"to run the failed tasks again: raftctl retry {job.job_id} --failed")
+        failed = [task for one in failures for task in one.tasks]
+        # A graph cannot be retried as a whole.
+        what = f"{job.job_id} --failed" if job.kind else " ".join(task.task_id for task in failed) or "TASK"
+        output.say(asked, f"to run the failed tasks again: raftctl retry {what}{more_memory(failed)}")
 
 
 async def _cancel(asked: Invocation, client: AsyncClient, ids: Sequence[str]) -> None:

@@ -94,6 +94,9 @@ def without_ended_environments(frozen: FrozenState) -> FrozenState:
         files = dict(spec.files)
         digests.add(files.pop(SURROUNDINGS, None))
         env = dict.fromkeys(dict(spec.env), "") | {SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}
+        directory, _, variables = spec.surroundings_digest.partition(":")
+        if variables:  # with their digest, a reader could test guesses of a password
+            spec = replace(spec, surroundings_digest=f"{directory}:{NOT_IN_BACKUP}")
         return replace(spec, env=tuple(sorted(env.items())), files=tuple(files.items()))
 
     changed = _with_specs(frozen, without_environment)

@@ -77,8 +77,8 @@ def compared(spec: TaskSpec) -> TaskSpec:
     This is everything except the environment, the directory and the process of the submitter. A variable of the shell
     may have changed when a user repeats a command, and a new process encrypts the environment with a new key.
     """
-    if spec.program:
-        spec = replace(spec, program="")
+    if spec.program or spec.surroundings_digest:
+        spec = replace(spec, program="", surroundings_digest="")
     if SURROUNDINGS_VARIABLE not in dict(spec.env):
         return spec
     env = tuple([one for one in spec.env if one[0] != SURROUNDINGS_VARIABLE])
@@ -96,9 +96,12 @@ def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> by
     return _digest("graph", name, tuple(tasks), max_failures)
 
 
-def retry_digest(task_id: int, job_id: int | None = None, failed_only: bool = False) -> bytes:
+def retry_digest(
+    task_id: int, job_id: int | None = None, failed_only: bool = False, memory_mib: int = 0
+) -> bytes:
     """Return the digest of the retry of a task or of a job; see ``Retry``."""
-    return _digest("retry", task_id) if job_id is None else _digest("retry job", job_id, failed_only)
+    what = ("retry", task_id) if job_id is None else ("retry job", job_id, failed_only)
+    return _digest(*what, memory_mib) if memory_mib else _digest(*what)
 
 
 def _digest(*parts: object) -> bytes:

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Sequence
+from functools import cache
 from heapq import heappop, heappush
 
 from msgspec.structs import replace
@@ -40,7 +41,13 @@ from raftd.scheduler.rules.dependencies import (
     resolve_task,
     turn_in_job,
 )
-from raftd.scheduler.rules.limits import array_bytes, refuse_inputs, refuse_named_limits, refuse_queue
+from raftd.scheduler.rules.limits import (
+    array_bytes,
+    refusal_of,
+    refuse_inputs,
+    refuse_named_limits,
+    refuse_queue,
+)
 from raftd.scheduler.rules.partners import with_at_once
 from raftd.scheduler.rules.request_ids import answer_known, record_request
 from raftd.scheduler.rules.returned_files import ReturnedFiles, sources_of, with_sources
@@ -55,6 +62,7 @@ from raftd.scheduler.state.model import (
     Dependency,
     Job,
     LargeArray,
+    Needs,
     Schedule,
     Task,
     TaskSpec,
@@ -63,6 +71,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Refused, Reply, no_job, no_task
+from raftd.scheduler.state.resources import check_needs
 
 MAX_CREATED = 10_000
 """An entry that has created this many tasks brings back no more, because a node does nothing else while it applies it.
@@ -276,11 +285,23 @@ def _check_retry(
 ) -> list[ResolvedTask] | LargeArray | tuple[Task, Schedule] | Refused:
     """Return the new tasks, or why the retry is refused. Return a new large array, or a schedule, as a whole."""
     state = retrying.ctx.state
+    if refusal := refusal_of(check_needs, Needs(command.memory_mib)):
+        return refusal
+
+    @cache  # the tasks of an array share their spec
+    def with_memory(spec: TaskSpec) -> TaskSpec:
+        needs = replace(spec.needs or Needs(), memory_mib=command.memory_mib)
+        return replace(spec, needs=needs) if command.memory_mib else spec
+
     large = state.arrays.get(command.job_id or 0)
     if large is not None:
+        large = replace(large, spec=with_memory(large.spec))
         return _large_again(state, large, failed_only=command.failed_only)
     if command.job_id is None:
         if (task := state.tasks.get(command.task_id)) and task.schedule:
+            if command.memory_mib:
+                message = f"t{task.id} is a schedule, and a retry cannot change its memory"
+                return Refused("invalid_request", message, "submit it again with --replace and --mem")
             refusal = refuse_run_now(retrying.ctx, task, task.schedule)
             return refusal or _refuse_left_out_of_backup(task.spec, f"t{task.id}") or (task, task.schedule)
         ended = _find_task(state, command.task_id)
@@ -292,7 +313,7 @@ def _check_retry(
     if refusal is not None:
         return refusal
     tasks = []
-    for old in ended:
+    for old in [replace(one, spec=with_memory(one.spec)) for one in ended]:
         new = _refuse_twice(state, old, failed_only=command.failed_only) or retrying.resolve(old)
         if not isinstance(new, Refused):
             tasks.append(new)

@@ -203,6 +203,7 @@ class Retry(Record, tag=11):
         request_id, digest, created_ms: as in ``Submit``; the digest is ``request_ids.retry_digest``.
         job_id: the job; None for a task.
         failed_only: only tasks of the job that have not succeeded.
+        memory_mib: the memory that the new tasks need; 0 means as before. Dependents that come back keep theirs.
     """
 
     task_id: int
@@ -211,6 +212,7 @@ class Retry(Record, tag=11):
     created_ms: int
     job_id: int | None = None
     failed_only: bool = False
+    memory_mib: int = 0
 
 
 class Expire(Record, tag=12):

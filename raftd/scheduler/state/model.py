@@ -299,6 +299,7 @@ class TaskSpec(SparseRecord, cache_hash=True):
         schedule_id, scheduled_date_ms: of a run, its schedule and its date in Unix milliseconds.
         stdout, stderr: files on the node that get the output of a program; empty for none.
         paused: the task gets no new attempt; a schedule skips its dates.
+        surroundings_digest: ``DIRECTORY:VARIABLES``, two digests that ``run --resume`` compares. Each can be empty.
     """
 
     kind: str
@@ -332,6 +333,7 @@ class TaskSpec(SparseRecord, cache_hash=True):
     stdout: str = ""
     stderr: str = ""
     paused: bool = False
+    surroundings_digest: str = ""
 
 
 class Dependency(Record):

@@ -11,6 +11,7 @@ from raftctl import Client, Submission
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Graph, GraphTask, Needs
 from raftd.pb import scheduler_pb2 as pb
+from raftd.slot.usage import asked_memory_error
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -92,3 +93,28 @@ def test_a_second_cancel_during_the_grace_says_the_same(
     shell("submit", "noop", "--grace", "2m")
     cluster.start("t1")
     assert shell("cancel", "t1").out == shell("cancel", "t1").out == "t1 is being stopped\n"
+
+
+@pytest.mark.parametrize("max_array", [2, 10], ids=["large", "small"])
+def test_the_advice_after_too_much_memory_raises_the_limit(
+    shell: Shell, cluster: ThreadedCluster, max_array: int
+) -> None:
+    assert shell("settings", f"max_array={max_array}").code == 0
+    shell("submit", "noop", "--array", "1-3", "--limit", "db=3")
+    for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
+        cluster.end(task_id, pb.TASK_STATE_FAILED, reason=asked_memory_error(used_mib << 20, 104 << 20))
+    assert "may need more; try: raftctl retry t1 --mem 160M" in shell("wait", "t1").out
+    advice = shell("wait", "j1").err.rpartition("raftctl ")[2]
+    assert advice == "retry j1 --failed --mem 1G\n"
+    assert shell(*advice.split()).code == 0
+    assert cluster.tasks["t4"].needs == pb.Needs(memory_mib=1024, limits={"db": 3})
+    assert "with a unit" in shell("retry", "t1", "--mem", "8").err
+    shell("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
+    assert "--replace" in shell("retry", "yearly", "--mem", "1G").err
+
+
+def test_a_dropped_variable_for_gpus_gets_a_note(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
+    words = ("--env", "CUDA_VISIBLE_DEVICES=7", "true")
+    assert shell("run", "--dry-run", *words).err == ""
+    assert shell("run", "--dry-run", "--gpus", "1", *words).err.count("note: your value of CUDA_") == 2

@@ -418,7 +418,7 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
 
 
 def test_a_failed_retry_prints_what_was_submitted(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def retry(client: AsyncClient, task_id: str, *, failed_only: bool = False) -> Accepted:
+    async def retry(client: AsyncClient, task_id: str, **_: object) -> Accepted:
         if task_id == "t99":
             raise TaskNotFound("no task t99")
         return await client.submit(Submission("noop"))
