@@ -326,5 +326,5 @@ async def test_only_the_owner_sees_the_digest_of_the_environment(cluster: Thread
     async with connections_to(cluster) as connect:
         await submit(connect("anna"), surroundings_digest=SECRET)
         for who in ROLES:
-            listed = await connect(who).ListTasks(pb.ListTasksRequest())
+            listed = await connect(who).List(pb.ListRequest())
             assert (SECRET in str(listed)) == (who == "anna")
