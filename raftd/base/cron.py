@@ -16,9 +16,11 @@ MAX_CHARS = 200
 _SHORT_FORMS = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
     "@weekly": "0 0 * * 0",
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
 }
 
 _EXAMPLE = "minute, hour, day, month and weekday, in quotes: --cron '30 2 * * *'"
@@ -34,6 +36,11 @@ def dates_after(cron: str, zone: str, after_ms: int) -> Iterator[int]:
 
     if len(cron) > MAX_CHARS:
         raise InvalidRequest(f"a cron expression can have {MAX_CHARS} characters, not {len(cron)}", _EXAMPLE)
+    if (cron := cron.strip()) == "@reboot":
+        raise InvalidRequest(
+            "@reboot has no dates, and a schedule does not belong to one machine",
+            "put `raftctl run -d PROGRAM` into the crontab of that machine",
+        )
     found = _zone(zone)
     try:
         for date in CronSim(_SHORT_FORMS.get(cron, cron), datetime.fromtimestamp(after_ms // 1000, found)):
