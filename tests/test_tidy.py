@@ -75,7 +75,7 @@ BUDGETS = {
     "raftd/services": 4600,
     "raftd/slot": 2825,
     "raftd/storage": 2225,
-    "raftd/tasks": 1575,
+    "raftd/tasks": 1650,
     "raftd/tasks/render": 750,
     "raftd/transport": 1375,
 }

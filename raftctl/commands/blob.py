@@ -217,7 +217,7 @@ def _print_file(path: Path) -> None:
 
 def _print_ref(asked: Invocation, ref: BlobRef) -> None:
 
-    output.emit(asked, views.data.record(ref, executable=""), [ref.digest], lambda: ref.digest)
+    output.emit(asked, views.data.record(ref, mode="", modified_ns=""), [ref.digest], lambda: ref.digest)
 
 
 def _print_stats(asked: Invocation, found: list[BlobStat], *, one: bool = False) -> None:

@@ -570,5 +570,5 @@ def write_json(path: Path, value: Record) -> None:
 
 def replace_file(path: Path, text: str) -> None:
     """Replace a file completely or not at all. Only its owner can read it."""
-    with replacing(path, private=True, durable=True) as file:
+    with replacing(path, mode=0o600, durable=True) as file:
         file.write(text.encode())

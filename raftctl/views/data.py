@@ -133,7 +133,7 @@ def result(found: TaskResult | None) -> Data | None:
     if found is None:
         return None
     if found.blob is not None:
-        return record(found.blob, executable="")
+        return record(found.blob, mode="", modified_ns="")
     inline = found.inline or b""
     try:
         return {"text": inline.decode("utf-8"), "size_bytes": len(inline)}
@@ -144,7 +144,7 @@ def result(found: TaskResult | None) -> Data | None:
 def blob(found: BlobStat) -> Data:
     """Return a blob with its names and the nodes that have it."""
     return {
-        **record(found.blob, executable=""),
+        **record(found.blob, mode="", modified_ns=""),
         **record(found, blob="", local=""),
         "lost": not found.holders,
     }

@@ -19,20 +19,21 @@ _PARTIAL = r"(?s)\..*\.raft-[0-9a-f]{8}\.part"
 
 @contextmanager
 def replacing(
-    path: Path, *, private: bool = False, executable: bool = False, durable: bool = False
+    path: Path, *, mode: int = 0o666, modified_ns: int | None = None, durable: bool = False
 ) -> Iterator[BufferedRandom]:
     """Open a new file that gets this name at the end of the ``with`` block. After an error it is deleted.
 
     Args:
-        private: whether only the owner can read the file. Otherwise the umask decides, and others get no rights
-            that they did not have for the old file.
+        mode: its rights, without those that the umask removes. Group and others get no rights that they did not have
+            for the old file. Setuid and setgid are dropped.
+        modified_ns: its modification time, if that is not now.
         durable: whether to wait until the file and its name would survive a loss of power.
 
     Raises:
         OSError: it names ``path``. Otherwise the error of a write would not say which disk is full.
     """
     partial = path.with_name(f".{path.name[:50]}.raft-{os.urandom(4).hex()}.part")  # a name has 255 bytes
-    mode = 0o600 if private else 0o777 if executable else 0o666
+    mode &= 0o777
     with suppress(OSError):  # usually there is no old file
         mode &= path.stat().st_mode | 0o700
     try:
@@ -43,6 +44,8 @@ def replacing(
                 if durable:
                     file.flush()
                     os.fsync(file.fileno())
+            if modified_ns is not None:
+                os.utime(descriptor, ns=(modified_ns, modified_ns))
             partial.replace(path)
         if durable:
             directory = os.open(path.parent, os.O_RDONLY)

@@ -83,7 +83,7 @@ class Report(Protocol):
     ended_at_ms: int
     sigterm: bool
     has_output: bool
-    output_files: dict[str, tuple[str, int, bool]]
+    output_files: dict[str, tuple[str, int, int, int]]
     killed: str
     measured: Measured
     interpreter: tuple[int, int] | None

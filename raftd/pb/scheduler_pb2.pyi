@@ -203,22 +203,28 @@ class BlobRef(_message.Message):
 
     DIGEST_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
-    EXECUTABLE_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    MODIFIED_NS_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """BLAKE3, 64 lower-case hex digits"""
     size_bytes: _builtins.int
-    executable: _builtins.bool
-    """only for a file that a task has returned: whether it is a program"""
+    mode: _builtins.int
+    """Only for a file that a task has returned:
+    its rights, as for chmod
+    """
+    modified_ns: _builtins.int
+    """its modification time, in Unix nanoseconds"""
     def __init__(
         self,
         *,
         digest: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
-        executable: _builtins.bool = ...,
+        mode: _builtins.int = ...,
+        modified_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "executable", b"executable", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "mode", b"mode", "modified_ns", b"modified_ns", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

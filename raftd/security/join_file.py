@@ -305,7 +305,7 @@ def write(path: Path, content: JoinFile, *, replace: bool = False) -> None:
     if not replace:
         path.touch(0o600, exist_ok=False)  # fails if another process creates the file at the same time
     try:
-        with replacing(path, private=True, durable=True) as file:
+        with replacing(path, mode=0o600, durable=True) as file:
             file.write(data)
     except BaseException:
         if not replace:

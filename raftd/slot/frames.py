@@ -13,7 +13,7 @@ import struct
 from collections import deque
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
@@ -27,6 +27,10 @@ from raftd.slot.usage import NONE, Limits
 START = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")
 _HEAD_BYTES = len(START) + _SIZE.size
+
+# A task can forge these numbers, and they must fit into the messages of its node.
+_Mode: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=0o777)]
+_TimeNs: TypeAlias = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
 
 class Frame(msgspec.Struct, array_like=True, gc=False):
@@ -289,7 +293,7 @@ class EndReport(Frame, tag=21):
     sigkill: bool = False
     only_status: bool = False
     has_output: bool = False
-    output_files: dict[str, tuple[str, int, bool]] = {}
+    output_files: dict[str, tuple[str, int, _Mode, _TimeNs]] = {}
     traceback_bytes: int | None = None
     killed: str = ""
     measured: Measured = NOT_MEASURED

@@ -179,8 +179,8 @@ class TaskContext:
         return self._files
 
     @property
-    def output_files(self) -> dict[str, tuple[str, int, bool]]:
-        """The digest and the size of each file that the task has returned so far, and whether it is executable."""
+    def output_files(self) -> dict[str, tuple[str, int, int, int]]:
+        """The digest, size, rights and time of each file that the task has returned so far."""
         return {} if self._files is None else self._files.outputs
 
     @property

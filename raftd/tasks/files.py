@@ -21,7 +21,7 @@ import glob
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from types import MappingProxyType
@@ -45,6 +45,7 @@ FileState: TypeAlias = tuple[int, int, int, int]
 _COPY_BYTES = 1024 * 1024
 _INPUT_MODE = 0o700
 _PROGRAM_STARTS = (b"#!", b"\x7fELF", b"\xcf\xfa\xed\xfe")  # a script, Linux, macOS
+_MAX_TIME_NS = 2**63 - 1
 _SHOWN = 5
 _LISTED = 100
 """If more files match the patterns for output files, they are stored as one archive, and not as one blob each."""
@@ -164,7 +165,20 @@ def _describe_special(path: Path) -> str:
     return "a named pipe" if stat.S_ISFIFO(mode) else "a socket" if stat.S_ISSOCK(mode) else "a device"
 
 
-def _each_below(directory: Path, name: str) -> Iterator[tuple[str, Path]]:
+def entries_of(path: Path, name: str) -> dict[str, Path]:
+    """Return what ``pack`` needs for a file or directory: itself, and all files and directories below it, by name.
+
+    Raises:
+        OSError: a directory cannot be read.
+    """
+    found = {} if name == HERE else {name.removesuffix("/"): path}
+    found.update(_each_below(path, name, all_directories=True))
+    for directory in filter(os.path.isdir, found.values()):
+        os.scandir(directory).close()  # os.walk hides this error, and the directory would arrive empty
+    return {one: path for one, path in found.items() if not _describe_special(path)}
+
+
+def _each_below(directory: Path, name: str, *, all_directories: bool = False) -> Iterator[tuple[str, Path]]:
     prefix = "" if name == HERE else name
     for root, directories, files in os.walk(directory, followlinks=True):
         here = os.path.join(os.path.realpath(root), "")
@@ -176,30 +190,63 @@ def _each_below(directory: Path, name: str) -> Iterator[tuple[str, Path]]:
         below = Path(root).relative_to(directory)
         if not directories and not files and root != str(directory):
             yield f"{prefix}{below}", Path(root)
-        for one in files:
+        for one in files + directories if all_directories else files:
             yield f"{prefix}{below / one}", Path(root, one)
 
 
-def pack(files: Mapping[str, Path], archive: Path) -> None:
-    """Write files and empty directories to a new tar archive. Equal files give equal archives, on every machine.
+def _shut_out(directory_mode: int) -> int:
+    """Return all rights of the group if it cannot enter a directory, and the same for others."""
+    return (~directory_mode & 0o011) * 0o7
+
+
+def _mode_of(path: Path, name: str, packed: Container[str] = ()) -> int:
+    """Return the rights of a file. It is private if a directory in its name is private and does not travel with it."""
+    mode = path.stat().st_mode & 0o1777
+    for parent, directory in zip(Path(name).parents[:-1], path.parents, strict=False):
+        if str(parent) in packed or parent.name != directory.name:
+            break
+        mode &= ~_shut_out(directory.stat().st_mode)
+    return mode
+
+
+def _link_target(name: str, text: str) -> str:
+    """Return the name of the entry to which a link points; empty if its text is absolute or contains ``..``."""
+    return "" if os.path.isabs(text) or ".." in text.split("/") else str(Path(name).parent / text)
+
+
+def pack(
+    files: Mapping[str, Path], archive: Path, root: str = HERE, *, directory_times: bool = False
+) -> None:
+    """Write files and directories to a new tar archive. Equal files, rights and times give equal archives.
+
+    A link stays a link if its target is relative, has no ``..``, and is a regular file of the archive.
 
     Args:
-        files: their paths, by their names in the archive.
+        files: their paths, by their names.
         archive: the path of the archive.
+        root: the directory to which the names in the archive are relative. Its own entry is ``.``.
+        directory_times: whether to keep the times of directories. Input files do without: a temporary file of an
+            editor would change the digest, and ``--resume`` would run all tasks again.
 
     Raises:
         OSError: a file cannot be read, or the archive cannot be written.
     """
     import tarfile
 
-    with tarfile.open(archive, "x:", dereference=True, format=tarfile.PAX_FORMAT) as tar:
+    with tarfile.open(archive, "x:", format=tarfile.PAX_FORMAT) as tar:
         tar.copybufsize = _COPY_BYTES  # type: ignore[attr-defined]  # an attribute that the type stubs lack
         for name, path in sorted(files.items()):
-            member = tar.gettarinfo(path, arcname=name)
-            member.uid = member.gid = 0
-            member.uname = member.gname = ""
-            member.mtime = int(member.mtime)
-            member.mode = 0o755 if member.mode & 0o100 else 0o644
+            member = tarfile.TarInfo("." if f"{name}/" == root else name.removeprefix(root))
+            member.mode = _mode_of(path, name, files)
+            target = files.get(_link_target(name, os.readlink(path))) if path.is_symlink() else None
+            if target and stat.S_ISREG(target.lstat().st_mode):
+                member.type, member.linkname = tarfile.SYMTYPE, os.readlink(path)
+            elif path.is_dir():
+                member.type = tarfile.DIRTYPE
+            if directory_times or not member.isdir():
+                time_ns = path.stat(follow_symlinks=not member.issym()).st_mtime_ns
+                seconds, rest_ns = divmod(abs(time_ns), 10**9)  # make compares fractions of seconds, too
+                member.pax_headers = {"mtime": f"{'-' if time_ns < 0 else ''}{seconds}.{rest_ns:09}"}
             if member.isreg():
                 with path.open("rb") as file:
                     member.size = os.fstat(file.fileno()).st_size
@@ -211,9 +258,9 @@ def pack(files: Mapping[str, Path], archive: Path) -> None:
 
 def unpack(archive: Path, directory: Path) -> None:
     """Write the files of an archive to a directory, which is created if necessary. See ``unpack_to``."""
-    directory.mkdir(parents=True, exist_ok=True)
     with archive.open("rb") as file:
         unpack_to(file, directory.joinpath, archive.name)
+    directory.mkdir(parents=True, exist_ok=True)
 
 
 def unpack_to(
@@ -224,12 +271,12 @@ def unpack_to(
 ) -> None:
     """Write the files and directories of an archive. Existing files with the same names are replaced.
 
-    Files and new empty directories get the modification times that they had when they were packed. A file
-    appears only when it is complete. Together, the files are never larger than the archive.
+    Files and new directories get their times, and their rights as far as ``replacing`` allows. A file appears only
+    when it is complete. Together, the files are never larger than the archive. Links are made last.
 
     Args:
         path_of: returns the path for the name of an entry, or None to leave it out. The name of a directory ends with
-            ``/``. It can raise an exception.
+            ``/``; that of the archive's own directory is empty. It can raise an exception.
         title: what errors call the archive.
         keeps: gets the path of a file or link, and the digest of its bytes or target. Returns whether to leave it out.
 
@@ -240,6 +287,7 @@ def unpack_to(
 
     left_bytes = archive.seek(0, os.SEEK_END)
     archive.seek(0)
+    writer = _Writer(path_of, title, keeps)
     try:
         with tarfile.open(fileobj=archive, mode="r:") as tar:
             while (member := tar.next()) is not None:
@@ -248,31 +296,82 @@ def unpack_to(
                 fits = 0 <= member.size <= left_bytes
                 left_bytes -= member.size
                 is_relative = {"", ".", ".."}.isdisjoint(member.name.split("/"))
-                if not (fits and is_relative and (member.isreg() or member.isdir())):
-                    raise OSError(f"{title} has an entry that is not allowed: {member.name[:80]!r}")
-                if target := path_of(f"{member.name}/" if member.isdir() else member.name):
-                    if keeps and not member.isdir() and keeps(target, _digest_of_entry(tar, member)):
-                        continue
-                    _extract(tar, member, target)
+                is_root = member.isdir() and member.name == "."
+                if not (fits and (is_relative or is_root)):
+                    raise writer.refusal(member)
+                writer.add(tar, member)
+            writer.finish(tar)
     except (tarfile.TarError, ValueError, OverflowError, MemoryError, RecursionError) as error:
         # tarfile does not check the numbers in headers, or how many headers an entry has.
         raise OSError(f"{title} is not a valid archive: {error!r}") from error
 
 
-def _extract(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path) -> None:
-    import shutil
+class _Writer:
+    """Writes the entries of one archive. The arguments are those of ``unpack_to``."""
 
-    if member.isdir():
-        if not target.is_dir():  # an existing directory may belong to another user, and keeps its time
-            target.mkdir(parents=True, exist_ok=True)
-            os.utime(target, (member.mtime, member.mtime))
-        return
-    target.parent.mkdir(parents=True, exist_ok=True)
-    source = tar.extractfile(member)
-    assert source is not None, "a regular file"
-    with source, replacing(target, executable=bool(member.mode & 0o100)) as file:
-        shutil.copyfileobj(source, file, _COPY_BYTES)
-    os.utime(target, (member.mtime, member.mtime))
+    def __init__(
+        self, path_of: Callable[[str], Path | None], title: str, keeps: Callable[[Path, str], bool] | None
+    ) -> None:
+        self._path_of, self._title, self._keeps = path_of, title, keeps
+        self._wanted: dict[str, bool] = {}  # by the name of each regular file
+        self._withheld: dict[str, int] = {}  # by the name of a directory: rights that its entries do not get
+        self._links: list[tarfile.TarInfo] = []
+        self._times_ns: dict[Path, int] = {}
+
+    def refusal(self, member: tarfile.TarInfo) -> OSError:
+        """Return the error for an entry that ``pack`` does not write."""
+        return OSError(f"{self._title} has an entry that is not allowed: {member.name[:80]!r}")
+
+    def _is_kept(self, tar: tarfile.TarFile, member: tarfile.TarInfo, path: Path) -> bool:
+        return self._keeps is not None and self._keeps(path, _digest_of_entry(tar, member))
+
+    def add(self, tar: tarfile.TarFile, member: tarfile.TarInfo) -> None:
+        """Write a file or a directory, or note a link."""
+        import shutil
+
+        mode = member.mode & 0o1777 & ~self._withheld.get(os.path.dirname(member.name) or ".", 0)
+        if member.issym() and _link_target(member.name, member.linkname):
+            self._links.append(member)
+        elif member.isdir():
+            self._withheld[member.name] = _shut_out(mode)
+            if path := self._path_of(f"{member.name}/".removeprefix(HERE)):
+                if not path.is_dir() and (time_ns := _time_ns(member)):
+                    self._times_ns[path] = time_ns
+                # An existing directory may belong to another user, and stays as it is. Its new files get fewer rights.
+                path.mkdir(mode | 0o700, parents=True, exist_ok=True)
+                self._withheld[member.name] &= ~_shut_out(path.stat().st_mode)
+        elif member.isreg() and (source := tar.extractfile(member)):
+            if (path := self._path_of(member.name)) and not self._is_kept(tar, member, path):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                with source, replacing(path, mode=mode, modified_ns=_time_ns(member)) as file:
+                    shutil.copyfileobj(source, file, _COPY_BYTES)
+            self._wanted[member.name] = path is not None
+        else:
+            raise self.refusal(member)
+
+    def finish(self, tar: tarfile.TarFile) -> None:
+        """Make the links, and then set the times of new directories, which each new entry changes."""
+        for link in self._links:
+            target = _link_target(link.name, link.linkname)
+            if target not in self._wanted or link.name in self._wanted:
+                raise self.refusal(link)
+            # If its target was left out, the link could point to a file of the user.
+            if (
+                self._wanted[target]
+                and (path := self._path_of(link.name))
+                and not self._is_kept(tar, link, path)
+            ):
+                path.unlink(missing_ok=True)
+                path.symlink_to(link.linkname)
+                self._times_ns[path] = _time_ns(link)
+        for path, time_ns in self._times_ns.items():
+            os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
+
+
+def _time_ns(member: tarfile.TarInfo) -> int:
+    """Return the exact time of an entry. ``member.mtime`` is a float, which has too few digits."""
+    seconds, _, fraction = member.pax_headers.get("mtime", str(member.mtime)).partition(".")
+    return int(f"{seconds}{fraction[:9]:0<9}")
 
 
 def _digest_of_entry(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
@@ -376,8 +475,8 @@ class TaskFiles(Mapping[str, Path]):
         self._fetch, self._put, self._workdir = fetch, store, workdir
         self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in inputs_of(files).items()}
         self._unpacked: dict[str, Path] = {}
-        self.outputs: dict[str, tuple[str, int, bool]] = {}
-        """The digest and the size of each output file so far, and whether it is executable."""
+        self.outputs: dict[str, tuple[str, int, int, int]] = {}
+        """The digest, size, rights and time of each output file so far."""
         self._old: dict[Path, FileState] = {}
 
     def __getitem__(self, name: str) -> Path:
@@ -413,6 +512,7 @@ class TaskFiles(Mapping[str, Path]):
                 unpack(source, target)
             else:
                 target.parent.mkdir(parents=True, exist_ok=True)
+                target.unlink(missing_ok=True)  # an input directory may have a link or a read-only file here
                 shutil.copyfile(source, target)
                 target.chmod(_INPUT_MODE)
                 # Without a fraction, so that the time changes if the task writes the file within the same clock tick.
@@ -439,7 +539,7 @@ class TaskFiles(Mapping[str, Path]):
             )
         if source.is_dir():
             name = f"{name.removesuffix('/')}/"
-            self._store_archive(files_below(source), name)
+            self._store_archive(entries_of(source, name), name)
         else:
             self._store(source, name.removesuffix("/"))
 
@@ -459,22 +559,23 @@ class TaskFiles(Mapping[str, Path]):
             return
         files: dict[str, Path] = {}
         for name, path in found.items():
-            # A file and an empty directory have nothing below them, and are entries themselves.
-            files |= files_below(path, name) or {name.removesuffix("/"): path}
+            files |= entries_of(path, name)
         self._store_archive(files, HERE)
 
     def _store_archive(self, files: Mapping[str, Path], name: str) -> None:
         archive = self._workdir() / f".{len(self.outputs)}.tar"
         try:
-            pack(files, archive)
+            pack(files, archive, name, directory_times=True)
             self._store(archive, name)
         finally:
             archive.unlink(missing_ok=True)
 
     def _store(self, source: Path, name: str) -> None:
         found = source.stat()
-        is_executable = bool(found.st_mode & stat.S_IXUSR)
-        if stat.S_IMODE(found.st_mode) == _INPUT_MODE:  # maybe only because it is an input file, or a copy
+        mode = _mode_of(source, name) & 0o777
+        # It may be executable only because it is a single input file, or a copy of one.
+        if mode == _INPUT_MODE and not all(one.endswith("/") for one, _ in self._inputs.values()):
             with source.open("rb") as file:
-                is_executable = file.read(4).startswith(_PROGRAM_STARTS)
-        self.outputs[name] = (self._put(source), found.st_size, is_executable)
+                mode = mode if file.read(4).startswith(_PROGRAM_STARTS) else 0o600
+        time_ns = max(-_MAX_TIME_NS, min(found.st_mtime_ns, _MAX_TIME_NS))
+        self.outputs[name] = (self._put(source), found.st_size, mode, time_ns)

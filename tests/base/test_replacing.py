@@ -15,7 +15,7 @@ from raftd.base.replacing import replacing
 def test_the_old_content_stays_until_the_new_one_is_complete(tmp_path: Path, durable: bool) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"old")
-    with replacing(path, private=True, durable=durable) as file:
+    with replacing(path, mode=0o600, durable=durable) as file:
         file.write(b"new")
         file.flush()
         assert path.read_bytes() == b"old"

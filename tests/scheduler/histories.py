@@ -491,7 +491,12 @@ class Historian:
             random.choice((0, self._now_ms, _U64)),
             random.choice((0, self._now_ms, _U64)),
             random.choice(
-                ((), (), (("a", BlobRef("ab" * 32, 7)), ("b/", BlobRef("cd" * 32, 1))), (("", _NO_BLOB),))
+                (
+                    (),
+                    (),
+                    (("a", BlobRef("ab" * 32, 7, 0o600, -1)), ("b/", BlobRef("cd" * 32, 1))),
+                    (("", _NO_BLOB),),
+                )
             ),
         )
 

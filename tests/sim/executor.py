@@ -92,7 +92,7 @@ class SlotProcess(FakeProcess):
         self._random = supervisor.random
         self._began_ms = 0
         self._stops: set[str] = set()
-        self._output_files: dict[str, tuple[str, int, bool]] = {}
+        self._output_files: dict[str, tuple[str, int, int, int]] = {}
 
     # --- called by raftd --------------------------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ class SlotProcess(FakeProcess):
         elif isinstance(frame, BlobAnswer):
             token, name = frame.question.split()
             if self.running is not None and self.running.token == token and not frame.error:
-                self._output_files[name] = (frame.digest, len(content_of(name.encode())), False)
+                self._output_files[name] = (frame.digest, len(content_of(name.encode())), 0o600, 10**18)
         else:
             self.proceed()
             self._wake()

@@ -46,7 +46,7 @@ async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
             "cp in copy; touch plain own; chmod 755 own; umask 077; echo '#!' > private; chmod +x private"
         )
         end = await rig.run(sh(4, script, {"in": digests["input"]}, "*"))
-        assert [name for name, ref in end.output_files if ref.executable] == ["own", "private"]
+        assert [name for name, ref in end.output_files if ref.mode & 0o100] == ["own", "private"]
 
         end = await rig.run(sh(5, "cat x", {"x": "1" * 64}))
         assert (end.outcome, end.reason) == (

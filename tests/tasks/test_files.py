@@ -2,13 +2,24 @@
 
 import os
 import shutil
+import tarfile
 from pathlib import Path
 
 import pytest
 
 from raftd.errors import InvalidArguments
 from raftd.tasks.context import TaskContext, TaskFailed
-from raftd.tasks.files import TaskFiles, check_name, check_pattern, files_below, find_outputs, pack, unpack
+from raftd.tasks.files import (
+    TaskFiles,
+    check_name,
+    check_pattern,
+    entries_of,
+    files_below,
+    find_outputs,
+    pack,
+    unpack,
+    unpack_to,
+)
 from raftd.tasks.registry import Args, task
 from raftd.tasks.testing import LocalSlot
 
@@ -114,6 +125,58 @@ def test_an_archive_cannot_write_outside_of_its_directory(tmp_path: Path) -> Non
         unpack(tmp_path / "text", tmp_path / "target")
 
 
+@pytest.mark.parametrize(
+    "links",
+    [
+        {"l": "/f"},
+        {"d/l": "../f"},
+        {"l": "d/../f"},
+        {"l": "d"},
+        {"l": "mine"},
+        {"l": ""},
+        {"f": "f"},
+        {"a": "f", "l": "a"},
+    ],
+)
+def test_unpacking_refuses_a_link_that_packing_would_follow(tmp_path: Path, links: dict[str, str]) -> None:
+    with tarfile.open(tmp_path / "archive", "w") as tar:
+        for name, text in links.items():
+            link = tarfile.TarInfo(name)
+            link.type, link.linkname = tarfile.SYMTYPE, text
+            tar.addfile(link)
+        tar.addfile(tarfile.TarInfo("f"))
+        tar.addfile(tarfile.TarInfo("d/f"))
+    with pytest.raises(OSError, match="not allowed"):
+        unpack(tmp_path / "archive", fill(tmp_path / "target", "mine"))
+    assert not (tmp_path / "target" / [*links][-1]).is_symlink()
+
+
+def test_a_link_is_left_out_with_its_target(tmp_path: Path) -> None:
+    (fill(tmp_path / "source", "secret") / "link").symlink_to("secret")
+    pack(files_below(tmp_path / "source"), tmp_path / "archive")
+    with (tmp_path / "archive").open("rb") as file:
+        unpack_to(file, {"link": tmp_path / "link"}.get, "archive")
+    assert not (tmp_path / "link").is_symlink()
+
+
+def test_an_input_file_is_not_written_through_a_link_of_an_input_directory(tmp_path: Path) -> None:
+    source = fill(tmp_path / "source", "a", "b")
+    (source / "link").symlink_to("a")
+    pack(files_below(source), tmp_path / "archive")
+    inputs = {"./": tmp_path / "archive", "link": source / "b"}
+    files_of(LocalSlot(tmp_path / "slot"), inputs).write_to(tmp_path / "task")
+    assert [(tmp_path / "task" / name).read_text() for name in ("a", "link")] == ["a", "b"]
+
+
+def test_the_times_of_input_directories_do_not_change_the_archive(tmp_path: Path) -> None:
+    source = fill(tmp_path / "source", "deep/a")
+    for time_s in (1, 2):
+        for directory in (source, source / "deep"):
+            os.utime(directory, (time_s, time_s))
+        pack(entries_of(source, "source/"), tmp_path / str(time_s), "source/")
+    assert (tmp_path / "1").read_bytes() == (tmp_path / "2").read_bytes()
+
+
 def files_of(slot: LocalSlot, files: dict[str, Path]) -> TaskFiles:
     """Return the files of a task with these input files."""
     digests = {name: slot.store_blob(path) for name, path in files.items()}
@@ -172,7 +235,7 @@ def test_many_outputs_are_one_archive(tmp_path: Path) -> None:
     files = files_of(slot := LocalSlot(tmp_path / "slot"), {})
     (task / "empty").mkdir()
     files.add_matching(["frame_*", "parts", "empty"], task)
-    [(name, (digest, size_bytes, _))] = files.outputs.items()
+    [(name, (digest, size_bytes, *_))] = files.outputs.items()
     assert (name, size_bytes) == ("./", slot.fetch_blob(digest).stat().st_size)
     unpack(slot.fetch_blob(digest), tmp_path / "copy")
     assert sorted(files_below(tmp_path / "copy")) == ["empty", *names, "parts/a"]
@@ -182,6 +245,8 @@ def test_only_files_that_the_task_has_written_or_changed_are_returned(tmp_path: 
     names = ("results/old.csv", "results/same.csv", "results/changed.csv", "old/a", "model", "unchanged")
     source = fill(tmp_path / "source", *names)
     (source / "empty").mkdir()
+    for name in names:
+        os.utime(source / name, (1_000_000, 1_000_000))  # the whole test can run within one clock tick
     pack(files_below(source), tmp_path / "archive")
     task = tmp_path / "task"
 

@@ -18,7 +18,14 @@ from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Task
 from raftctl.errors import naming_file
 from raftd.base.replacing import replacing
-from raftd.scheduler.state.file_names import INLINE_BYTES, PROJECT, STDIN, files_for, name_for_index
+from raftd.scheduler.state.file_names import (
+    INLINE_BYTES,
+    PROJECT,
+    STDIN,
+    files_for,
+    name_for_index,
+    without_index,
+)
 from raftd.scheduler.state.model import MAX_FILES
 from raftd.scheduler.state.values import fill, has_placeholder
 from raftd.tasks.files import (
@@ -26,6 +33,7 @@ from raftd.tasks.files import (
     check_name,
     check_pattern,
     check_special,
+    entries_of,
     files_below,
     inputs_of,
     pack,
@@ -73,7 +81,7 @@ class FileTransfers(BlobStore):
         """
         array = ArrayRange.of(array) if isinstance(array, range) else array
         files = await asyncio.to_thread(input_names, paths, array)
-        return {name: (await self._upload(name, path)).digest for name, path in files.items()}
+        return {name: (await self._upload(without_index(name), path)).digest for name, path in files.items()}
 
     async def upload_project(self, directory: str | os.PathLike[str]) -> dict[str, str]:
         """Store a Python project for programs that run in it. Return the value for `Submission.files`.
@@ -100,13 +108,13 @@ class FileTransfers(BlobStore):
         if not name.endswith("/"):
             _refuse_join_files([path])
             return await self._upload_file(path)
-        return await self._upload_archive(await asyncio.to_thread(files_below, path))
+        return await self._upload_archive(await asyncio.to_thread(entries_of, path, name), name)
 
-    async def _upload_archive(self, files: Mapping[str, Path]) -> BlobRef:
+    async def _upload_archive(self, files: Mapping[str, Path], root: str = HERE) -> BlobRef:
         await asyncio.to_thread(_refuse_join_files, files.values())
         with TemporaryDirectory(prefix="raftctl-") as directory:
             archive = Path(directory, "archive.tar")
-            await asyncio.to_thread(pack, files, archive)
+            await asyncio.to_thread(pack, files, archive, root)
             return await self._upload_file(archive)
 
     async def _upload_file(self, path: Path) -> BlobRef:
@@ -168,9 +176,9 @@ class FileTransfers(BlobStore):
         if keeps and not name.endswith("/") and await asyncio.to_thread(keeps, target, ref.digest):
             return
         await self.blob_stat(ref.digest)  # its error says why a blob is gone
-        await asyncio.to_thread(os.makedirs, target if name.endswith("/") else target.parent, exist_ok=True)
+        await asyncio.to_thread(os.makedirs, target if name == HERE else target.parent, exist_ok=True)
         if not name.endswith("/"):
-            with replacing(target, executable=ref.executable) as file:
+            with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns) as file:
                 await self._receive(ref, file)
             return
         with TemporaryFile() as archive:  # it has no name, so nothing is left if this process is killed

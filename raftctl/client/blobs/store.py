@@ -71,7 +71,7 @@ class BlobStore:
         """
         ref = (await self.blob_stat(blob)).blob
         self._clean(Path(path).parent)
-        with replacing(Path(path), executable=executable) as file:
+        with replacing(Path(path), mode=0o777 if executable else 0o666) as file:
             await self._receive(ref, file)
         return ref
 

@@ -34,8 +34,9 @@ def is_valid_digest(digest: str) -> bool:
 
 
 def is_valid_ref(ref: BlobRef) -> bool:
-    """Return whether the digest and the size of a reference are possible."""
-    return is_valid_digest(ref.digest) and 0 <= ref.size_bytes <= MAX_BLOB_BYTES
+    """Return whether the digest and the numbers of a reference are possible."""
+    fits = 0 <= ref.mode < 2**32 and -(2**63) <= ref.modified_ns < 2**63
+    return fits and is_valid_digest(ref.digest) and 0 <= ref.size_bytes <= MAX_BLOB_BYTES
 
 
 def find_blob(state: State, digest: str) -> BlobRecord | None:

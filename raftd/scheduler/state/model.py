@@ -218,12 +218,13 @@ class BlobRef(Record):
 
     Attributes:
         digest: BLAKE3, as 64 lower-case hex digits.
-        executable: only for a file that a task has returned: whether it is a program.
+        mode, modified_ns: only for a file that a task has returned: its rights, and its time in Unix nanoseconds.
     """
 
     digest: str
     size_bytes: Annotated[int, Meta(ge=0)]
-    executable: bool = False
+    mode: int = 0
+    modified_ns: int = 0
 
 
 class ReceivedFile(Record):

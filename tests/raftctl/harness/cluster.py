@@ -468,7 +468,7 @@ class ThreadedCluster:
             add_failure_result(report, blob or inline or b"", request, self.path)
         for name, data in files.items():
             digest = self.run(node.blobs.put(data, request.task_id)).digest
-            report.output_files[name] = digest, len(data), data.startswith(b"#!")
+            report.output_files[name] = digest, len(data), 0o755 if data.startswith(b"#!") else 0o644, 10**18
         self.run(self._end(node, request.task_id, report))
 
     async def _end(self, node: Node, number: int, report: EndReport) -> None:
