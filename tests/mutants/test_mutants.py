@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.mutants.__main__ import SEEDS
 from tests.mutants.campaign import Campaign, Result, copy_tree
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.mutant import EXPLORATION, SIMULATOR, SOAK, TESTS, DoesNotApply, Edit, Mutant, apply
 
 ROOT = Path(__file__).parent.parent.parent
-SEEDS = 20
 
 
 @pytest.fixture(scope="module")
