@@ -23,6 +23,7 @@ from raftctl.client.calls.chunks import Chunks
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
+from raftctl.client.interpreters import end_interpreters
 from raftctl.client.models import Backoff, Dependency
 from raftctl.client.pickling import name_of
 from raftctl.client.program.main_program import ExecutorSetup
@@ -151,8 +152,18 @@ class RaftExecutor(concurrent.futures.Executor):
         if cancel_on_disconnect:
             chosen["client"] = os.urandom(8).hex()
         self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, unreachable_timeout_s, chosen)
+        self._workers = max_workers
         # When the executor is garbage collected, close its client as soon as the running calls have ended.
         weakref.finalize(self, self._pool.shut_down).atexit = False
+
+    @property
+    def _max_workers(self) -> int:
+        """How many calls can run at a time. Dask and others read this attribute of the standard library's executors."""
+        return self._workers or self._pool.slot_count() or os.cpu_count() or 1
+
+    @_max_workers.setter
+    def _max_workers(self, count: int) -> None:
+        self._workers = count
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._pool}>"
@@ -240,7 +251,7 @@ class RaftExecutor(concurrent.futures.Executor):
 
         Args:
             wait: return when all calls have ended. Otherwise they continue, and the interpreter waits for them at
-                exit.
+                exit. With an initializer or "spawn", also wait until the executor's processes have exited.
             cancel_futures: cancel calls that have not started, and all calls of named maps.
         """
         self._pool.shut_down(cancel_futures=cancel_futures)
@@ -338,6 +349,8 @@ class _Pool:
         self._jobs: weakref.WeakSet[NamedMap] = weakref.WeakSet()
         self.is_named = bool(options.get("name"))
         self._shut = False
+        self._setup: ExecutorSetup | None = options.get("setup")
+        self._was_used = False
         self._broken: BaseException | None = None
         self._closing: threading.Thread | None = None
         self._interrupted = False
@@ -359,6 +372,11 @@ class _Pool:
         future: Future[T] = self.admit(call.future)
         self.caller._send(call)
         return future
+
+    def slot_count(self) -> int:
+        """Return how many slots the nodes have that are up; 0 after `shut_down`."""
+        nodes = () if self._shut else self._client.status().nodes
+        return sum(node.slots for node in nodes if node.health == "up")
 
     def submit_job(self, job: NamedMap, timeout_s: float | None) -> list[Future[Any]]:
         """Submit a named map, and return its futures. Raises like `RaftExecutor.submit`, or the cluster's refusal."""
@@ -393,6 +411,7 @@ class _Pool:
             if self._shut:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             self._under_way.add(future)
+            self._was_used = True
             if self._client_id and self._reporting is None:
                 self._reporting = threading.Thread(target=self._report, name="raftctl-alive", daemon=True)
                 self._reporting.start()
@@ -434,6 +453,7 @@ class _Pool:
         closing = self._closing
         if closing is not None and closing is not threading.current_thread():
             closing.join()
+            self._client._calls.join(None)  # callbacks may still be saving results
 
     def interrupt(self) -> None:
         """After Ctrl-C: cancel the calls that have not started, and say how to cancel those that run."""
@@ -479,6 +499,22 @@ class _Pool:
             if self._shut and not self._under_way:
                 self._close()
 
+    def _end_interpreters(self) -> None:
+        """End the processes that only this executor uses, so that their files are complete."""
+        if (
+            self._setup
+            and self._was_used
+            and not (self._interrupted or isinstance(self._broken, ClusterLost))
+        ):
+            try:
+                self._client._thread.run(end_interpreters(self._client._async._sender, self._setup.program))
+            except RaftdError as error:
+                log.warning(
+                    "the processes of an executor may not have closed their files: %s\ntry: %s",
+                    error.message,
+                    error.try_ or self._endpoints.command("status"),
+                )
+
     def _close(self, unwanted: Sequence[str] = ()) -> threading.Thread:
         """Close the client on a new thread, because the current one may belong to the client or run a finalizer.
 
@@ -492,6 +528,7 @@ class _Pool:
                 # If this fails, the cluster cancels the tasks when it has not heard from the client for a while.
                 with contextlib.suppress(RaftdError):
                     self._client.cancel(*unwanted)
+            self._end_interpreters()
             self._client.close()
 
         with self._changed:
@@ -525,7 +562,11 @@ def wait_at_exit() -> None:
             pool.interrupt()
 
 
-atexit.register(wait_at_exit)
+try:
+    # As in a process pool, wait before all exit handlers: they may read results, or delete what the calls need.
+    threading._register_atexit(wait_at_exit)  # type: ignore[attr-defined]  # it is private
+except RuntimeError:  # the main thread has ended already
+    atexit.register(wait_at_exit)
 
 
 def _imports_main(context: BaseContext | None) -> bool:

@@ -163,6 +163,10 @@ class Executor:
         else:
             log.critical("the executor has failed and runs no more tasks: %s", error, exc_info=error)
 
+    def end_interpreters(self, program: str) -> bool:
+        """See ``SlotPool.end_interpreters``."""
+        return self._pool.end_interpreters(program)
+
     def signal(self, task_id: int, name: str) -> None:
         """Send a signal to the program of a task, as a terminal does: also to the processes that it has started.
 

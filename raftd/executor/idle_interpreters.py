@@ -2,7 +2,7 @@
 
 An interpreter keeps its GPU memory and its other memory between two calls, but the leader gives both to other tasks as
 soon as a call has ended. These tasks may run in any slot. So raftd chooses the interpreters, and the slot of the new
-attempt kills them and waits for their end (``RunRequest.end_first``).
+attempt ends them and waits for this (``RunRequest.end_first``).
 """
 
 from __future__ import annotations

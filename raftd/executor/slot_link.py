@@ -140,6 +140,13 @@ class SlotLink:
         for fd, stream in zip(self._received_fds.pop(0), (STDOUT, STDERR), strict=False):
             self._output_pipes.append(_OutputPipe(self, self._owner, fd, stream, pipes))
 
+    def interpreters_of(self, program: str) -> set[kernel.ProcessId]:
+        """Return the interpreters of a program in this slot that have not ended."""
+        known = [pipe.pipes for pipe in self._output_pipes if pipe.pipes is not None]
+        return {
+            one.interpreter for one in known if one.program == program and kernel.is_running(one.interpreter)
+        }
+
     def drain_output(self) -> None:
         """Read all output that has been written so far."""
         for pipe in self._output_pipes:
@@ -196,7 +203,7 @@ class _OutputPipe:
     def __init__(
         self, link: SlotLink, owner: LinkOwner, fd: int, stream: str, pipes: OutputPipes | None = None
     ) -> None:
-        self._pipes = pipes
+        self.pipes = pipes
         self._link = link
         self._owner = owner
         self.fd = fd
@@ -239,11 +246,11 @@ class _OutputPipe:
             # may belong to the next attempt. Do not read it yet: the event loop calls this method again, and then
             # ``output_of`` returns the right attempt.
             return
-        output = self._owner.output_of(self._link, self._pipes)
+        output = self._owner.output_of(self._link, self.pipes)
         if output is not None and output.wait_for_room(self._resume_reading):
             self._loop.remove_reader(self.fd)
             return
-        is_dropped = self._pipes is not None if output is None else output.is_over_limit(self._stream)
+        is_dropped = self.pipes is not None if output is None else output.is_over_limit(self._stream)
         if not is_dropped:
             self._read(min(size, _OUTPUT_BYTES))
             return
@@ -266,13 +273,13 @@ class _OutputPipe:
 
     def _read(self, size: int) -> None:
         """Read this many bytes, which must be in the pipe."""
-        output = self._owner.output_of(self._link, self._pipes) if size else None
+        output = self._owner.output_of(self._link, self.pipes) if size else None
         while size > 0:
             data = os.read(self.fd, min(size, _OUTPUT_BYTES))
             size -= len(data)
             if output is not None:
                 output.write(self._stream, data)
-            elif self._pipes is None:
+            elif self.pipes is None:
                 text = data[:2000].decode("utf-8", "replace").rstrip()
                 log.warning("slot %d (pid %d): %s", self._link.slot, self._link.pid, text)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import threading
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Protocol
@@ -44,6 +45,7 @@ from raftd.slot.frames import (
     StoreBlob,
     owner_of,
 )
+from raftd.slot.kernel import ProcessId, end_interpreters, is_running
 from raftd.slot.shared_memory import remove_left
 from raftd.slot.usage import describe_status, is_sigkill, limit_error
 from raftd.slot.work_dirs import remove_slot_files
@@ -96,12 +98,29 @@ class SlotPool(SlotPort):
         self._links: dict[int, SlotLink] = {}  # the connection to the process of each slot that has one
         self._outputs: dict[Attempt, AttemptOutput] = {}
         self._storing: dict[Attempt, asyncio.Task[None]] = {}
+        self._exiting: set[ProcessId] = set()
         self._idle = IdleInterpreters()
         self._work_dir = config.node.data_dir.absolute() / "work"
         self.core = SlotCore(self, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
         self.control: SlotControl
         self.attach: AttachLoop
         self.stalls = StallWatch(config.stall_timeouts_ms, self._stall_candidates, self._stop_stalled)
+
+    def end_interpreters(self, program: str) -> bool:
+        """Begin to end the idle interpreters of a program. Return whether it still has any, idle or not."""
+        self._exiting = set(filter(is_running, self._exiting))
+        has_any, idle = False, list[ProcessId]()
+        for link in self._links.values():
+            found, attempt = link.interpreters_of(program), self.core.current(link.slot)
+            has_any = has_any or bool(found)
+            if attempt is None or attempt.assignment.program != program:
+                idle += found - self._exiting
+        if idle:
+            self._exiting.update(idle)
+            # Not in the loop's pool of threads: slow exit handlers would delay blobs and snapshots.
+            arguments = idle, self._config.node.stop_grace_ms
+            threading.Thread(target=end_interpreters, args=arguments, daemon=True).start()
+        return has_any
 
     # --- called by the supervisor's client (SlotListener) -----------------------------------------------------------
 
@@ -165,7 +184,8 @@ class SlotPool(SlotPort):
         attempt = self.core.current(link.slot)
         if attempt is None:
             return None
-        is_own = pipes is None or pipes == OutputPipes(attempt.assignment.kind, attempt.assignment.program)
+        assignment = attempt.assignment
+        is_own = pipes is None or (pipes.kind, pipes.program) == (assignment.kind, assignment.program)
         return self._outputs.get(attempt) if is_own else None
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
@@ -369,6 +389,7 @@ class SlotPool(SlotPort):
             grace_ms=assignment.grace_ms,
             stdout=assignment.stdout,
             stderr=assignment.stderr,
+            exit_grace_ms=config.node.stop_grace_ms,
         )
         if assignment.gpus or assignment.memory_bytes:
             request.gpus, request.gpu_variable = assignment.gpus, config.gpu_variable

@@ -3411,6 +3411,50 @@ class SignalResponse(_message.Message):
 Global___SignalResponse: _TypeAlias = SignalResponse  # noqa: Y015
 
 @_typing.final
+class EndInterpretersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROGRAM_FIELD_NUMBER: _builtins.int
+    program: _builtins.str
+    """as in Submission"""
+    def __init__(
+        self,
+        *,
+        program: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["program", b"program"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndInterpretersRequest: _TypeAlias = EndInterpretersRequest  # noqa: Y015
+
+@_typing.final
+class EndInterpretersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    GRACE_MS_FIELD_NUMBER: _builtins.int
+    has_more: _builtins.bool
+    """some have not ended yet, or a node that is up has not answered yet"""
+    grace_ms: _builtins.int
+    """wait at most this long after the first call"""
+    def __init__(
+        self,
+        *,
+        has_more: _builtins.bool = ...,
+        grace_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grace_ms", b"grace_ms", "has_more", b"has_more"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndInterpretersResponse: _TypeAlias = EndInterpretersResponse  # noqa: Y015
+
+@_typing.final
 class StoreLogsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

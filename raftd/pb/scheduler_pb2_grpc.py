@@ -144,6 +144,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SignalRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SignalResponse.FromString,
                 _registered_method=True)
+        self.EndInterpreters = channel.unary_unary(
+                '/raftd.v1.Scheduler/EndInterpreters',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersResponse.FromString,
+                _registered_method=True)
         self.StoreLogs = channel.unary_unary(
                 '/raftd.v1.Scheduler/StoreLogs',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsRequest.SerializeToString,
@@ -321,6 +326,13 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EndInterpreters(self, request, context):
+        """Let the idle interpreters of a program exit, on all nodes that are up. Repeat the call to wait for their end.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def StoreLogs(self, request, context):
         """Stores copies of output on this node. Only nodes make this call.
         """
@@ -464,6 +476,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.Signal,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.SignalRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.SignalResponse.SerializeToString,
+            ),
+            'EndInterpreters': grpc.unary_unary_rpc_method_handler(
+                    servicer.EndInterpreters,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersResponse.SerializeToString,
             ),
             'StoreLogs': grpc.unary_unary_rpc_method_handler(
                     servicer.StoreLogs,
@@ -1080,6 +1097,33 @@ class Scheduler(object):
             '/raftd.v1.Scheduler/Signal',
             raftd_dot_pb_dot_scheduler__pb2.SignalRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.SignalResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EndInterpreters(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Scheduler/EndInterpreters',
+            raftd_dot_pb_dot_scheduler__pb2.EndInterpretersRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.EndInterpretersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -65,6 +65,8 @@ class SchedulerStub:
     """Says how much of its complete output a client has received: see LogsRequest.consume."""
     Signal: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SignalRequest, _scheduler_pb2.SignalResponse]
     """Sends a signal to the program of a task that runs. Fails with `not_running` if it does not run."""
+    EndInterpreters: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.EndInterpretersRequest, _scheduler_pb2.EndInterpretersResponse]
+    """Let the idle interpreters of a program exit, on all nodes that are up. Repeat the call to wait for their end."""
     StoreLogs: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StoreLogsRequest, _scheduler_pb2.StoreLogsResponse]
     """Stores copies of output on this node. Only nodes make this call."""
     HandOverLogs: _aio.UnaryStreamMultiCallable[_scheduler_pb2.HandOverLogsRequest, _scheduler_pb2.HandOverLogsResponse]
@@ -256,6 +258,14 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_scheduler_pb2.SignalRequest, _abc.Awaitable[_scheduler_pb2.SignalResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.SignalResponse]:
         """Sends a signal to the program of a task that runs. Fails with `not_running` if it does not run."""
+
+    @_abc_1.abstractmethod
+    def EndInterpreters(
+        self,
+        request: _scheduler_pb2.EndInterpretersRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.EndInterpretersRequest, _abc.Awaitable[_scheduler_pb2.EndInterpretersResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.EndInterpretersResponse]:
+        """Let the idle interpreters of a program exit, on all nodes that are up. Repeat the call to wait for their end."""
 
     @_abc_1.abstractmethod
     def StoreLogs(

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from google.protobuf.message import Message
 
 from raftd.codec.mirror import parse_id
-from raftd.errors import LogsGone, NotRunning, PeerUnreachable, TaskNotFound
+from raftd.errors import LogsGone, NotRunning, PeerUnreachable, RaftdError, TaskNotFound
+from raftd.node.member_views import MemberView
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.model import TaskState
+from raftd.scheduler.state.model import Health, TaskState
 from raftd.services import owners
 from raftd.services.forwarding import was_forwarded
-from raftd.services.grpc_status import Context, remaining_s, served
+from raftd.services.grpc_status import DEFAULT_DEADLINE_S, Context, remaining_s, served
 from raftd.services.own_attempts import OwnAttemptCalls
 from raftd.services.serving_member import MemberService, ServingMember
 from raftd.services.worker_answers import asking
-from raftd.transport.caller import Purpose
+from raftd.transport.caller import CallFailed, Purpose
 
 SERVICE = "/raftd.v1.Scheduler/"
+
+_ANSWER_S = 0.5
+"""How long ``EndInterpreters`` waits for other nodes. If it took much longer, the client would ask another member."""
 
 
 class AttemptCalls(OwnAttemptCalls, MemberService):
@@ -63,6 +69,35 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
             if attempt.number == request.attempt:
                 return attempt.node
         raise LogsGone(f"this node does not know attempt {request.attempt} of {request.task_id}")
+
+    @served
+    async def EndInterpreters(
+        self, request: pb.EndInterpretersRequest, context: Context
+    ) -> pb.EndInterpretersResponse:
+        """Let the idle interpreters of a program exit, on all nodes that are up."""
+        member = self._member
+        request.program = owners.private(request.program)
+        more = [self._own.end_interpreters(request.program)]
+        if not was_forwarded(context):
+            up = {name for name, node in member.state.nodes.items() if node.health is Health.UP} - {
+                member.local.name
+            }
+            more += await asyncio.gather(
+                *(self._end_on(node, request) for node in member.members.all_nodes() if node.name in up)
+            )
+        return pb.EndInterpretersResponse(has_more=any(more), grace_ms=member.config.stop_grace_ms)
+
+    async def _end_on(self, node: MemberView, request: pb.EndInterpretersRequest) -> bool:
+        """Pass the request on, and return whether the node may still have such interpreters."""
+        method, data = SERVICE + "EndInterpreters", request.SerializeToString()
+        try:
+            with asking(node):
+                call = self._member.caller.unary(node.remote, method, data, DEFAULT_DEADLINE_S, Purpose.LOGS)
+                return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(call, _ANSWER_S)).has_more
+        except (RaftdError, CallFailed):
+            return False  # the node is down, and its interpreters end with its lease
+        except TimeoutError:
+            return True
 
     async def _ask(self, name: str, method: str, request: Message, context: Context) -> None:
         node = self._member.members.node(name)

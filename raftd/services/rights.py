@@ -52,6 +52,7 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Scheduler/Purge": _SUBMITTERS,
     "Scheduler/SetPriority": _SUBMITTERS,
     "Scheduler/SetPaused": _SUBMITTERS,
+    "Scheduler/EndInterpreters": _SUBMITTERS,
     "Scheduler/Signal": _SUBMITTERS,
     "Scheduler/ConfirmOutput": _SUBMITTERS,
     "Scheduler/KeepAlive": _SUBMITTERS,

@@ -15,6 +15,7 @@ from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.services import owners
+from raftd.services.forwarding import was_forwarded
 from raftd.services.gate import Callers, attempt_ended
 from raftd.services.grpc_status import Context, served
 from raftd.services.own_attempts import OwnAttemptCalls, answer
@@ -64,6 +65,16 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
     def _refuse_unless_checked(self) -> None:
         if owners.is_limited():
             raise self._no_member()
+
+    @served
+    async def EndInterpreters(
+        self, request: scheduler_pb2.EndInterpretersRequest, context: Context
+    ) -> scheduler_pb2.EndInterpretersResponse:
+        """Let the idle interpreters of a program on this node exit. Clients must ask a member."""
+        self._refuse_unless_checked()
+        if not was_forwarded(context):
+            raise self._no_member()
+        return scheduler_pb2.EndInterpretersResponse(has_more=self._own.end_interpreters(request.program))
 
     def _no_member(self) -> NotLeader:
         """Return the error for a call that only a member can answer."""

@@ -17,6 +17,8 @@ from raftd.slot import kernel
 _PARENT_CHECK_MS = 1_000
 """How often to check whether the supervisor is alive. macOS sends no signal when a parent process dies."""
 
+_EXIT_CHECK_MS = 50
+
 _MAXRSS_BYTES = 1024 if kernel.LINUX else 1
 _INEXACT_BYTES = 2 << 20
 """The kernel's counts of resident memory may be wrong by about this much."""
@@ -32,7 +34,9 @@ class Children:
 
     Attributes:
         kept: the children that ``kill_others`` spares, with everything below them: the interpreters.
-        idle: the interpreters that ``wait`` kills when their program ends, each with a descriptor that shows this.
+        idle: the interpreters that ``wait`` ends when their program ends, each with a descriptor that shows this.
+        exiting: the interpreters that ``wait`` asks to exit, each with the time at which it kills them.
+        exit_grace_ms: how long they may take.
         was_terminated: whether this process has received SIGTERM since the caller last set this to False. The
             supervisor sends it to stop the attempt, and systemd to stop the node.
         cpu_ms, peak_bytes: the CPU time of the processes that have ended since ``count_from_zero``, and the peak memory
@@ -42,6 +46,8 @@ class Children:
     def __init__(self, supervisor: int) -> None:
         self.kept: set[int] = set()
         self.idle: dict[int, int] = {}
+        self.exiting: dict[int, int] = {}
+        self.exit_grace_ms = 0
         self.was_terminated = False
         self.cpu_ms = self.peak_bytes = 0
         self._counts_orphans = True  # False if they may be those of an interpreter that has ended
@@ -95,6 +101,9 @@ class Children:
             poll.register(fd, select.POLLIN)
         if not kernel.LINUX:
             timeout_ms = _PARENT_CHECK_MS if timeout_ms is None else min(timeout_ms, _PARENT_CHECK_MS)
+        if self.exiting:
+            kernel.send_signal(self.exiting, kernel.EXIT_SIGNAL)
+            timeout_ms = _EXIT_CHECK_MS if timeout_ms is None else min(timeout_ms, _EXIT_CHECK_MS)
         readable = [fd for fd, _ in poll.poll(timeout_ms)]
         if self._wake in readable:
             readable.remove(self._wake)
@@ -102,6 +111,9 @@ class Children:
         for pid, fd in list(self.idle.items()):
             if fd in readable:
                 readable.remove(fd)
+                self.ask_to_exit(pid)
+        for pid, deadline_ms in list(self.exiting.items()):
+            if kernel.boottime_ms() >= deadline_ms:
                 # `kill_others` would also find them, but a program may be running.
                 kernel.send_signal(kernel.descendants((pid,), kernel.process_table()), signal.SIGKILL)
                 self.kill(pid)
@@ -109,6 +121,12 @@ class Children:
         if not kernel.LINUX:
             self._exit_if_orphaned()
         return readable
+
+    def ask_to_exit(self, pid: int) -> None:
+        """Let an idle interpreter run its exit handlers, while the slot goes on with other attempts. Idempotent."""
+        self.idle.pop(pid, None)
+        if pid not in self._statuses:
+            self.exiting.setdefault(pid, kernel.boottime_ms() + self.exit_grace_ms)
 
     def count_from_zero(self) -> None:
         """Begin to count what the processes of the next program use."""
@@ -134,6 +152,7 @@ class Children:
             if ended == pid or ended in self.kept:
                 self._statuses[ended] = status
             if ended in self.kept:
+                self.exiting.pop(ended, None)
                 # Its children are now those of this process. They must not count as those of a running program.
                 kernel.send_signal((-ended,), signal.SIGKILL)
                 self._counts_orphans = False
@@ -152,6 +171,7 @@ class Children:
     def kill(self, pid: int) -> None:
         """Kill one child with its process group, and wait for the end of the child."""
         self.idle.pop(pid, None)
+        self.exiting.pop(pid, None)
         self.kept.discard(pid)
         if self._statuses.pop(pid, None) is None and _is_child(pid):
             kernel.send_signal((-pid, pid), signal.SIGKILL)

@@ -8,6 +8,7 @@ Attempts are sent through a queue of their own (``QueueWriter``).
 
 from __future__ import annotations
 
+import os
 import socket
 import struct
 from collections import deque
@@ -61,6 +62,7 @@ class RunRequest(Frame, tag=1):
         gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``raftd.scheduler.state.attach.Assignment``.
         gpu_variable: the environment variable that gets ``gpus``.
         end_first: idle interpreters of any slot that must have ended before the attempt begins.
+        exit_grace_ms: how long an idle interpreter may take to exit.
     """
 
     task_id: int
@@ -94,6 +96,7 @@ class RunRequest(Frame, tag=1):
     crashes: int = 0
     stdout: str = ""
     stderr: str = ""
+    exit_grace_ms: int = 0
 
     def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the environment variables that the attempt gets in addition to those that its submitter has sent.
@@ -252,6 +255,7 @@ class OutputPipes(Frame, tag=23):
 
     kind: str
     program: str
+    interpreter: ProcessId
 
 
 TOO_LATE = "the lease had expired before the attempt reached its slot"
@@ -409,6 +413,10 @@ class Channel:
     def close(self) -> None:
         """Close the socket."""
         self._sock.close()
+
+    def stop_receiving(self) -> None:
+        """Let ``receive`` return False from now on, also if it waits already."""
+        self._sock.shutdown(socket.SHUT_RD)
 
     @property
     def intact(self) -> bool:
@@ -640,6 +648,11 @@ class QueueReader:
     def fileno(self) -> int:
         """The socket's descriptor, for ``poll``."""
         return self._sock.fileno()
+
+    def stop_taking(self) -> None:
+        """Let ``take`` return None in this process from now on, also if a signal has just interrupted it."""
+        with open(os.devnull, "rb") as nothing:
+            os.dup2(nothing.fileno(), self.fileno(), inheritable=False)
 
     def take(self, *, wait: bool = True) -> RunRequest | LargeRequest | None:
         """Remove the next attempt from the queue and return it; return None if raftd has closed the queue.

@@ -20,6 +20,7 @@ task of another program.
 from __future__ import annotations
 
 import _thread
+import atexit
 import gc
 import os
 import signal
@@ -28,7 +29,7 @@ import traceback
 from pathlib import Path
 from typing import Any, NoReturn
 
-from raftd.slot import kernel
+from raftd.slot import kernel, normal_exit
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
     TOO_LATE,
@@ -121,6 +122,7 @@ class Interpreter:
         self._shared_memory = Notes(own_dir)
         self._kind: TaskKind | None = None
         self._limits: ProcessLimits | None = None  # None if the node sets no limits
+        self.must_exit = False
         self._has_program = False  # whether functions can import the modules of their program
         self._limits_entered: object = None  # the resource limits of the submitter that were set last
 
@@ -128,12 +130,14 @@ class Interpreter:
         """Run attempts until the slot or raftd closes its socket, or until this process cannot run another one."""
         self._link.install_sigterm_handler()
         self._link.prepare_for_forks()
+        signal.signal(kernel.EXIT_SIGNAL, self._on_exit_signal)
+        atexit.register(normal_exit.last_handler)
         request = self._receive_from_slot()
         if request is None:
             return
         owner = owner_of(request)
         with use_new_pipes() as readers:
-            self._channel.send(OutputPipes(owner.kind, owner.program), readers)
+            self._channel.send(OutputPipes(owner.kind, owner.program, kernel.process_id(self._pid)), readers)
         while request is not None:
             if owner_of(request) != owner:
                 self._slot.send(request)
@@ -165,12 +169,21 @@ class Interpreter:
                 return
             request = self._next_request()
 
+    def _on_exit_signal(self, *_: object) -> None:
+        # An exception could lose an attempt that this process has just taken from the queue.
+        if not self.must_exit:
+            self.must_exit = True
+            self._queue.stop_taking()
+            self._slot.stop_receiving()
+
     def _next_request(self) -> RunRequest | None:
         try:
-            return take_request(self._queue, self._channel)
+            if (request := take_request(self._queue, self._channel)) or not self.must_exit:
+                return request
         except BlockingIOError:
-            self._slot.send(Idle())
-            return self._receive_from_slot()
+            pass  # the queue was empty for a while
+        self._slot.send(Idle())
+        return self._receive_from_slot()
 
     def _receive_from_slot(self) -> RunRequest | None:
         request = self._slot.wait_for(RunRequest)
@@ -406,6 +419,8 @@ def serve(slot: int, interpreter: Interpreter) -> NoReturn:
     kernel.name_process("raftd-python")
     try:
         interpreter.serve()
+        if interpreter.must_exit:
+            normal_exit.exit_normally()
     except BaseException:  # for example from a signal handler that a task has left
         traceback.print_exc()
     finally:

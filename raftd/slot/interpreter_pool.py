@@ -32,6 +32,9 @@ from raftd.tasks.surroundings import MainProgram
 KEPT_MS = 60_000
 """How long to keep an interpreter after its last attempt, because the next one may come soon, and imports are slow."""
 
+ADDED_KEPT_MS = 4_000
+"""The same in an added slot. The node kills that after 10 idle seconds, and its interpreters need time to exit."""
+
 KEPT_COUNT = 16
 """How many idle interpreters a slot keeps. If there are more, it ends the one that has been idle for longest."""
 
@@ -104,6 +107,7 @@ class Interpreters:
         lock_fd: the supervisor's lock, which every process of a slot holds.
         run_dir: the directory of the slot.
         environment: the environment variables of the slot.
+        is_added: whether the node has added the slot because attempts wait for other tasks.
     """
 
     def __init__(
@@ -115,6 +119,7 @@ class Interpreters:
         lock_fd: int,
         run_dir: Path,
         environment: Environment,
+        is_added: bool,
     ) -> None:
         self._children = children
         self._programs = programs
@@ -125,12 +130,15 @@ class Interpreters:
         self._environment = environment
         self._kept: dict[Owner, InterpreterProcess] = {}
         self._count = 0
+        self._kept_ms = ADDED_KEPT_MS if is_added else KEPT_MS
 
     def find(self, request: RunRequest) -> InterpreterProcess | None:
         """Return the interpreter for this attempt, if there is one. It is not idle any more."""
         process = self._kept.get(owner_of(request))
         if process is not None:
             self._children.idle.pop(process.pid, None)
+            while process.pid in self._children.exiting and not self._children.has_ended(process.pid):
+                self._children.wait(())
         return process
 
     def start(self, launch: Launch, threads: int) -> InterpreterProcess:
@@ -191,7 +199,7 @@ class Interpreters:
             self._children.idle[process.pid] = process.program_fd
 
     def end_old(self) -> None:
-        """Remove interpreters that have ended, or that were idle for too long.
+        """Remove interpreters that have ended, and ask those to exit that were idle for too long.
 
         No interpreter may have the queue.
         """
@@ -200,16 +208,15 @@ class Interpreters:
         is_scarce = len(by_age) > 1 and kernel.available_memory() < SCARCE_MEMORY
         kept_count = 1 if is_scarce else KEPT_COUNT
         for position, process in enumerate(by_age):
-            is_old = now_ms - process.idle_since_ms >= KEPT_MS or position >= kept_count
-            if is_old or self._children.has_ended(process.pid):
+            if self._children.has_ended(process.pid):
                 self.remove(process)
+            elif now_ms - process.idle_since_ms >= self._kept_ms or position >= kept_count:
+                self._children.ask_to_exit(process.pid)
 
     def timeout_ms(self) -> int | None:
-        """Return after which time ``end_old`` must be called, or None if there is no interpreter."""
-        if not self._kept:
-            return None
-        oldest_ms = min(process.idle_since_ms for process in self._kept.values())
-        return max(0, oldest_ms + KEPT_MS - kernel.boottime_ms())
+        """Return after which time ``end_old`` must be called, or None if no interpreter is idle."""
+        since_ms = [one.idle_since_ms for one in self._kept.values() if one.pid not in self._children.exiting]
+        return max(0, min(since_ms) + self._kept_ms - kernel.boottime_ms()) if since_ms else None
 
     # --- starting ---------------------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ import signal
 import sys
 import termios
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 
@@ -48,7 +48,7 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _F_SETSIG = 10
-_END_POLL_S = 0.005
+END_POLL_S = 0.005
 _OOM_SCORE_ADDED = 500
 _OOM_SCORE_MAX = 1_000
 _HIGH_NUMBERS_END = 1_000
@@ -437,7 +437,21 @@ def kill_descendants() -> None:
             os.waitpid(-1, 0)
 
 
-def end_tree(process: ProcessId) -> None:
+EXIT_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGIO)
+"""Asks an idle interpreter to exit. Senders repeat it, because Python misses a signal just before a system call."""
+
+
+def end_interpreters(processes: Sequence[ProcessId], grace_ms: int) -> None:
+    """Ask idle interpreters to exit, and wait for their end. Kill those that need longer than ``grace_ms``."""
+    deadline_ms = boottime_ms() + grace_ms
+    while boottime_ms() < deadline_ms and (pids := [one[0] for one in processes if is_running(one)]):
+        send_signal(pids, EXIT_SIGNAL)
+        time.sleep(END_POLL_S)
+    for process in processes:
+        _end_tree(process)
+
+
+def _end_tree(process: ProcessId) -> None:
     """Kill a process that adopts orphans and all its descendants, and wait until they have released what they had.
 
     The process itself ends last. So other callers who see that it has ended need not wait for the descendants.
@@ -448,7 +462,7 @@ def end_tree(process: ProcessId) -> None:
         send_signal((pid,), signal.SIGSTOP)  # otherwise a pool of processes would replace its killed workers
         below = descendants((pid,), process_table()) - refused
         refused |= send_signal(below or (pid,), signal.SIGKILL)
-        time.sleep(_END_POLL_S)
+        time.sleep(END_POLL_S)
 
 
 def find_marked(mark: int) -> set[int]:

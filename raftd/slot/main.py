@@ -74,10 +74,17 @@ class Slot:
         lock_fd: the supervisor's lock.
         run_dir: the directory of this process.
         supervisor: the process id of the parent.
+        is_added: see ``main``.
     """
 
     def __init__(
-        self, channel: Channel, queue: QueueReader, lock_fd: int, run_dir: Path, supervisor: int
+        self,
+        channel: Channel,
+        queue: QueueReader,
+        lock_fd: int,
+        run_dir: Path,
+        supervisor: int,
+        is_added: bool,
     ) -> None:
         self._channel = channel
         self._queue = queue
@@ -88,7 +95,7 @@ class Slot:
         self._environment = Environment()
         self._machine = Machine()
         self._interpreters = Interpreters(
-            self._children, self._programs, channel, queue, lock_fd, run_dir, self._environment
+            self._children, self._programs, channel, queue, lock_fd, run_dir, self._environment, is_added
         )
 
     def serve(self) -> None:
@@ -119,8 +126,8 @@ class Slot:
         Returns:
             The next attempt, if an interpreter has taken one of another program from the queue.
         """
-        for idle in request.end_first:
-            kernel.end_tree(idle)
+        self._children.exit_grace_ms = request.exit_grace_ms
+        kernel.end_interpreters(request.end_first, request.exit_grace_ms)
         # The slot knows only the kinds of this project. Those of other packages are imported by interpreters.
         kind = builtin.KINDS.get(request.kind)
         if kind is not None and kind.program is not None:
@@ -319,7 +326,7 @@ def main(arguments: list[str]) -> None:
     lock = OwnDescriptor(LOCK_FD)
     queue = QueueReader(QUEUE_FD)
     open_placeholders(SOCKET_FD, LOCK_FD, QUEUE_FD)
-    slot = Slot(channel, queue, lock.fd, run_dir, int(supervisor))
+    slot = Slot(channel, queue, lock.fd, run_dir, int(supervisor), bool(int(is_added)))
     gc.collect()
     gc.freeze()
     slot.serve()

@@ -73,7 +73,7 @@ from tests.scheduler.world import GENESIS, KINDS, START_MS, graph, job_resubmiss
 SERVICES = {"Scheduler": task_calls.SchedulerService, "Admin": AdminService, "Blobs": BlobsService}
 
 LEFT_OUT = {
-    "Scheduler": ("Logs", "ConfirmOutput", "Signal", "StoreLogs", "HandOverLogs", "DeclareWaiting"),
+    "Scheduler": ("Logs", "ConfirmOutput", "Signal", "EndInterpreters", "StoreLogs", "HandOverLogs", "DeclareWaiting"),
     "Admin": (
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RenewKey",
         "UpdateKeys", "Join", "CheckDeparture",

@@ -186,6 +186,7 @@ async def test_output_is_not_found_beside_the_check(cluster: ThreadedCluster) ->
         at_worker = connect(token_of_attempt(cluster, "t2", "w1"), "w1")
         for call in (
             read_all(at_worker.Logs(pb.LogsRequest(task_id="t1", attempt=1))),
+            at_worker.EndInterpreters(pb.EndInterpretersRequest(program="p")),
             at_worker.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
             at_worker.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
         ):

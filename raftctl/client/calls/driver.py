@@ -37,6 +37,7 @@ from raftd.pb import scheduler_pb2 as pb
 
 T = TypeVar("T")
 
+JOIN_S = 5.0  # how long a client that is closed waits for callbacks, because one may never return
 MAX_IN_FLIGHT = 10_000
 UNREACHABLE_TIMEOUT_S = 120.0
 FIRST_PAUSE_S = 0.1
@@ -213,9 +214,9 @@ class Calls:
                 request.future.set_result(None)
         self._expire_at(max(next_s, now_s + EXPIRE_EVERY_S))
 
-    def join(self) -> None:
+    def join(self, timeout_s: float | None = JOIN_S) -> None:
         """Wait until every future has been completed. Call it after `close`, and not on the event loop."""
-        self._completer.join()
+        self._completer.join(timeout_s)
 
     async def close(self) -> None:
         """Fail all futures that have not ended. Their tasks continue, except those that were cancelled."""

@@ -241,8 +241,6 @@ def _outcome(future: Future[Any]) -> Any:
 
 log = logging.getLogger(__name__)
 
-JOIN_S = 5.0  # how long `join` waits at most, because a callback may never return
-
 
 class Completer:
     """Completes futures, and runs their callbacks on a separate thread, the callback thread.
@@ -294,10 +292,10 @@ class Completer:
         """End the callback thread after it has run all functions that were passed to `run`."""
         self._steps.put(None)
 
-    def join(self) -> None:
-        """Wait until the callback thread has ended, at most JOIN_S seconds, because a callback may never return."""
+    def join(self, timeout_s: float | None) -> None:
+        """Wait until the callback thread has ended, at most `timeout_s` seconds."""
         if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join(JOIN_S)
+            self._thread.join(timeout_s)
 
     def _run(self) -> None:
         while (step := self._steps.get()) is not None:

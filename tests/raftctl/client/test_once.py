@@ -54,6 +54,7 @@ REPEATED = {
         "it reports a fact: that a program runs, where data is stored, or what a client has",
     ),
     **dict.fromkeys(("Hold", "RenewCopies", "CheckDeparture"), "it only verifies, keeps and adds copies"),
+    "EndInterpreters": "an executor that was shut down needs no interpreter again",
     "HandOverLogs": "output that arrives twice is stored once",
     "Join": "a worker that joins again gets the same answer",
     "RecordBackup": "a repetition only shows the event twice",

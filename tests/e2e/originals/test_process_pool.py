@@ -1,0 +1,384 @@
+"""``RaftExecutor`` and ``ProcessPoolExecutor``. The programs follow the documentation and CPython's tracker."""
+
+import textwrap
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.e2e.conftest import ProcessCluster, new_home
+from tests.e2e.originals.compare import PYTHON, Original
+from tests.support import wait_until
+
+COMMON = f"""
+import atexit, multiprocessing, os, sys, threading
+from concurrent.futures import *
+from pathlib import Path
+SPAWN = multiprocessing.get_context("spawn")
+def until(name, holds=os.path.exists):
+    sys.path.append({str(Path(__file__).parents[3])!r})
+    from tests.support import wait_until
+    wait_until(lambda: holds(name), 100, str(name))
+def tried(function, *args, **kwargs):
+    try: return function(*args, **kwargs)
+    except BaseException as error: return type(error).__name__
+def take_parts():
+    paths = list(Path().glob("part-*"))
+    print(sorted(word for path in paths for word in path.read_text().split()))
+    for path in paths: path.unlink()
+"""
+POOL = Original(
+    PYTHON,
+    there=COMMON + "Executor = ProcessPoolExecutor",
+    here=COMMON
+    + "def Executor(*args, **kwargs):\n import raftctl\n return raftctl.RaftExecutor(*args, **kwargs)",
+)
+
+WRITE_PARTS = """
+        def main():
+            with Executor(2, SPAWN, start) as ex: list(ex.map(work, range(100)))
+            take_parts()
+"""
+
+SAME = {
+    "exit handler closes a file": """
+        def start():
+            global OUT
+            OUT = open(f"part-{os.getpid()}", "w"); atexit.register(OUT.close)
+        def work(i): OUT.write(f"{i}\\n")"""
+    + WRITE_PARTS,
+    "file of the C library": """
+        import ctypes
+        def start():
+            global C, OUT
+            C = ctypes.CDLL(None); C.fopen.restype = ctypes.c_void_p
+            OUT = ctypes.c_void_p(C.fopen(b"part-%d" % os.getpid(), b"w"))
+        def work(i): C.fputs(b"%d " % i, OUT)"""
+    + WRITE_PARTS,
+    "buffered log records": """
+        import logging.handlers
+        def start():
+            file = logging.FileHandler(f"part-{os.getpid()}")
+            logging.root.addHandler(logging.handlers.MemoryHandler(1000, target=file))
+        def work(i): logging.warning(i)"""
+    + WRITE_PARTS,
+    "temporary files": """
+        import tempfile
+        def start():
+            global KEPT
+            KEPT = tempfile.TemporaryDirectory(dir="."), tempfile.NamedTemporaryFile(dir=".")
+        def main():
+            with Executor(1, SPAWN, start) as ex: ex.submit(int).result()
+            print(os.listdir())""",
+    "finalizer of multiprocessing, without shutdown": """
+        def start():
+            from multiprocessing.util import Finalize
+            Finalize(None, Path("ended").touch, exitpriority=1)
+        def main():
+            global ex
+            ex = Executor(1, initializer=start); ex.submit(int)""",
+    "thread that outlives its call": """
+        def late(): threading.main_thread().join(); Path("late").touch()
+        def work(): threading.Thread(target=late).start()
+        def main():
+            with Executor(1, SPAWN) as ex: ex.submit(work)
+            print(os.path.exists("late"))""",
+    "lock of a file is free after shutdown": """
+        import fcntl
+        def lock():
+            global FILE
+            FILE = os.open("lock", os.O_CREAT); fcntl.flock(FILE, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        def main():
+            with Executor(1, initializer=lock) as ex: ex.submit(int)
+            print(tried(lock))""",
+    "number of workers": """
+        def main():
+            with Executor(3) as ex: print(ex._max_workers)""",
+    "shutdown waits for slow callbacks": """
+        RETURNED = threading.Event()
+        def save(_): print(RETURNED.wait(6))
+        def main():
+            with Executor(1) as ex:
+                ex.submit(until, "go").add_done_callback(save); Path("go").touch()
+            print("ended"); RETURNED.set()""",
+    "exit handlers of the program see all results": """
+        def main():
+            global ex
+            ex = Executor(1); one = ex.submit(until, "go")
+            atexit.register(lambda: print(one.done())); Path("go").touch()""",
+    "map after shutdown": """
+        def main():
+            with Executor(1) as ex: pass
+            print(tried(ex.submit, int), tried(ex.map, abs, [1]), tried(ex.map, abs, [1], chunksize=2))""",
+    "keywords with the names of parameters": """
+        def main():
+            with Executor(1) as ex: print(ex.submit(dict, fn=1, self=2, timeout=3, name=4).result())""",
+    "map reads its input at once, up to the shortest": """
+        def main():
+            with Executor(2) as ex:
+                for size in (1, 2, 9):
+                    numbers = iter(range(9)); results = ex.map(pow, [1, 2, 3], numbers, chunksize=size)
+                    print(next(numbers), list(results), list(ex.map(abs)), list(ex.map(abs, [])))""",
+    "map whose results are not read": """
+        def main():
+            with Executor(2) as ex: ex.map(Path.touch, [Path(str(i)) for i in range(50)])""",
+    "input of map fails": """
+        def names(): yield Path("a"); yield Path("b"); raise KeyError
+        def main():
+            with Executor(2) as ex: print(tried(ex.map, Path.touch, names()))""",
+    "exception in the middle of map": """
+        def main():
+            with Executor(2) as ex:
+                for options in ({}, {"chunksize": 2}):
+                    results = ex.map(int, "123x5", **options)
+                    print([tried(next, results) for _ in range(5)])""",
+    "timeouts": """
+        def main():
+            with Executor(2) as ex:
+                one = ex.submit(until, "go")
+                print(tried(one.result, 0), tried(one.exception, -1), tried(next, as_completed([one], 0)))
+                print(tried(next, ex.map(until, ["go"], timeout=0.01)), wait([one], 0).done)
+                Path("go").touch()""",
+    "exceptions that are not errors": """
+        def fail(error): raise error
+        def main():
+            with Executor(1) as ex:
+                for error in (SystemExit(3), KeyboardInterrupt(), StopIteration(1), CancelledError(), GeneratorExit()):
+                    print(repr(ex.submit(fail, error).exception()), tried(list, ex.map(fail, [error])))""",
+    "attributes, notes and groups of exceptions": """
+        def fail():
+            try: open("missing")
+            except OSError as error:
+                error.add_note("note"); error.own = 1
+                raise ExceptionGroup("all", [error])
+        def main():
+            with Executor(1) as ex: group = ex.submit(fail).exception()
+            print(repr(group), vars(group), vars(group.exceptions[0]), group.exceptions[0].filename)
+            print("in fail" in str(group.__cause__))""",
+    "values that cannot be pickled": """
+        def lock(): return threading.Lock()
+        def main():
+            with Executor(1) as ex:
+                print([tried(one.result) for one in (ex.submit(id, lock()), ex.submit(lock), ex.submit(int))])""",
+    "order and failures of callbacks": """
+        def main():
+            with Executor(1) as ex:
+                one = ex.submit(until, "go")
+                for call in (lambda _: print(1), lambda _: 1 / 0, lambda _: print(2)): one.add_done_callback(call)
+                Path("go").touch()
+            one.add_done_callback(lambda _: print(threading.current_thread().name))""",
+    "callback submits": """
+        def main():
+            box = Future()
+            with Executor(1) as ex:
+                ex.submit(int).add_done_callback(lambda _: box.set_result(ex.submit(abs, -1)))
+                print(box.result().result())""",
+    "cancel": """
+        def main():
+            with Executor(1) as ex:
+                first, *_, last = [ex.submit(until, "go") for _ in range(6)]
+                until(first, Future.running)
+                print(first.cancel(), last.cancel(), last.cancel(), tried(last.result)); Path("go").touch()""",
+    "wait with duplicates and other futures": """
+        def main():
+            with Executor(1) as ex:
+                one, never = ex.submit(int, "x"), Future()
+                print(wait([one, never, one], return_when=FIRST_EXCEPTION) == ({one}, {never}))
+                print(len(list(as_completed([one, one]))), tried(one.set_result, 1))""",
+    "program waits after shutdown without wait": """
+        def work(): until("go"); Path("done").touch()
+        def main():
+            ex = Executor(1); ex.submit(work); ex.shutdown(wait=False); Path("go").touch()""",
+    "invalid arguments": """
+        def main():
+            print(tried(Executor, 0), tried(Executor, "2"), tried(Executor, initializer=1))
+            print(tried(Executor(1).map, abs, [], chunksize=0))""",
+    "asyncio": """
+        import asyncio
+        async def calls(ex):
+            run = asyncio.get_running_loop().run_in_executor
+            print(await asyncio.gather(run(ex, int, "1"), run(ex, int, "x"), return_exceptions=True))
+        def main():
+            with Executor(2) as ex: asyncio.run(calls(ex))""",
+    "one worker keeps the order": """
+        def work(i):
+            with open("order", "a") as file: print(i, file=file)
+        def main():
+            with Executor(1) as ex:
+                for i in range(5): ex.submit(work, i)
+                list(ex.map(work, range(5, 200)))""",
+    "alarm and standard input in a call": """
+        import signal
+        def work():
+            signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
+            return tried(lambda: (signal.setitimer(0, 0.01), threading.Event().wait())), tried(input)
+        def main():
+            with Executor(1) as ex: print(ex.submit(work).result())""",
+}
+
+# Each has a row in docs/differences.md. The program, what it prints with a pool, and what it prints with a cluster.
+DIFFERENT = {
+    "max_tasks_per_child is refused": (
+        "def main(): print(tried(lambda: Executor(1, max_tasks_per_child=1).shutdown()))",
+        "None",
+        "ValueError",
+    ),
+    "a lock of multiprocessing is refused": (
+        """
+        def main():
+            with Executor(1, None, id, [multiprocessing.Lock()]) as ex:
+                print(tried(lambda: ex.submit(int).result()))""",
+        "0",
+        "RuntimeError",
+    ),
+    "a value that cannot be called is refused at once": (
+        "def main(): print(tried(lambda: bool(Executor(1).submit(5))))",
+        "True",
+        "TypeError",
+    ),
+    "print": ("def main(): Executor(1).submit(print, 1, flush=True).result()", "1", ""),
+    "crash": (
+        """
+        def work():
+            if not os.path.exists("tried"): Path("tried").touch(); os._exit(1)
+        def main(): print(tried(Executor(1).submit(work).result))""",
+        "BrokenProcessPool",
+        "None",
+    ),
+    "process stays after shutdown": (
+        """
+        def work(): return os.getpid()
+        def main():
+            with Executor(1) as ex: pid = ex.submit(work).result()
+            print(tried(os.kill, pid, 0))""",
+        "ProcessLookupError",
+        "None",
+    ),
+    "parent process": (
+        """
+        def work(): return multiprocessing.parent_process() is None
+        def main(): print(Executor(1).submit(work).result())""",
+        "False",
+        "True",
+    ),
+    "directory of an earlier call": (
+        """
+        def main():
+            with Executor(1) as ex: ex.submit(os.chdir, "/").result(); print(ex.submit(os.getcwd).result())""",
+        "/",
+        ".",
+    ),
+    "exception that cannot be unpickled": (
+        """
+        class Odd(Exception):
+            def __init__(self, a, b): super().__init__(a)
+        def work(): raise Odd(1, 2)
+        def main(): print(tried(Executor(1).submit(work).result))""",
+        "BrokenProcessPool",
+        "RemoteError",
+    ),
+}
+
+IN_CI = (
+    "exit handler closes a file",
+    "file of the C library",
+    "temporary files",
+    "thread that outlives its call",
+    "finalizer of multiprocessing, without shutdown",
+    "number of workers",
+    "exit handlers of the program see all results",
+    "exception in the middle of map",
+    "order and failures of callbacks",
+    "max_tasks_per_child is refused",
+    "directory of an earlier call",
+)
+"""Each program costs about a second of CPU time, so the others run at night."""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[ProcessCluster]:
+    with new_home() as home:
+        made = ProcessCluster("test", home)
+        config = home / "patient.toml"
+        config.write_text("stop_grace_ms = 60000")
+        made.run("cluster", "up", "-n", "1", "--workers", "1", "--slots", "1", "--config", str(config))
+        yield made
+
+
+def cases(names: Iterable[str]) -> list[Any]:
+    return [pytest.param(name, marks=() if name in IN_CI else pytest.mark.nightly) for name in names]
+
+
+def whole(program: str) -> str:
+    return textwrap.dedent(program) + '\nif __name__ == "__main__": main()'
+
+
+@pytest.mark.parametrize("name", cases(SAME))
+def test_same(cluster: ProcessCluster, name: str) -> None:
+    POOL.assert_same(cluster, whole(SAME[name]))
+
+
+@pytest.mark.parametrize("name", cases(DIFFERENT))
+def test_different(cluster: ProcessCluster, name: str) -> None:
+    program, *printed = DIFFERENT[name]
+    both = POOL.run_both(cluster, whole(program))
+    assert [(one.exit_code, one.stdout.strip()) for one in both] == [(0, text) for text in printed], both
+
+
+@pytest.mark.nightly
+def test_the_failure_of_an_initializer_is_raised_but_not_printed(cluster: ProcessCluster) -> None:
+    program = """
+        def main():
+            with Executor(1, initializer=int, initargs="x") as ex: print(tried(ex.submit(int).result))
+            print(tried(ex.submit, int))"""
+    there, here = POOL.run_both(cluster, whole(program))
+    assert there.stdout == here.stdout == 2 * "BrokenProcessPool\n"
+    assert (there.exception.partition(":")[0], here.exception) == ("ValueError", "")
+
+
+@pytest.mark.nightly
+def test_a_call_that_has_just_begun_may_be_cancelled(cluster: ProcessCluster) -> None:
+    program = """
+        def work(): Path("begun").touch(); until("go"); return 1
+        def main():
+            with Executor(1) as ex:
+                ex.submit(int).result(); one = ex.submit(work)
+                while not os.path.exists("begun"): pass
+                print(one.cancel()); Path("go").touch(); print(tried(one.result))"""
+    there, here = POOL.run_both(cluster, whole(program))
+    assert there.stdout == "False\n1\n"
+    assert here.stdout in (there.stdout, "True\nCancelledError\n")
+
+
+def test_a_plain_executor_has_all_slots_and_its_processes_exit_after_the_program(
+    cluster: ProcessCluster,
+) -> None:
+    ended = cluster.home / "ended"
+    program = f"""
+        class Kept:
+            def __del__(self, create=os.mkdir): create({str(ended)!r})
+        def work():
+            global KEPT
+            KEPT = Kept()
+        def main():
+            if Executor is not ProcessPoolExecutor:
+                with Executor() as ex: print(ex._max_workers, ex.submit(work).result())"""
+    assert POOL.run_both(cluster, whole(program))[1].stdout == "2 None\n"
+    wait_until(ended.exists, 60, "the destructor of a global variable")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("fault", "repair"), [("kill", "start"), ("pause", "resume")])
+def test_shutdown_does_not_wait_for_a_node_that_is_down(
+    cluster: ProcessCluster, fault: str, repair: str
+) -> None:
+    program = f"""
+        def main():
+            with Executor(2, initializer=int) as ex:
+                list(ex.map(abs, range(9)))
+                if Executor is not ProcessPoolExecutor: assert not os.system("raftctl node {fault} w1")"""
+    here = POOL.run_both(cluster, whole(program))[1]
+    cluster.run("node", repair, "w1")
+    assert here.exit_code == 0, here.stderr
+    assert "may not have closed" not in here.stderr
