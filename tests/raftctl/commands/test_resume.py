@@ -8,7 +8,7 @@ import pytest
 
 from raftctl.client.program import surroundings
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.files import pack
+from raftd.tasks.files import files_below, pack
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -86,3 +86,23 @@ def test_edited_files_are_kept_and_named(shell: Shell, cluster: ThreadedCluster)
     assert (ran.code, ran.err.count("kept")) == (0, 2)
     assert all(text in ran.err for text in ("kept f1", "kept d/a", "wrote 3 files")), ran.err
     assert [Path(name).read_text() for name in ("f1", "f2", "d/a", "d/b")] == ["edited", "result"] * 2
+
+
+def test_a_changed_link_is_kept_and_a_link_to_an_edited_file_comes_back(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    words = ("--resume", "--name", "x", "--out", "other", "true")
+    Path("other/model").write_text("result")
+    links = [Path("other", name) for name in ("changed", "deleted", "same")]
+    for link in links:
+        link.symlink_to("model")
+    pack(files_below(Path("other")), Path("archive"))
+    shell("run", "-d", *words)
+    cluster.end("t1", files={"other/": Path("archive").read_bytes()})
+    Path("other/model").write_text("edited")
+    Path("other/deleted").unlink()
+    Path("other/changed").unlink()
+    Path("other/changed").symlink_to("mine")
+    ran = shell("run", *words)
+    assert (ran.code, ran.err.count("kept")) == (0, 2), ran.err
+    assert [link.readlink().name for link in links] == ["mine", "model", "model"]
