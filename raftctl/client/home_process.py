@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import socket
+import threading
 from functools import cache
 
 from raftctl.client import errors
@@ -33,10 +35,16 @@ class HomeProcess:
     """The process that a client was created in.
 
     A client does not work after a fork: its threads exist only in the parent, and a call in the child would never
-    return.
+    return. It would also hang after gevent's monkey patching, so the constructor then raises RaftdError.
     """
 
     def __init__(self) -> None:
+        for needed in (threading.get_ident, socket.socket):
+            if (package := needed.__module__.partition(".")[0]) in ("gevent", "eventlet"):
+                raise errors.RaftdError(
+                    f"a client needs the threads and sockets of Python, but {package} has replaced them",
+                    f"submit from a process that {package} has not patched",
+                )
         self._pid = os.getpid()
 
     @property

@@ -23,8 +23,8 @@ class LoopThread:
     """The event loop of a `Client`. It can be used by several threads at the same time."""
 
     def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
         self._home = HomeProcess()
+        self.loop = asyncio.new_event_loop()
         self._closing = False
         self._ending = threading.RLock()  # held so that no coroutine starts while `close` stops the loop
         self._thread = threading.Thread(target=self._serve, name="raftctl-client", daemon=True)

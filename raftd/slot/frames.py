@@ -20,7 +20,7 @@ import msgspec
 
 from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.replacing import replacing
-from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
 from raftd.slot.kernel import ProcessId
 from raftd.slot.stdio import OwnDescriptor
 from raftd.slot.usage import NONE, Limits
@@ -130,6 +130,8 @@ class Owner(NamedTuple):
         gpus: their GPUs. CUDA reads them only once.
         memory_bytes: how much memory each has asked for. What earlier attempts have left counts for this limit.
         token: the fencing token, if the attempt needs an interpreter of its own.
+        reloads: see ``RELOADS_VARIABLE``. A reload in the interpreter would leave the old code in variables, in
+            objects, and in the modules that have imported names from it.
     """
 
     kind: str
@@ -139,6 +141,7 @@ class Owner(NamedTuple):
     gpus: tuple[str, ...]
     memory_bytes: int
     token: str
+    reloads: str
 
 
 def owner_of(request: RunRequest) -> Owner:
@@ -153,8 +156,16 @@ def owner_of(request: RunRequest) -> Owner:
     project = request.files.get(PROJECT, "")
     alone = not request.program or (project and (len(request.files) > 1 or request.outputs or request.limits))
     token = request.token if alone else ""
+    reloads = request.env.get(RELOADS_VARIABLE, "")
     return Owner(
-        request.kind, request.program, request.slots, project, request.gpus, request.memory_bytes, token
+        request.kind,
+        request.program,
+        request.slots,
+        project,
+        request.gpus,
+        request.memory_bytes,
+        token,
+        reloads,
     )
 
 

@@ -1,14 +1,15 @@
 """The interpreters of a slot: how they are started, and when they end.
 
-Usually the slot forks, which takes about a millisecond. A fork has the Python, the options and the hash seed of the
-slot. So a program that needs others gets an interpreter that is started anew, and so do a Python project and tasks
-with GPUs.
+Usually the slot forks, which takes about a millisecond. A fork has the Python, the options, the hash seed, the
+encoding and the editable installs of the slot. So a program that needs others gets an interpreter that is started anew,
+and so do a Python project and tasks with GPUs.
 """
 
 from __future__ import annotations
 
 import importlib
 import os
+import site
 import socket
 import subprocess
 import sys
@@ -52,6 +53,7 @@ _START_VARIABLES = (
 )
 """Programs read variables whose names begin like this only when they start."""
 
+_LOCALE_VARIABLES = (b"LANG", b"LC_", b"LOCPATH", b"PYTHONUTF8", b"PYTHONCOERCECLOCALE")
 
 _LEFT_OUT = ("-I", "-E", "-B")
 """Options that are not passed to interpreters. With the first two, Python ignores ``PYTHONHASHSEED``, and functions on
@@ -131,6 +133,7 @@ class Interpreters:
         self._kept: dict[Owner, InterpreterProcess] = {}
         self._count = 0
         self._kept_ms = ADDED_KEPT_MS if is_added else KEPT_MS
+        self._path_files = _path_files()
 
     def find(self, request: RunRequest) -> InterpreterProcess | None:
         """Return the interpreter for this attempt, if there is one. It is not idle any more."""
@@ -156,6 +159,9 @@ class Interpreters:
         own_dir = self._run_dir / f"python-{self._count}"
         own_dir.mkdir(0o700)
         owner = owner_of(launch.request)
+        for old in self._kept.values():
+            if old.owner.program == owner.program and old.owner.reloads < owner.reloads:
+                old.idle_since_ms -= KEPT_MS  # its code is outdated, so `end_old` can free its memory
         if not launch.request.allows_code:  # LD_PRELOAD would act before the kind can refuse it
             launch.env = dict(self._environment.original)
         with ExitStack() as until:
@@ -236,6 +242,8 @@ class Interpreters:
             kernel.LINUX
             and not options
             and not launch.request.gpus
+            and not _has_own_encoding(launch)
+            and _path_files() == self._path_files
             and _hash_seed(launch) == HASH_SEED
             and _start_variables(launch.env) == _start_variables(self._environment.original)
         ):
@@ -288,6 +296,9 @@ class Interpreters:
         in_project = PROJECT in launch.request.files
         numbers = (os.getpid(), *fds, threads, int(in_project), int(kernel.counts_sleep()))
         env = self._environment.original | _start_variables(launch.env)
+        if _has_own_encoding(launch):
+            env = {name: value for name, value in env.items() if not name.startswith(_LOCALE_VARIABLES)}
+            env |= {name: value for name, value in launch.env.items() if name.startswith(_LOCALE_VARIABLES)}
         if _has_own_python(launch):  # it may need any variable of its program, and none of the node
             env = launch.env_in(str(own_dir))
         if launch.request.gpus:  # the module of a kind may use them as soon as it is imported
@@ -337,6 +348,20 @@ def _has_own_python(launch: Launch) -> bool:
     # In a program that contains Python, for example one made by PyInstaller, `sys.executable` is that program.
     is_python = os.path.basename(program.executable).startswith("python")
     return theirs != ours and is_python and os.access(program.executable, os.X_OK)
+
+
+def _has_own_encoding(launch: Launch) -> bool:
+    """Return whether the submitter encodes the names of files in another way than this process."""
+    return launch.found is not None and launch.found.encoding not in ("", sys.getfilesystemencoding())
+
+
+def _path_files() -> dict[str, float]:
+    """Return the times of the ``.pth`` files. ``pip install -e`` writes one, and Python reads it only at its start."""
+    found: dict[str, float] = {}
+    for directory in (*site.getsitepackages(), site.getusersitepackages()):
+        with suppress(OSError), os.scandir(directory) as entries:  # not all of them exist
+            found.update((one.path, one.stat().st_mtime) for one in entries if one.name.endswith(".pth"))
+    return found
 
 
 def _main_program(launch: Launch) -> MainProgram | None:

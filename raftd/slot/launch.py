@@ -17,7 +17,7 @@ from functools import cache
 from msgspec.structs import replace
 
 from raftd.base import capacity
-from raftd.scheduler.state.file_names import PROJECT
+from raftd.scheduler.state.file_names import PROJECT, from_utf8
 from raftd.slot import kernel
 from raftd.slot.frames import RunRequest
 from raftd.tasks import builtin, surroundings
@@ -149,6 +149,10 @@ class Launch:
             TaskFailed: the task requires a directory that this node does not have.
         """
         return None if self.found is None else self.found.directory()
+
+    def recode(self, text: str) -> str:
+        """Return a path or an argument of the task so that it has the same bytes as in the submitter's locale."""
+        return from_utf8(text) if self.found is None else self.found.recode(from_utf8(text))
 
     @property
     def umask(self) -> int | None:

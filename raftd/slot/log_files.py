@@ -11,7 +11,6 @@ import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from raftd.scheduler.state.file_names import from_utf8
 from raftd.slot.launch import Launch
 from raftd.tasks.context import TaskFailed
 
@@ -65,7 +64,7 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
                 raise TaskFailed(
                     f"{name!r} would be deleted with the task's directory; choose one of this node with --cwd"
                 )
-            descriptors[fd] = _create(os.path.join(directory or "", from_utf8(name)), launch.umask)
+            descriptors[fd] = _create(os.path.join(directory or "", launch.recode(name)), launch.umask)
             files.callback(os.close, descriptors[fd])
         logs = LogFiles(descriptors)
         yield logs

@@ -61,6 +61,8 @@ class Programs:
         request, context = launch.request, launch.context
         if shell := launch.env.pop(SHELL_VARIABLE.encode(), b""):
             argv = with_shell(argv, os.fsdecode(shell), search_path(launch.env))
+        if not context.files and not request.outputs:  # the names of these are in the encoding of the node
+            argv = list(map(launch.recode, argv))
         if not request.files and not request.outputs:
             directory = launch.directory()
             with open_log_files(launch, directory) as logs:

@@ -251,9 +251,10 @@ def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str
 
 
 def _pickled_error(error: BaseException, text: str) -> bytes:
-    from raftd.tasks.main_program import load
+    from raftd.tasks.main_program import add_advice, load
     from raftd.tasks.pickles import dump_result
 
+    add_advice(error)
     name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
     try:
         data = dump_result((error, text))

@@ -26,6 +26,7 @@ from functools import cache, lru_cache
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from pathlib import Path
+from traceback import walk_tb
 from types import FunctionType, ModuleType, TracebackType
 from typing import Any, BinaryIO
 
@@ -42,6 +43,9 @@ _stamps: dict[str, str | None] = {}  # of the values that the program has sent l
 
 NO_BYTECODE = "-B"
 """The only option of an interpreter that has the same effect if it is set later."""
+
+MEMBERS = "_attributes_of_members"
+"""The state of a pickled enum has the attributes of its members under this name."""
 
 shared: dict[str, object] = {}
 """The functions and classes that have the same name in the submitter's ``__main__``."""
@@ -144,6 +148,7 @@ def _run_setup(setup: Setup) -> None:
             function, args, kwargs = load(setup.initializer)
             function(*args, **kwargs)
     except (Exception, SystemExit) as error:  # others mean that the attempt ends; the next one begins again
+        add_advice(error)
         SETUP.error = error
     else:
         SETUP.env = dict(os.environ.items() - env.items())
@@ -168,6 +173,35 @@ def load(data: bytes | BinaryIO) -> Any:
     except SystemExit as error:
         name = _imported_module(error.__traceback__)
         raise ImportError(f"{name} has called sys.exit({error.code!r}) when it was imported") from error
+
+
+def spawn_advice() -> str:
+    """Return the end of an advice, which names "spawn"; empty if the program has no main file that can be imported."""
+    if os.path.basename(vars(sys.modules["__main__"]).get("__file__") or "") in (
+        "",
+        "<stdin>",
+        "__main__.py",
+    ):
+        return ""
+    return (
+        "; or let each interpreter import the main file, with "
+        'RaftExecutor(mp_context=multiprocessing.get_context("spawn"))'
+    )
+
+
+def add_advice(error: BaseException) -> None:
+    """Add a note to the exception of a call if its probable cause is that the main file has not run here."""
+    names = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
+    cannot_copy = not names.isdisjoint(("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"))
+    cannot_import = {"load", "<module>"} <= names and not isinstance(error, ImportError | SyntaxError)
+    of_django = type(error).__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
+    if (cannot_copy or cannot_import or of_django) and not (entered()[1] or MainProgram()).setup.source:
+        note = (
+            "your main program has not run in the process of this call\n"
+            f"try: define classes in a module, and make settings in RaftExecutor(initializer=FUNCTION){spawn_advice()}"
+        )
+        # Not `add_note`: the class may refuse that its attributes are set.
+        vars(error).setdefault("__notes__", []).append(note)
 
 
 def _imported_module(trace: TracebackType | None) -> str:
@@ -286,10 +320,18 @@ def set_function(function: FunctionType, state: Any) -> None:
         _load_annotations(function)
 
 
+def set_attributes(cls: type, state: Any) -> None:
+    """Finish the copy of a class."""
+    members = state[0].pop(MEMBERS, {})
+    cloudpickle._class_setstate(cls, state)
+    for name, attributes in members.items():
+        vars(getattr(cls, name)).update(attributes)
+
+
 def set_class(cls: type, state: Any) -> None:
     """Finish a class that is an attribute of ``__main__``. Its attributes stay like global variables."""
     attributes, stamps = state
-    cloudpickle._class_setstate(cls, (_changed(attributes, stamps, vars(cls), f"{id(cls)}."), {}))
+    set_attributes(cls, (_changed(attributes, stamps, vars(cls), f"{id(cls)}."), {}))
     _variables[cls.__name__] = shared[cls.__name__] = cls
     _load_annotations(cls)
 

@@ -16,6 +16,7 @@ import threading
 from collections import ChainMap
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
+from enum import Enum
 from functools import _lru_cache_wrapper, cached_property
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, ClassVar
@@ -89,7 +90,7 @@ def _reduce_weak_keys(value: WeakKeyDictionary[Any, Any]) -> tuple[Any, ...]:
 
 
 def _reduce_class(cls: type) -> tuple[Any, ...]:
-    """Create the copy of a class with its slots and its full name, which cloudpickle leaves out.
+    """Create the copy of a class with what cloudpickle leaves out: slots, full name, and attributes of enum members.
 
     Without slots, the attributes of its objects would be in a ``__dict__``, which those of the original class lack.
     """
@@ -99,7 +100,15 @@ def _reduce_class(cls: type) -> tuple[Any, ...]:
         namespace["__qualname__"] = cls.__qualname__
         if "__slots__" in vars(cls) and not issubclass(cls, tuple):  # NamedTuple adds them itself
             namespace["__slots__"] = vars(cls)["__slots__"]
-    return reduced
+    elif issubclass(cls, Enum):
+        reduced[2][0][main_program.MEMBERS] = {
+            name: {key: value for key, value in vars(member).items() if key not in _OF_ENUM}
+            for name, member in cls.__members__.items()
+        }
+    return *reduced[:-1], main_program.set_attributes
+
+
+_OF_ENUM = frozenset(("_value_", "_name_", "_sort_order_", "_inverted_", "__objclass__"))
 
 
 _NAMED = FunctionType, type, _lru_cache_wrapper
@@ -131,6 +140,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no
     def __init__(self, file: Any) -> None:
         super().__init__(file)
         cloudpickle._PICKLE_BY_VALUE_MODULES = by_value_modules()
+
+    def reducer_override(self, value: Any) -> Any:
+        reduced = super().reducer_override(value)
+        is_copied_class = reduced is not NotImplemented and reduced[-1] is cloudpickle._class_setstate
+        return _reduce_class(value) if is_copied_class else reduced
 
 
 # --- calls ------------------------------------------------------------------------------------------------------------
@@ -206,8 +220,7 @@ class _StampPickler(_Pickler):
 
 _NOT_PICKLABLE = (
     "{what} cannot be pickled: {error}\n"
-    "try: set it to None, and create it in RaftExecutor(initializer=FUNCTION); or let each interpreter import the "
-    'main file, with RaftExecutor(mp_context=multiprocessing.get_context("spawn"))'
+    "try: set it to None, and create it in RaftExecutor(initializer=FUNCTION){spawn}"
 )
 
 
@@ -251,7 +264,10 @@ class CallPickler(_Pickler):
                     self._stamps[id(value)] = value, stamp(value)
             except Exception as error:  # pickling runs code of the user's classes, which can raise anything
                 what = what.format(name, owner.__qualname__)
-                raise pickle.PicklingError(_NOT_PICKLABLE.format(what=what, error=error)) from error
+                spawn = main_program.spawn_advice()
+                raise pickle.PicklingError(
+                    _NOT_PICKLABLE.format(what=what, error=error, spawn=spawn)
+                ) from error
         return {name: self._stamps[id(value)][1] for name, value in values.items()}
 
     def is_attribute(self, value: Any) -> bool:

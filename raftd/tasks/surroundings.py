@@ -98,6 +98,7 @@ class Surroundings(Struct):
         umask: the umask of the submitter; None if the task gets that of its node.
         limits: the resource limits of the submitter (``ulimit``), as (soft, hard) by name, such as ``RLIMIT_NOFILE``.
         version: the version of the client; ``encode`` sets it.
+        encoding: how the submitter encodes the names of files; empty if the task does not share its files.
     """
 
     cwd: str = ""
@@ -113,11 +114,16 @@ class Surroundings(Struct):
     umask: int | None = None
     limits: dict[str, tuple[int, int]] = {}
     version: str = ""
+    encoding: str = ""
 
     @property
     def is_local(self) -> bool:
         """Whether the submitter is on the machine of the cluster. Only then does it send its whole environment."""
         return not self.with_node_env
+
+    def recode(self, text: str) -> str:
+        """Return the name or argument that has the same bytes in this process as `text` has in the submitter."""
+        return os.fsdecode(text.encode(self.encoding, "surrogateescape")) if self.encoding else text
 
     def directory(self) -> str | None:
         """Return the working directory, or None for a private one.
@@ -128,8 +134,9 @@ class Surroundings(Struct):
         if not self.cwd:
             return None
         try:
-            if self.cwd_inode in (0, os.stat(self.cwd).st_ino) and os.access(self.cwd, os.X_OK):
-                return self.cwd
+            cwd = self.recode(self.cwd)
+            if self.cwd_inode in (0, os.stat(cwd).st_ino) and os.access(cwd, os.X_OK):
+                return cwd
         except OSError:
             pass  # the directory does not exist here, or this user may not see it
         if self.cwd_required:
@@ -267,23 +274,14 @@ def encode_modules(files: Mapping[str, bytes]) -> bytes:
     return msgpack.encode({os.fsencode(name): files[name] for name in sorted(files)})
 
 
-def _write_modules(data: bytes, directory: Path) -> set[str]:
-    """Write the modules from a blob into a directory. Return the paths of files that had another content before."""
-    changed = set()
+def _write_modules(data: bytes, directory: Path) -> None:
+    """Write the modules from a blob into a directory, unless it has them. An interpreter gets one version of each."""
     for name, content in msgpack.decode(data, type=dict[bytes, bytes]).items():
         path = directory / os.fsdecode(name)
-        written_at_s = 0.0
-        if path.exists():
-            if path.read_bytes() == content:
-                continue
-            changed.add(str(path))
-            written_at_s = path.stat().st_mtime
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(content)
-        path.chmod(0o700)  # it may be a program
-        if written_at_s:  # Python ignores cached bytecode only if the time has changed by a second
-            os.utime(path, (written_at_s + 1, written_at_s + 1))
-    return changed
+        if not path.exists():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
+            path.chmod(0o700)  # it may be a program
 
 
 class _Program:
@@ -306,24 +304,19 @@ class _Program:
         self.sources: Mapping[str, bytes] = {}
         self._base_path: tuple[str, ...] = ()
 
-    def set_modules(self, path: Sequence[str], sources: Mapping[str, bytes], changed: set[str]) -> None:
+    def set_modules(self, path: Sequence[str], sources: Mapping[str, bytes]) -> None:
         """Make the modules of the program importable.
 
         Args:
             path: ``sys.path`` of the program.
             sources: see ``Surroundings.sources``.
-            changed: the paths of other files that the program has loaded again after a change.
         """
-        changed |= {file for file, source in self.sources.items() if sources.get(file, source) != source}
         if self.path is None:
             self._base_path = tuple(sys.path)
             sys.meta_path.insert(0, _SourceFinder())
         self.path, self.sources = path, sources
         sys.path[:] = [*path, *(one for one in self._base_path if one not in path)]
         importlib.invalidate_caches()
-        for module in own_modules(sys.modules).values():
-            if getattr(module, "__file__", None) in changed:
-                importlib.reload(module)
 
 
 _program = _Program()
@@ -359,6 +352,13 @@ class _SourceFinder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB in each
     ) -> ModuleSpec | None:
         """See ``importlib.abc.MetaPathFinder.find_spec``."""
         spec = PathFinder.find_spec(fullname, path, target)
+        if spec is None and PathFinder in sys.meta_path:  # an editable install can have a finder of its own
+            others = (
+                one
+                for one in sys.meta_path[sys.meta_path.index(PathFinder) + 1 :]
+                if hasattr(one, "find_spec")
+            )
+            spec = next(filter(None, (one.find_spec(fullname, path, target) for one in others)), None)
         if spec is None or spec.origin is None or spec.origin not in _program.sources:
             return None  # Python asks the next finder for the module
         spec.loader = _SourceLoader(fullname, spec.origin)
@@ -405,12 +405,12 @@ def enter(
         return
     if project is None and found.modules:
         if found.modules != _program.modules:
-            changed = _write_modules(find_blob(found.modules).read_bytes(), directory)
-            _program.set_modules((str(directory),), {}, changed)
+            _write_modules(find_blob(found.modules).read_bytes(), directory)
+            _program.set_modules((str(directory),), {})
             _program.modules = found.modules
     elif project is None and (found.path, found.sources) != (_program.path, _program.sources):
         # Only after a change, because an initializer may have added a directory to ``sys.path``.
-        _program.set_modules(found.path, found.sources, set())
+        _program.set_modules(found.path, found.sources)
     _program.found = found
 
 

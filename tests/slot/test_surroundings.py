@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Mapping
-from glob import glob
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -13,7 +12,13 @@ from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.scheduler.state.attach import Assignment
-from raftd.scheduler.state.file_names import NOT_IN_BACKUP, PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.file_names import (
+    NOT_IN_BACKUP,
+    PROJECT,
+    RELOADS_VARIABLE,
+    SURROUNDINGS,
+    SURROUNDINGS_VARIABLE,
+)
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import RunRequest
 from raftd.tasks import cipher
@@ -87,12 +92,12 @@ async def test_functions_import_the_modules_that_their_program_has_sent(tmp_path
     async with Rig(tmp_path, kinds=("python",)) as rig:
         for number, value in ((1, 1), (2, 1), (3, 2)):
             edited = modules | {"late.py": f"VALUE = {value}".encode()}
-            task = assignment(number, "python", PYTHON_VERSION, payload=payload)
+            task = assignment(
+                number, "python", PYTHON_VERSION, payload=payload, env={RELOADS_VARIABLE: str(value)}
+            )
             end = await rig.run(sent(rig, task, found, edited))
             assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
             assert cloudpickle.loads(end.result) == (value, "data", "client")
-        left = glob("**/late.py", root_dir=tmp_path, recursive=True)
-        assert len(left) == 1, "the old version is replaced"
 
         task = assignment(4, "python", PYTHON_VERSION, payload=payload, program="another one")
         end = await rig.run(sent(rig, task, Surroundings(with_node_env=True)))
@@ -118,7 +123,7 @@ async def test_a_nested_call_sends_the_version_of_a_module_that_its_own_program_
             sources = {file: f"TEXT = '{text}'".encode()}
             found = Surroundings(path=(str(tmp_path),), sources=sources)
             end = await rig.run(
-                sent(rig, assignment(number, "python", PYTHON_VERSION, payload=payload), found)
+                sent(rig, assignment(number, "python", PYTHON_VERSION, payload=payload, program=text), found)
             )
             assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
             assert cloudpickle.loads(end.result) == (text, sources)

@@ -192,30 +192,3 @@ def test_a_module_that_ends_the_process_fails_the_call(
     with pytest.raises(ImportError, match=expected) as raised:
         load(b"couter\nfunction\n.")
     assert isinstance(raised.value.__cause__, SystemExit)
-
-
-RELOADED = """
-import sys
-from pathlib import Path
-from raftd.tasks.surroundings import Surroundings, enter
-
-def version(number):
-    files = {"changed": f"VERSION = {number}", "kept": "calls = []"}
-    sources = {str(Path(f"{name}.py").absolute()): text.encode() for name, text in files.items()}
-    enter(Surroundings(path=(str(Path.cwd()),), sources=sources), Path("modules"), Path, program="program.7")
-    import changed
-    import kept
-    kept.calls.append(changed.VERSION)
-    return kept.calls
-
-version(1)
-print(version(2))
-"""
-
-
-def test_a_program_can_reload_a_module_between_two_calls(tmp_path: Path) -> None:
-    for name in ("changed", "kept"):
-        (tmp_path / f"{name}.py").write_text("")
-    command = [sys.executable, "-c", RELOADED]
-    shown = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True).stdout
-    assert shown == "[1, 2]\n", "the other modules keep their state"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import locale
 import logging
 import os
 import pickle
@@ -213,9 +214,8 @@ def interpreter_options() -> tuple[str, ...]:
         further["warn_default_encoding"] = True
     if flags.int_max_str_digits not in (-1, sys.int_info.default_max_str_digits):
         further["int_max_str_digits"] = str(flags.int_max_str_digits)
-    if (
-        flags.utf8_mode and "PYTHONUTF8" in os.environ
-    ):  # without the variable, the locale has caused this mode
+    # Without any locale, this mode is on, too. But Python then chooses a UTF-8 locale, which a fork can follow.
+    if flags.utf8_mode and ("PYTHONUTF8" in os.environ or locale.getencoding() != "UTF-8"):
         further["utf8"] = True
     options += [f"-X{name}" if value is True else f"-X{name}={value}" for name, value in further.items()]
     return tuple(options)

@@ -6,9 +6,12 @@ notebook, or in a directory of ``PYTHONPATH``.
 
 from __future__ import annotations
 
+import logging
 import os
+import struct
 import sys
 from collections.abc import Iterator
+from importlib import import_module
 from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES
 from pathlib import Path
 from types import ModuleType
@@ -35,13 +38,18 @@ class Program:
     """The program's own modules, as they were when it first called a function on the cluster.
 
     All clients of the process use the same object. So all calls run with the same version of a module, even if its file
-    is changed while the program runs. After ``importlib.reload``, calls use the new version, as the program does.
+    is changed while the program runs. After a reload, calls use the new version, as the program does.
+
+    Attributes:
+        reloads: how often the program has loaded another version of a module.
     """
 
     def __init__(self) -> None:
         self._contents: dict[str, bytes] = {}  # of the files that were read, by path
         self._files: dict[str, Path] = {}  # the files to send to other machines, by relative path
         self._loaded: dict[str, tuple[ModuleType, object]] = {}  # the program's own modules, and their specs
+        self._specs: dict[str, object] = {}  # by path; also of modules that have left `sys.modules`
+        self.reloads = 0
         self._module_count = 0
         self._version = 0
         self._sent = (-1, "", b"")  # the last result of `modules`: (its `_version`, digest, bytes)
@@ -53,19 +61,52 @@ class Program:
 
         This runs for each call of a function, and takes a microsecond if nothing has changed.
         """
-        loaded = self._loaded
         if len(sys.modules) != self._module_count or any(
-            _spec(one) is not spec for one, spec in loaded.values()
+            _spec(sys.modules.get(name)) is not spec for name, (_, spec) in self._loaded.items()
         ):
+            if not self._version:
+                self._follow_autoreload()
             self._module_count = len(sys.modules)
             self._loaded = {name: (one, _spec(one)) for name, one in own_modules(sys.modules).items()}
-            for name, (module, spec) in self._loaded.items():
-                if file := _source_file(module):
-                    if loaded.get(name, (module, spec))[1] is not spec:  # the module was reloaded
-                        self._contents.pop(file, None)
+            files = {_source_file(module): (module, spec) for module, spec in self._loaded.values()}
+            for file, (module, spec) in files.items():
+                if file in self._specs:
+                    is_loaded_anew = self._specs[file] is not spec
+                else:  # `modules` may have read the file long before its import
+                    is_loaded_anew = file in self._contents and not _was_edited(module)
+                if is_loaded_anew:
+                    self._read_again(module)
+                if file:
+                    self._specs[file] = spec
                     self._read(file, module)
             self._version += 1
         return self._version
+
+    def _read_again(self, module: ModuleType) -> None:
+        file = _source_file(module)
+        if (old := self._contents.pop(file, None)) is not None and old != self._read(file, module):
+            self.reloads += 1
+            self._version += 1
+
+    def _follow_autoreload(self) -> None:
+        """Notice when ``%autoreload`` changes functions in place. The spec stays, and IPython has no event for it."""
+        if getattr(sys.modules.get("IPython"), "version_info", ()) < (9,):  # these reload whole modules
+            return
+        try:
+            reloader = import_module("IPython.extensions.deduperreload.deduperreload").DeduperReloader
+            patch = reloader.maybe_reload_module
+        except (ImportError, AttributeError):
+            logging.getLogger(__name__).warning(
+                "calls may miss %autoreload in this IPython\ntry: importlib.reload"
+            )
+            return
+
+        def patch_and_read(instance: object, module: ModuleType) -> object:
+            if is_patched := patch(instance, module):
+                self._read_again(module)
+            return is_patched
+
+        reloader.maybe_reload_module = patch_and_read
 
     def sources(self) -> dict[str, bytes]:
         """Return the source code of the modules that were imported, by path."""
@@ -124,9 +165,19 @@ class Program:
 PROGRAM = Program()
 
 
-def _spec(module: ModuleType) -> object:
+def _spec(module: ModuleType | None) -> object:
     """Return the spec of a module. If it is another object than before, the module was reloaded."""
     return getattr(module, "__spec__", None)
+
+
+def _was_edited(module: ModuleType) -> bool:
+    """Return whether the cached bytecode shows that the file of a module has changed since its import (PEP 552)."""
+    try:
+        header = Path(getattr(_spec(module), "cached", None) or "").read_bytes()[8:16]
+        status = os.stat(_source_file(module))
+    except OSError:
+        return False
+    return header != struct.pack("<II", int(status.st_mtime) & 0xFFFFFFFF, status.st_size)
 
 
 def _source_file(module: ModuleType) -> str:

@@ -29,7 +29,13 @@ from raftctl.client.program.modules import PROGRAM
 from raftctl.client.program.process_limits import process_limits
 from raftd.base.digests import digest_of
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.file_names import (
+    PROJECT,
+    RELOADS_VARIABLE,
+    SHELL_VARIABLE,
+    SURROUNDINGS,
+    SURROUNDINGS_VARIABLE,
+)
 from raftd.tasks.files import KEPT, inputs_of
 from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
 
@@ -409,6 +415,10 @@ class ProgramSurroundings:
         names = {name: "" for name, _ in self._options.env}
         if self._options.kind != "python" and found == Surroundings(with_node_env=True):
             return SentSurroundings()  # there is nothing to send
+        # A function passes its own value on to the functions that it submits.
+        reloads = os.environ.get(RELOADS_VARIABLE, "") + (f"{PROGRAM.reloads:06}" if PROGRAM.reloads else "")
+        if reloads and self._options.kind == "python":
+            names[RELOADS_VARIABLE] = reloads
         key, blob = encrypt(found)
         files = {SURROUNDINGS: digest_of(blob)}
         blobs = {files[SURROUNDINGS]: blob}
@@ -430,6 +440,8 @@ class ProgramSurroundings:
             env[b"RAFTCTL_CLUSTER"] = os.fsencode(self._cluster)
         found = Surroundings(env=env | own, with_node_env=not self.is_local, further_env=tuple(further))
         self._add_directory(found)
+        if self.is_local or found.cwd:
+            found.encoding = sys.getfilesystemencoding()
         return found
 
     def _add_directory(self, found: Surroundings) -> None:

@@ -42,6 +42,9 @@ SHELL_VARIABLE = "RAFTD_SHELL"
 The node decides whether this shell replaces ``sh``, because only the node knows which programs it has.
 """
 
+RELOADS_VARIABLE = "RAFTD_RELOADS"
+"""The variable in ``TaskSpec.env`` that changes when the submitter reloads a module. Later values sort higher."""
+
 NOT_IN_BACKUP = "not-in-backup"
 """The value of ``SURROUNDINGS_VARIABLE`` in a task whose environment was left out of a backup."""
 

@@ -170,6 +170,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
     # Use a new object, because the old one remembers the modules that earlier tests have sent.
     monkeypatch.setattr("raftctl.client.program.surroundings.PROGRAM", Program())
     monkeypatch.setattr(sys, "path", [str(tmp_path), *(path for path in sys.path if "site-packages" in path)])
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
     yield tmp_path
     for name in list(sys.modules):
         if name.partition(".")[0] in {"helper", "later", "pack", "space"}:
@@ -189,6 +190,18 @@ def contents(program: Program) -> dict[str, str]:
     return {
         os.fsdecode(name): data.decode() for name, data in files.items() if name.split(b"/")[0] not in ours
     }
+
+
+def test_a_module_that_is_edited_before_its_import_is_sent_again(directory: Path) -> None:
+    program = Program()
+    contents(program)
+    (directory / "helper.py").write_text("# changed")
+    importlib.import_module("helper")
+    assert contents(program)["helper.py"] == "# changed"
+    assert program.reloads == 1
+    importlib.reload(sys.modules["helper"])
+    program.refresh()
+    assert program.reloads == 1, "the interpreters stay if the code is the same"
 
 
 def test_all_modules_are_sent_as_they_were_at_first(directory: Path) -> None:
