@@ -161,7 +161,7 @@ class Interpreters:
         owner = owner_of(launch.request)
         for old in self._kept.values():
             if old.owner.program == owner.program and old.owner.reloads < owner.reloads:
-                old.idle_since_ms -= KEPT_MS  # its code is outdated, so `end_old` can free its memory
+                self._children.ask_to_exit(old.pid)  # its code is outdated, and it may hold much memory
         if not launch.request.allows_code:  # LD_PRELOAD would act before the kind can refuse it
             launch.env = dict(self._environment.original)
         with ExitStack() as until:

@@ -154,3 +154,22 @@ print(ascii(call(lambda: (file.read_text(), os.listdir(), os.environ["WORD"], sy
 
 def test_functions_with_the_locale_c(shared_pair: ProcessCluster) -> None:
     replace(CALLER, command=("env", "LC_ALL=C", *PYTHON)).assert_same(shared_pair, UMLAUTS)
+
+
+@pytest.mark.nightly
+def test_processes_from_before_a_reload_flush_their_files(shared_pair: ProcessCluster) -> None:
+    program = """
+        import raftctl
+        write("lib", "")
+        import lib
+        def start():
+            global OUT
+            OUT = open("out", "a")
+        with raftctl.RaftExecutor(initializer=start) as own:
+            for number in range(3):
+                write("lib", f"N = '{number}'")
+                importlib.reload(lib)
+                own.submit(lambda: OUT.write(lib.N)).result()
+    """
+    _, here = CALLER.run_both(shared_pair, program + "    print(*sorted(open('out').read()))")
+    assert here.stdout == "0 1 2\n", here.stderr
