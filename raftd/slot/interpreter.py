@@ -66,7 +66,7 @@ from raftd.slot.stdio import (
 )
 from raftd.slot.usage import Limits, ProcessLimits
 from raftd.slot.work_dirs import WorkDir
-from raftd.tasks import registry, surroundings
+from raftd.tasks import call_warnings, registry, surroundings
 from raftd.tasks.context import (
     LimitExceeded,
     NotStarted,
@@ -306,6 +306,8 @@ class Interpreter:
                 main_program.enter(launch.found.main, copies)
             if not self._has_program:
                 self._has_program = True
+                if launch.found.main is not None:
+                    call_warnings.collect()
                 if self._project_dir is None:  # otherwise `import_first` has done it
                     leave_packages()
 

@@ -9,7 +9,8 @@ unpickles.
 
 - Arguments: the submitter's Python version (``3.11``).
 - Payload: the pickled tuple ``(function, args, kwargs)`` (``raftd.tasks.pickles``).
-- Result: the pickled value; for a failed attempt the pickled tuple ``(exception, traceback as text)``.
+- Result: the pickled value; for a failed attempt the pickled tuple ``(exception, traceback as text)``. Both can
+  contain warnings (``raftd.tasks.call_warnings``).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from typing import Any
 from raftd import __version__
 from raftd.errors import InvalidArguments
 from raftd.scheduler.state.file_names import from_utf8
-from raftd.tasks import render
+from raftd.tasks import call_warnings, render
 from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, TaskContext, TaskFailed
 from raftd.tasks.kind import Args, TaskKind, task
 from raftd.tasks.render import frame
@@ -226,7 +227,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     try:
         set_up()
         function, positional, named = load(ctx.payload)
-        return dump_result(function(*positional, **named))
+        return call_warnings.add_to(dump_result(function(*positional, **named)))
     except (NotStarted, TaskCancelled, LimitExceeded):
         raise
     except BaseException as error:  # also SystemExit, because the submitter waits for a result
@@ -245,7 +246,7 @@ def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str
     # Start the traceback at the submitted function, not at its caller.
     steps = error.__traceback__.tb_next if error.__traceback__ is not None else None
     text = "".join(traceback.format_exception(type(error), error, steps))
-    pickled = _pickled_error(error, text + hint)
+    pickled = call_warnings.add_to(_pickled_error(error, text + hint))
     _say(text)  # last, so that the node can tell it from what the function has printed
     return pickled, text
 

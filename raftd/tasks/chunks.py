@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from raftd.tasks import call_warnings
 from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, current_context
 
 SLOW_CALL_S = 0.05
@@ -68,7 +69,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
     for arguments in () if current_context().crashes else rows:
         try:
             function = load_function()[0]
-            ends.append((True, dump_result(function(*load(arguments)))))
+            ends.append((True, call_warnings.add_to(dump_result(function(*load(arguments))))))
         except BaseException as error:  # also SystemExit, because the submitter waits for a result
             if isinstance(error, NotStarted | TaskCancelled | LimitExceeded) or os.getpid() != pid:
                 raise

@@ -34,6 +34,7 @@ from raftctl.client.routing.failures import more_useful
 from raftctl.client.sender import Sender
 from raftd.base.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
+from raftd.tasks import call_warnings
 
 T = TypeVar("T")
 
@@ -445,7 +446,7 @@ class Calls:
 
     def complete(self, future: Future[Any], end: pb.TaskEnd, data: bytes) -> None:
         """Complete a future with a pickled result or exception. Call this on the event loop."""
-        if end.state == pb.TASK_STATE_SUCCEEDED:
+        if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(call_warnings.MARK):
             # Unpickle results of built-in types here, which is quick. `load_plain` fails for all others. Unpickling
             # them can run the user's code, so `futures.end` does it on the callback thread.
             with contextlib.suppress(Exception):

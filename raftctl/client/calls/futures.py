@@ -19,6 +19,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.client import errors, pickling
 from raftd.pb import scheduler_pb2 as pb
+from raftd.tasks import call_warnings
 
 T = TypeVar("T")
 
@@ -333,6 +334,13 @@ def end(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
     if task.state == pb.TASK_STATE_CANCELLED and future.cancel():
         return
     with contextlib.suppress(concurrent.futures.InvalidStateError):
+        try:
+            call_warnings.issue(data)
+        except (
+            Exception
+        ) as warning:  # a filter has the action "error", or the user's ``showwarning`` has failed
+            future.set_exception(warning)
+            return
         try:
             if task.state == pb.TASK_STATE_SUCCEEDED:
                 future.set_result(pickling.load_value(task.task_id, data))

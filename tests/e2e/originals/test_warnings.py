@@ -1,0 +1,52 @@
+"""The warnings of calls, and what else a forked pool inherits from its program."""
+
+import pytest
+
+from tests.e2e.conftest import ProcessCluster
+from tests.e2e.originals.compare import PYTHON, Original
+
+_COMMON = """
+import concurrent.futures, multiprocessing, warnings
+class Mine(UserWarning): pass
+def warn(text):
+    warnings.warn(text, Mine)
+    return text
+def pool(): return Executor(2, multiprocessing.get_context("fork"))
+"""
+FORKED = Original(
+    PYTHON,
+    there=f"{_COMMON}Executor = concurrent.futures.ProcessPoolExecutor",
+    here=f"{_COMMON}from raftctl import RaftExecutor as Executor",
+)
+
+
+def test_a_warning_is_shown_once_and_the_filters_of_the_caller_apply(shared_pair: ProcessCluster) -> None:
+    program = """
+        warnings.filterwarnings("ignore", "hidden", Mine, "__main__")
+        with pool() as executor:
+            print(list(executor.map(warn, ["often", "hidden"] * 100 + ["last"])))
+            with warnings.catch_warnings(): pass
+            executor.submit(warn, "often").result()
+        warnings.simplefilter("error", Mine)
+        with pool() as executor:
+            print([type(executor.submit(warn, "often").exception()) is Mine for _ in range(5)])
+    """
+    there, here = FORKED.run_both(shared_pair, program)
+    assert (there.exit_code, here) == (0, there)
+    assert [here.stderr.count(f"Mine: {text}") for text in ("often", "last", "hidden")] == [1, 1, 0]
+
+
+@pytest.mark.nightly
+def test_filters_and_memmaps_are_not_inherited(shared_pair: ProcessCluster) -> None:
+    program = """
+        import numpy as np
+        out = np.memmap("out.bin", mode="w+", shape=1)
+        warnings.simplefilter("error", ImportWarning)
+        with pool() as executor:
+            def work():
+                out[0] = 1
+                warnings.warn("raised", ImportWarning)
+            print(executor.submit(work).exception(), out)
+    """
+    there, here = FORKED.run_both(shared_pair, program)
+    assert (there.stdout, here.stdout) == ("raised [1]\n", "None [0]\n")

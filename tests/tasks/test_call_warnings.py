@@ -1,0 +1,32 @@
+"""Warnings that travel with a result."""
+
+import pickle
+import warnings
+
+from raftctl.client.pickling import load_error, load_plain
+from raftd.tasks import call_warnings
+
+
+def with_warnings(value: object, count: int) -> bytes:
+    with warnings.catch_warnings(record=True, action="ignore"):
+        warnings.filterwarnings("default", "number")
+        call_warnings.collect()
+        for number in range(count):
+            warnings.warn(f"number {number}", stacklevel=1)
+        return call_warnings.add_to(pickle.dumps(value))
+
+
+def test_a_result_with_warnings_is_still_a_pickle() -> None:
+    assert load_plain(with_warnings([[1]] * 2, 1)) == [[1], [1]]
+    error = load_error("t1", with_warnings((KeyError(), "traceback"), 1) + b"output")
+    assert error.__notes__[0].endswith("\n    output")
+
+
+def test_a_call_sends_a_limited_number_and_each_block_of_the_caller_sees_them_once() -> None:
+    result = with_warnings(None, call_warnings.MAX_WARNINGS + 1)
+    for _ in range(2):
+        with warnings.catch_warnings(record=True, action="ignore") as caught:
+            warnings.filterwarnings("always", "number")
+            call_warnings.issue(result)
+            call_warnings.issue(result)
+        assert len(caught) == call_warnings.MAX_WARNINGS
