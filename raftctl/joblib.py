@@ -13,15 +13,17 @@ need joblib too, because they unpickle its batches.
 from __future__ import annotations
 
 import concurrent.futures
+import copy
 from collections.abc import Callable
 from multiprocessing import get_context
 from typing import Any
 
 import raftctl  # not its classes: the processes that run batches import this module too, and do not need gRPC
+from raftctl.client import memmaps
 
 try:
     import joblib  # type: ignore[import-untyped]  # joblib has no types
-    from joblib.parallel import ParallelBackendBase  # type: ignore[import-untyped]  # the same
+    from joblib.parallel import FallbackToBackend, ParallelBackendBase  # type: ignore[import-untyped]  # the same
 except ModuleNotFoundError as missing:
     if missing.name != "joblib":
         raise
@@ -38,28 +40,44 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
 
     supports_retrieve_callback = True
     default_n_jobs = -1
+    parallel: Any = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Return how many batches run at a time: `n_jobs`, or as many as the cluster has slots if it is negative."""
+        """Return how many batches run at a time: `n_jobs`; -1 means all slots of the cluster, -2 all but one."""
+        if n_jobs == 0:
+            raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
         where = {name: value for name, value in self.backend_kwargs.items() if name in _WHERE}
         with raftctl.Client(**where) as client:
-            return max(1, sum(node.slots for node in client.status().nodes if node.health == "up"))
+            slots = sum(node.slots for node in client.status().nodes if node.health == "up")
+        return max(1, slots + 1 + (n_jobs or -1))
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **hints: Any) -> int:
-        """Prepare for a call of `Parallel`. Ignores the hints, which are for pools of processes on one machine."""
-        self.parallel = parallel
-        # Like joblib's own backend, never import the main file because of `multiprocessing.set_start_method`.
-        self._executor = raftctl.RaftExecutor(**{"mp_context": get_context("fork"), **self.backend_kwargs})
-        self._is_aborted = False
-        return self.effective_n_jobs(n_jobs)
+        """Prepare for a call of `Parallel`. Ignores the hints that are for pools of processes on one machine."""
+        if parallel is not self.parallel:
+            # All `Parallel` objects under one `parallel_config` get the same backend, but each needs its own executor.
+            own = copy.copy(self)
+            own.parallel = parallel
+            raise FallbackToBackend(own)
+        count = self.effective_n_jobs(n_jobs)
+        self._options: dict[str, Any] = {
+            "max_workers": None if n_jobs == -1 else count,
+            # Like joblib's own backend, never import the main file because of `multiprocessing.set_start_method`.
+            "mp_context": get_context("fork"),
+            **self.backend_kwargs,
+            **{name: hints[name] for name in ("initializer", "initargs") if name in hints},
+        }
+        self._executor = raftctl.RaftExecutor(**self._options)
+        return count
 
     def submit(
         self, func: Batch, callback: Callable[[concurrent.futures.Future[Any]], object] | None = None
     ) -> concurrent.futures.Future[Any]:
         """Run a batch and return its future. When the batch has ended, call `callback` with this future."""
-        future = self._executor.submit(func)
+        is_local = self._executor._pool.caller._surroundings.is_local
+        with memmaps.in_calls(is_local=is_local):
+            future = self._executor.submit(memmaps.joblib_batch, func, is_local)
         if callback is not None:
             future.add_done_callback(callback)
         return future
@@ -69,11 +87,10 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
         return future.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        """Cancel the batches that have not started, because one has failed."""
-        self._executor.shutdown(wait=False, cancel_futures=True)
-        self._is_aborted = True
+        """Cancel all batches, also running ones, after an exception, a timeout or Ctrl-C."""
+        self._executor._pool.interrupt(stop_running=True)
         if ensure_ready:
-            self.configure(parallel=self.parallel)
+            self._executor = raftctl.RaftExecutor(**self._options)
 
     def terminate(self) -> None:
         """Shut the executor down. joblib calls this at the end of each `Parallel` call.
@@ -81,7 +98,7 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
         All batches have ended then, so waiting for the threads of the executor is quick. In a function on the cluster,
         a thread that still runs would prevent the next function from using the same process.
         """
-        self._executor.shutdown(wait=not self._is_aborted)
+        self._executor.shutdown()
 
 
 joblib.register_parallel_backend("raft", RaftBackend)

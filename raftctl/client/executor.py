@@ -455,8 +455,8 @@ class _Pool:
             closing.join()
             self._client._calls.join(None)  # callbacks may still be saving results
 
-    def interrupt(self) -> None:
-        """After Ctrl-C: cancel the calls that have not started, and say how to cancel those that run."""
+    def interrupt(self, *, stop_running: bool = False) -> None:
+        """After Ctrl-C: cancel the calls that have not started, and stop those that run or say how to do it."""
         if self._interrupted or not self._client._calls.home.is_here:
             return
         # Set this before anything else: if Ctrl-C is pressed again now, `wait` must return at once.
@@ -465,14 +465,15 @@ class _Pool:
         with self._changed:
             running = [future.task_id for future in self._under_way if future.task_id and not future.done()]
         tasks = list(dict.fromkeys(running))  # the calls of a chunk have the same task
-        if running and not self._client_id:
+        stop_running = stop_running or bool(self._client_id)
+        if running and not stop_running:
             log.warning(
                 "%d call%s still running on the cluster\ntry: %s",
                 len(running),
                 " is" if len(running) == 1 else "s are",
                 self._endpoints.command(f"cancel {' '.join(tasks)}"),
             )
-        closing = self._close(tasks if self._client_id else ())
+        closing = self._close(tasks if stop_running else ())
         closing.join(INTERRUPT_S)
         if closing.is_alive():
             log.warning(

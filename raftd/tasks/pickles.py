@@ -14,14 +14,17 @@ import pickle
 import sys
 import threading
 from collections import ChainMap
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
+from contextlib import contextmanager
+from contextvars import ContextVar
 from enum import Enum
 from functools import _lru_cache_wrapper, cached_property
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
 
+from raftd.errors import InvalidArguments
 from raftd.tasks import cloudpickle, main_program
 from raftd.tasks.pickle_parts import known_part
 from raftd.tasks.surroundings import own_places
@@ -125,6 +128,20 @@ def _has_name(value: Any, names: Mapping[str, object]) -> bool:
     return found is value
 
 
+Reducers: TypeAlias = Mapping[type, Callable[[Any], Any]]
+_further: ContextVar[Reducers | None] = ContextVar("reducers", default=None)
+
+
+@contextmanager
+def using(reducers: Reducers) -> Iterator[None]:
+    """Add entries to the ``dispatch_table`` of all picklers that this thread creates in the block."""
+    token = _further.set(reducers)
+    try:
+        yield
+    finally:
+        _further.reset(token)
+
+
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
     dispatch_table: ClassVar = ChainMap(
         {
@@ -138,6 +155,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no
     )
 
     def __init__(self, file: Any) -> None:
+        if further := _further.get():
+            vars(self)["dispatch_table"] = {**self.dispatch_table, **further}
         super().__init__(file)
         cloudpickle._PICKLE_BY_VALUE_MODULES = by_value_modules()
 
@@ -262,6 +281,8 @@ class CallPickler(_Pickler):
             try:
                 if id(value) not in self._stamps:
                     self._stamps[id(value)] = value, stamp(value)
+            except InvalidArguments:  # it has better advice
+                raise
             except Exception as error:  # pickling runs code of the user's classes, which can raise anything
                 what = what.format(name, owner.__qualname__)
                 spawn = main_program.spawn_advice()
@@ -351,10 +372,20 @@ _NEVER_COPIED = _SIMPLE | {FunctionType, ModuleType, type}
 """For values of these types, it makes no difference whether they arrive in an interpreter twice."""
 
 
+class WithReducers(NamedTuple):
+    """A result that needs further reducers. The caller gets only `value`."""
+
+    value: object
+    reducers: Reducers
+
+
 def dump_result(value: object) -> bytes:
     """Return the pickled result of a call."""
     if type(value) in _SIMPLE:
         return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)  # creating a pickler takes ten times as long
+    if type(value) is WithReducers:
+        with using(value.reducers):
+            return dump_result(value.value)
     buffer = io.BytesIO()
     _ResultPickler(buffer).dump(value)
     return buffer.getvalue()

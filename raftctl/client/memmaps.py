@@ -1,0 +1,79 @@
+"""Pickles an ``np.memmap``, or a view of one, as the name of its file, so that joblib's calls can write into it.
+
+joblib has such code, too. But it is private, and it gives wrong values for transposed and reversed views.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import pickle
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+
+from raftd.errors import InvalidArguments
+from raftd.tasks.pickles import Reducers, WithReducers, using
+
+_CURE = (
+    "open it with mode='r' (mmap_mode='r' in np.load and joblib.load), and let the calls return their values"
+)
+
+
+def in_calls(*, is_local: bool) -> AbstractContextManager[None]:
+    """Share the memmaps of the calls that are pickled in this block. Refuse a writable one that cannot be shared."""
+    return using(_reducers(is_local=is_local, is_result=False))
+
+
+def joblib_batch(batch: Callable[[], Any], is_local: bool) -> WithReducers:
+    """Run a batch on the cluster. Share the memmaps in its results if possible; otherwise they become copies."""
+    return WithReducers(batch(), _reducers(is_local=is_local, is_result=True))
+
+
+def _reducers(**how: bool) -> Reducers:
+    numpy = sys.modules.get("numpy")
+    return dict.fromkeys((numpy.ndarray, numpy.memmap), partial(_reduce, **how)) if numpy else {}
+
+
+def _reduce(array: Any, *, is_local: bool, is_result: bool) -> Any:
+    whole = array
+    while whole is not None and not isinstance(base := getattr(whole, "base", None), mmap.mmap):
+        whole = base
+    # With the mode "c", the file lacks what this process has written.
+    if getattr(whole, "mode", "c") == "c" or not array.size or array.dtype.hasobject:
+        return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    path = os.fspath(whole.filename or "")
+    if is_local and os.path.exists(path):
+        mode = "r+" if array.flags.writeable else "r"
+        mapping = {"mode": mode, "offset": whole.offset, "shape": whole.nbytes}
+        start = array.ctypes.data - whole.ctypes.data
+        view = {"shape": array.shape, "dtype": array.dtype, "offset": start, "strides": array.strides}
+        return _open, (type(array), path, os.stat(path).st_ino, mapping, view)
+    if not array.flags.writeable:
+        return *array.__reduce__(), None, None, _set_read_only
+    if is_result:
+        return array.__reduce__()
+    why = "its file is deleted" if is_local else "the cluster is not a local one"
+    raise InvalidArguments(f"calls cannot write into the memmap {path or 'without a name'}: {why}", _CURE)
+
+
+def _open(cls: Any, path: str, inode: int, mapping: dict[str, Any], view: dict[str, Any]) -> Any:
+    import numpy as np  # not at the top, because joblib works without it
+
+    if os.stat(path).st_ino != inode:
+        raise InvalidArguments(
+            f"the file of the memmap {path} was replaced", "keep it until the calls have ended"
+        )
+    whole = np.memmap(path, **mapping)
+    array = np.ndarray.__new__(cls, buffer=whole, **view)
+    if cls is np.memmap:
+        array.__array_finalize__(whole)  # sets ``filename`` and ``mode``
+    return array
+
+
+def _set_read_only(array: Any, state: Any) -> None:
+    """Finish a copy. A write into it must fail as in the original, or it would be lost without an error."""
+    array.__setstate__(state)
+    array.flags.writeable = False

@@ -1,0 +1,48 @@
+"""Memmaps in the calls and results of joblib."""
+
+import pickle
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from raftctl.client import memmaps
+from raftctl.client.pickling import dump_call
+from raftd.errors import InvalidArguments
+from raftd.tasks.pickles import dump_result
+
+
+def sent(array: Any) -> bytes:
+    with memmaps.in_calls(is_local=True):
+        return dump_call(id, (array,), {})
+
+
+def test_each_view_arrives_with_its_values_and_shares_them(tmp_path: Path) -> None:
+    whole: Any = np.memmap(tmp_path / "file", dtype="i2", mode="w+", shape=(4, 6), offset=5000)
+    for view in (
+        whole.T,
+        whole[::-1, ::-2],
+        whole[1, 2, ...],
+        whole.view("i2,i4")["f1"],
+        np.asarray(whole)[1:],
+    ):
+        whole.flat = range(24)
+        [once] = pickle.loads(sent(view))[1]
+        [twice] = pickle.loads(sent(once))[1]
+        assert (type(twice), twice.tolist()) == (type(view), view.tolist())
+        twice.fill(99)
+        assert (view == 99).all()
+
+
+def test_a_file_that_is_deleted_or_replaced_is_refused_but_a_result_is_copied(tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    array = np.memmap(file, mode="w+", shape=2)
+    call = sent(array)
+    file.unlink()
+    with pytest.raises(InvalidArguments, match="its file is deleted"):
+        sent(array)
+    assert pickle.loads(dump_result(memmaps.joblib_batch(lambda: array, True))).tolist() == [0, 0]
+    file.write_bytes(b"ab")
+    with pytest.raises(InvalidArguments, match="was replaced"):
+        pickle.loads(call)
