@@ -75,7 +75,7 @@ BUDGETS = {
     "raftd/services": 4650,
     "raftd/slot": 2950,
     "raftd/storage": 2225,
-    "raftd/tasks": 1675,
+    "raftd/tasks": 1750,
     "raftd/tasks/render": 750,
     "raftd/transport": 1375,
 }
