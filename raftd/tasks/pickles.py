@@ -156,7 +156,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no
 
     def __init__(self, file: Any) -> None:
         if further := _further.get():
-            vars(self)["dispatch_table"] = {**self.dispatch_table, **further}
+            self.__dict__["dispatch_table"] = {**self.dispatch_table, **further}
         super().__init__(file)
         cloudpickle._PICKLE_BY_VALUE_MODULES = by_value_modules()
 
