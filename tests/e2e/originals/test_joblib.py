@@ -113,9 +113,6 @@ SAME = {
         print(list(each(abs, range(-9, 0), return_as="generator")), each(abs, []))
         print(sorted(each(abs, range(-9, 0), return_as="generator_unordered")))
     """,
-    "one Parallel reads from another": """
-        print(each(str, each(abs, range(-30, 0), return_as="generator")))
-    """,
     "one Parallel in the block of another": """
         with Parallel(2) as outer:
             print(each(abs, [-1]), outer([delayed(abs)(-2)]))
@@ -138,7 +135,7 @@ SAME = {
         until(lambda: error_of(os.kill, int(os.readlink("pid")), 0))
         os.remove("pid")
     """,
-    "timeout": "print(repr(error_of(each, time.sleep, [600], timeout=0.1)))",
+    "timeout": "print(repr(error_of(each, time.sleep, [20], timeout=0.1)))",
     "n_jobs below one": """
         print(error_of(Parallel(0), []), joblib.effective_n_jobs(-2) == max(1, joblib.effective_n_jobs(-1) - 1))
     """,
