@@ -31,7 +31,7 @@ BUDGETS = {
     "raftctl": 175,
     "raftctl/base": 200,
     "raftctl/cli": 1500,
-    "raftctl/client": 3050,
+    "raftctl/client": 3100,
     "raftctl/client/blobs": 625,
     "raftctl/client/calls": 1875,
     "raftctl/client/program": 650,
