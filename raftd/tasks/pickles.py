@@ -13,6 +13,7 @@ import io
 import pickle
 import sys
 import threading
+import warnings
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
@@ -241,6 +242,10 @@ _NOT_PICKLABLE = (
     "{what} cannot be pickled: {error}\n"
     "try: set it to None, and create it in RaftExecutor(initializer=FUNCTION){spawn}"
 )
+_COPIED_MEMMAP = (
+    "calls get a copy of the memmap {}, so what they write into it is lost\n"
+    "try: open the file in the function; or with mode='r' if the calls only read it"
+)
 
 
 class CallPickler(_Pickler):
@@ -273,7 +278,14 @@ class CallPickler(_Pickler):
             return value.__reduce__()  # at once, because looking into the dispatch table takes long
         if _is_sentinel(value):
             return main_program.sentinel, (type(value), id(value))
+        if type(value).__name__ == "memmap":
+            self._check_memmap(value)
         return super().reducer_override(value)
+
+    def _check_memmap(self, array: Any) -> None:
+        """Warn if a writable ``np.memmap`` becomes a copy. The processes of a forked pool would share its file."""
+        if getattr(array, "mode", None) in ("r+", "w+") and type(array) not in self.dispatch_table:
+            warnings.warn(_COPIED_MEMMAP.format(array.filename), RuntimeWarning, stacklevel=1)
 
     def _stamps_of(self, values: Mapping[str, Any], what: str, owner: Any) -> dict[str, str]:
         """Return the stamps of variables by name. If one cannot be pickled, raise a PicklingError that names it."""
@@ -429,6 +441,9 @@ class _DefinitionPickler(CallPickler):
         else:
             _check_cost(value, is_needed=self._is_code)
         return super().reducer_override(value)
+
+    def _check_memmap(self, array: Any) -> None:
+        """Do not warn: definitions are sent also if no call uses them."""
 
     def _add_globals(self, function: FunctionType, call: Any, state: Any, finish: Any) -> tuple[Any, ...]:
         """Write only the names of the global variables that a function uses. They have their own definitions."""

@@ -50,3 +50,4 @@ def test_filters_and_memmaps_are_not_inherited(shared_pair: ProcessCluster) -> N
     """
     there, here = FORKED.run_both(shared_pair, program)
     assert (there.stdout, here.stdout) == ("raised [1]\n", "None [0]\n")
+    assert "a copy of the memmap" in here.stderr

@@ -10,7 +10,7 @@ import pytest
 from raftctl.client import memmaps
 from raftctl.client.pickling import dump_call
 from raftd.errors import InvalidArguments
-from raftd.tasks.pickles import dump_result
+from raftd.tasks.pickles import dump_definition, dump_result
 
 
 def sent(array: Any) -> bytes:
@@ -46,3 +46,12 @@ def test_a_file_that_is_deleted_or_replaced_is_refused_but_a_result_is_copied(tm
     file.write_bytes(b"ab")
     with pytest.raises(InvalidArguments, match="was replaced"):
         pickle.loads(call)
+
+
+def test_a_call_that_gets_a_copy_of_a_writable_memmap_causes_a_warning(tmp_path: Path) -> None:
+    array = np.memmap(tmp_path / "file", mode="w+", shape=2)
+    # In tests, a warning is an error.
+    dump_call(id, (array.copy(), np.memmap(tmp_path / "file", mode="r")), {})
+    assert dump_definition(array), "no call may ever use this variable"
+    with pytest.warns(RuntimeWarning, match="mode='r'"):
+        dump_call(lambda: array.fill(1), (), {})
