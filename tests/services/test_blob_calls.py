@@ -18,8 +18,8 @@ from raftd import errors
 from raftd.base.digests import digest_of
 from raftd.base.pace import MAX_FRAME_BYTES
 from raftd.blobs.cluster import Blobs
-from raftd.blobs.local import LocalBlobs
-from raftd.blobs.ref import FRAME_BYTES
+from raftd.blobs.local import LocalBlobs, Piece
+from raftd.blobs.ref import FRAME_BYTES, ref_of
 from raftd.blobs.round import Limits
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
@@ -473,14 +473,17 @@ async def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
 
 
 async def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) -> None:
+    frame = b"x" * FRAME_BYTES
+    ref = ref_of(64 * frame)
+
+    async def unfinished() -> AsyncIterator[Piece]:
+        yield {ref: frame}
+        await asyncio.Event().wait()
+
     async with three(tmp_path) as (n1, n2, _):
-        await hold(n1.blobs, b"x" * 64 * FRAME_BYTES)
-        (held,) = n1.blobs.disk.list()
-        push = asyncio.create_task(n1.push("n2", held.ref.digest))
+        push = asyncio.create_task(n1.peers.push("n2", [ref], unfinished()))
         await eventually(n2.files, 10, "the upload has begun")
         push.cancel()
         with pytest.raises(asyncio.CancelledError):
             await push
-        await eventually(
-            lambda: not any("temp" in name for name in n2.files()), 10, "no temporary file is left"
-        )
+        await eventually(lambda: not n2.files(), 10, "no file is left")
