@@ -6,6 +6,7 @@ Limits that must be equal on all nodes are not settings of one node. They come w
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -76,7 +77,12 @@ class ExecutorConfig:
         """Return the environment of the slots, which every task inherits."""
         if self.task_env is not None:
             return dict(self.task_env)
-        return {k: v for k, v in os.environ.items() if not k.startswith(("RAFTD_", "RAFTCTL_"))}
+        env = {k: v for k, v in os.environ.items() if not k.startswith(("RAFTD_", "RAFTCTL_"))}
+        # Neither ssh nor systemd activates the virtual environment of raftd, which has `python` and `raftctl`.
+        script = Path(sys.argv[0])
+        own = (script.resolve() if script.name == "raftd" else Path(sys.executable)).parent
+        path = dict.fromkeys((str(own), *(env.get("PATH") or os.defpath).split(os.pathsep)))
+        return env | {"PATH": os.pathsep.join(path)}
 
 
 # --- other parts of the node -----------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from tests.e2e.test_many_machines import PAGE, typed
 from tests.hosts import Host, network
 
 SSHD = "/usr/sbin/sshd"
+DEBIAN_PATH = "/usr/local/bin:/usr/bin:/bin:/usr/games"
 NAMES = ("m1", "m2", "m3", "w1", "w2")
 
 pytestmark = [
@@ -45,10 +46,11 @@ def with_sshd(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[..., 
             home = directory / f"home of {'m2' if name == 'm3' else name}"
             home.mkdir(exist_ok=True)
             (home / ".bashrc").write_text("printf 'Welcome!'; echo 'Be nice.' >&2\n")
-            path = "/usr/bin:/bin" if name == "w2" else f"{Path(sys.executable).parent}:/usr/bin:/bin"
+            if name not in ("m3", "w2"):
+                (home / "raft").symlink_to(sys.prefix)
             (hosts[name].home / "sshd_config").write_text(
                 f"Port 2222\nHostKey {directory}/host-key\nAuthorizedKeysFile {directory}/user-key.pub\n"
-                f'StrictModes no\nUsePAM no\nPidFile none\nSetEnv "HOME={home}" PATH={path}\n'
+                f'StrictModes no\nUsePAM no\nPidFile none\nSetEnv "HOME={home}" PATH={DEBIAN_PATH}\n'
             )
             server = hosts[name].start(
                 f"mount -t tmpfs run /run && mkdir /run/sshd && exec {SSHD} -De -f ~/sshd_config"
@@ -60,7 +62,7 @@ def with_sshd(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[..., 
 
 def test_a_cluster_is_started_used_and_deleted_over_ssh(tmp_path: Path) -> None:
     with with_sshd(tmp_path) as (hosts, desk):
-        refused = desk("raftctl cluster up farm --hosts m1,w2,stranger@m3,m9", 1)
+        refused = desk("raftctl cluster up farm --hosts m1,w2,stranger@m3,m9 --raftd raft/bin/raftd", 1)
         assert re.findall(r"^  (\w+): .*; try: (\S+)", refused, re.MULTILINE) == [
             ("w2", "--raftd"),
             ("m3", "ssh-copy-id"),
@@ -69,11 +71,12 @@ def test_a_cluster_is_started_used_and_deleted_over_ssh(tmp_path: Path) -> None:
         assert not list(tmp_path.glob("*/.local/state/raftd"))
 
         (_, up), *more = typed(PAGE, "Over ssh")
-        assert "\n  w2: it has no program raftd" in desk(up, 7)
+        assert "\n  w2: it has no program raft/bin/raftd" in desk(up, 7)
         (hosts["desk"].home / "train.py").write_text("print('trained')")
         assert "--in train.py" in desk("raftctl run python train.py", 2)
         for _, line in more:
             desk(line)
+        assert desk("raftctl run which python") == f"{Path(sys.prefix).resolve()}/bin/python\n"
         for name in NAMES[:4]:
             desk(f"raftctl node label {name} host={name}")
             assert desk(f"raftctl run --require host={name} hostname") == f"{name}\n"

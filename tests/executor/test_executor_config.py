@@ -1,0 +1,21 @@
+"""The environment that a node gives to its tasks."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftd.base.config import Config
+from raftd.executor.executor_config import ExecutorConfig
+
+
+def test_the_directory_of_raftd_is_first_on_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "raftd").symlink_to("/linked/bin/raftd")  # as pipx does
+    monkeypatch.setenv("PATH", "/usr/bin:/venv/bin")
+    monkeypatch.setattr(sys, "executable", "/venv/bin/python")
+    for script, path in (
+        ("/lib/raftd/__main__.py", "/venv/bin:/usr/bin"),
+        (f"{tmp_path}/raftd", "/linked/bin:/usr/bin:/venv/bin"),
+    ):
+        monkeypatch.setattr(sys, "argv", [script])
+        assert ExecutorConfig(Config(tmp_path), 1, "n1").base_env()["PATH"] == path
