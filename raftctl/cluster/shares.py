@@ -49,7 +49,7 @@ def node_labels(
     given = labels_in(directory.config_file) if record.options.config is not None else {}
     down = {name for name in record.names if directory.running(name) is None}
     before = None if down == set(record.names) else _read(directory)
-    shares = divide(before or Shares(_whole(given, directory), {}), record, down, starting)
+    shares = divide(before or Shares(_whole(given, directory, record), {}), record, down, starting)
     if shares != before:
         write_json(directory.shares_file, shares)
     return {
@@ -93,8 +93,9 @@ def _read(directory: ClusterDirectory) -> Shares | None:
         raise BrokenState(problem, f"raftctl cluster restart {directory.name}") from None
 
 
-def _whole(given: Mapping[str, str], directory: ClusterDirectory) -> Share:
-    labels = capacity.with_offers(given)
+def _whole(given: Mapping[str, str], directory: ClusterDirectory, record: ClusterRecord) -> Share:
+    kept_mib = sum(capacity.own_mib(record.slots_of(node), is_worker=node.worker) for node in record.nodes)
+    labels = capacity.with_offers(given, kept_mib)
     try:
         resources.check_labels(labels.items())
     except InvalidRequest as error:

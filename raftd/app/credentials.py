@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 
+from raftd.app.network_wait import keep_trying
 from raftd.base.config import Config
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
@@ -28,6 +28,7 @@ from raftd.security.encryption import Encryption, Owner, key_id
 from raftd.security.join_file import JoinFile, read
 from raftd.services.signing_keys import sign_own
 from raftd.services.tokens import InvitationToken
+from raftd.slot.kernel import boottime_ms
 from raftd.storage.identity import Identity
 from raftd.storage.key_files import (
     TRUSTED_FILE,
@@ -45,9 +46,7 @@ log = logging.getLogger(__name__)
 LONGEST_PAUSE_S = 3600.0
 """How often to check at least whether the certificate needs a renewal: clocks can be set, and machines can sleep."""
 
-JOIN_S = 30.0
-JOIN_PAUSE_S = 0.5
-"""A new worker tries for JOIN_S seconds to reach a member, and waits JOIN_PAUSE_S between tries."""
+JOIN_MS = 30_000
 
 
 def member_node(config: Config, identity: Identity, start: int = 0) -> LocalNode:
@@ -100,13 +99,13 @@ def client_variables(config: Config, local: LocalNode) -> dict[str, str]:
     return {"RAFTCTL_OWN_NODE": f"{hex_id(local.store_id)} {local.address} {directory}/{TRUSTED_FILE}"}
 
 
-async def accept_invitation(data_dir: str, invitation: JoinFile) -> None:
+async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = JOIN_MS) -> None:
     """Exchange the token of an invitation for a certificate, unless this worker has a valid one of that invitation.
 
     The worker keeps its store. If the cluster knows this store, the invitation may have expired.
 
     Raises:
-        Unavailable: no member has answered for ``JOIN_S`` seconds.
+        Unavailable: no member has answered for ``wait_ms``.
         RaftdError: a member refuses the invitation or the store.
     """
     own, trusted = read_own(data_dir), invitation.signing_certificates.encode()
@@ -117,23 +116,23 @@ async def accept_invitation(data_dir: str, invitation: JoinFile) -> None:
     if is_usable(own, trusted, datetime.now(UTC)) and token and owner_in(own).invitation == token.invitation:
         write_trusted(RealFileSystem(), data_dir, trusted)
     else:
-        await _join(data_dir, own, invitation, Encryption(trusted))
+        await keep_trying(
+            lambda: _join(data_dir, own, invitation, Encryption(trusted)), boottime_ms() + wait_ms
+        )
 
 
 async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: Encryption) -> None:
     """Get a certificate for the key in ``own`` with the token of an invitation, and store it."""
     addresses = [address for _, address in invitation.addresses]
-    deadline, reason = time.monotonic() + JOIN_S, ""
-    while time.monotonic() < deadline:
-        for address in addresses:
-            try:
-                credentials = await join_cluster(address, encryption, invitation.token, public_key(own))
-            except Unavailable as error:
-                reason = error.message
-            else:
-                _store_certificate(data_dir, own, credentials)
-                return
-        await asyncio.sleep(JOIN_PAUSE_S)
+    reason = ""
+    for address in addresses:
+        try:
+            credentials = await join_cluster(address, encryption, invitation.token, public_key(own))
+        except Unavailable as error:
+            reason = error.message
+        else:
+            _store_certificate(data_dir, own, credentials)
+            return
     raise Unavailable(
         f"none of {', '.join(addresses)} answers: {reason}",
         try_="start a member first. If the members have moved: raftctl cluster invite NAME --role worker",

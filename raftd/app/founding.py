@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftd.app.credentials import accept_invitation
+from raftd.app.network_wait import keep_trying
 from raftd.base.config import Config, parse_member
 from raftd.base.filesystem import RealFileSystem
 from raftd.codec.entries import encode_genesis
@@ -21,7 +22,7 @@ from raftd.errors import ConfigError
 from raftd.raft.types import Entry, EntryType, HardState
 from raftd.scheduler.state.members import FIRST_EPOCH, Genesis, Member
 from raftd.security.certificates import create_key, public_key, store_id_of
-from raftd.security.join_file import JoinFile
+from raftd.security.join_file import JoinFile, read_again
 from raftd.storage.directory import (
     DataDirectory,
     WorkerDirectory,
@@ -88,15 +89,17 @@ def open_member(config: Config, joined: JoinFile, runner: asyncio.Runner, *, mov
     return directory
 
 
-async def open_worker(config: Config, joined: JoinFile, *, moved: bool) -> WorkerDirectory:
-    """Open the data directory of a worker. If it has no valid certificate, get one from a member."""
+async def open_worker(config: Config, joined: JoinFile, until_ms: float, *, moved: bool) -> WorkerDirectory:
+    """Open the data directory of a worker. If it has no valid certificate, ask the members until ``until_ms``."""
     path, cluster_id = str(config.data_dir), int(joined.cluster_id, 16)
     if not has_store(path):
         store_id = create_worker_dir(config.data_dir, config.name, cluster_id)
         log.info("created the data directory %s of worker %s, store id %016x", path, config.name, store_id)
     directory = WorkerDirectory.open(path, name=config.name, cluster_id=cluster_id, moved=moved)
     try:
-        await accept_invitation(path, joined)
+        await keep_trying(
+            lambda: accept_invitation(path, read_again(config.join_file, joined), wait_ms=0), until_ms
+        )
     except BaseException:
         directory.close()
         raise

@@ -10,18 +10,20 @@ import asyncio
 import gc
 import logging
 import logging.handlers
+import math
 import os
 import signal
 import sys
 import threading
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
 from raftd.app import worker_settings
 from raftd.app.founding import open_member, open_worker
+from raftd.app.network_wait import wait_for_network
 from raftd.app.parts import Fatal
 from raftd.base import capacity, last_error
 from raftd.base.config import Config
@@ -41,7 +43,7 @@ from raftd.errors import (
 from raftd.monitoring.json_log import JsonFormatter
 from raftd.scheduler.state.resources import check_labels
 from raftd.security.join_file import WORKER, JoinFile
-from raftd.slot.kernel import leave_out_sleep
+from raftd.slot.kernel import boottime_ms, leave_out_sleep
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.refusals import EntryFailed
 
@@ -70,7 +72,7 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
         RaftdError: the node cannot start.
     """
     _start_logging(config)
-    config = _with_offers(config)
+    config = _with_offers(config, is_worker=joined.role == WORKER)
     raise_limit()
     if config.one_machine:
         leave_out_sleep()
@@ -80,6 +82,7 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
         if joined.role == WORKER:
             running = _serve_worker(config, joined, moved)
         else:
+            runner.run(wait_for_network(config, joined))
             running = _serve(config, open_member(config, joined, runner, moved=moved))
         try:
             runner.run(running)
@@ -93,12 +96,14 @@ async def _serve_worker(given: Config, joined: JoinFile, moved: bool) -> None:
     """Run a worker. Begin again if another worker has been faster to take its ports or its name."""
     stop_requested = _watch_signals()  # before there is a directory to delete
     name, ends_ms = given.name, worker_settings.ends_ms(given)
+    until_ms = min(boottime_ms() + (given.idle_timeout or math.inf), ends_ms or math.inf)
+    finding = asyncio.ensure_future(wait_for_network(given, joined, until_ms))
+    if await _is_stopped(finding, stop_requested):
+        return
     for tries_left in reversed(range(WORKER_TRIES)):
-        with worker_settings.for_start(replace(given, name=name, ends_ms=ends_ms)) as config:
-            opening = asyncio.ensure_future(open_worker(config, joined, moved=moved))
-            await asyncio.wait((stop_requested, opening), return_when=asyncio.FIRST_COMPLETED)
-            if opening.cancel():
-                await asyncio.wait((opening,))
+        with worker_settings.for_start(replace(finding.result(), name=name, ends_ms=ends_ms)) as config:
+            opening = asyncio.ensure_future(open_worker(config, joined, until_ms, moved=moved))
+            if await _is_stopped(opening, stop_requested):
                 return
             try:
                 await _serve(config, opening.result(), stop_requested)
@@ -114,9 +119,17 @@ async def _serve_worker(given: Config, joined: JoinFile, moved: bool) -> None:
                 return
 
 
-def _with_offers(config: Config) -> Config:
+async def _is_stopped(step: asyncio.Future[Any], stop_requested: asyncio.Future[bool]) -> bool:
+    """Wait for a step of the start. If a signal comes first, cancel the step and return True."""
+    await asyncio.wait((stop_requested, step), return_when=asyncio.FIRST_COMPLETED)
+    if is_cancelled := step.cancel():
+        await asyncio.wait((step,))
+    return is_cancelled
+
+
+def _with_offers(config: Config, *, is_worker: bool) -> Config:
     """Add the labels with which a node offers its memory and GPUs. Raises ConfigError if given ones are invalid."""
-    labels = capacity.with_offers(config.labels)
+    labels = capacity.with_offers(config.labels, capacity.own_mib(config.slots, is_worker=is_worker))
     try:
         check_labels(labels.items())
     except InvalidRequest as error:

@@ -20,7 +20,7 @@ from raftd.blobs.cluster import Blobs
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import RemoteDirectory
 from raftd.security.certificates import is_later
-from raftd.security.join_file import read
+from raftd.security.join_file import read, read_again
 from raftd.services.server import ServerHost, Services
 from raftd.services.serving import ServingNode
 from raftd.services.worker_calls import WorkerCalls
@@ -192,9 +192,7 @@ class WorkerServer:
 
         If all members get new addresses at once, only a new file can tell this worker.
         """
-        with suppress(RaftdError):  # a worker that runs does not need its file any more
-            if (found := read(self._config.join_file)).cluster_id == self._joined.cluster_id:
-                self._joined = found
+        self._joined = read_again(self._config.join_file, self._joined)
         if is_later(self._joined.signing_certificates.encode(), self._parts.local.encryption.trusted):
             self._has_later_keys.set()
         return [address for _, address in self._joined.addresses]

@@ -67,6 +67,7 @@ class Config(msgspec.Struct, frozen=True):
 
     Attributes:
         temporary: this is a worker without ``--data-dir``. Its directory is deleted at its end.
+        any_host: this is a worker without ``--listen``. It listens on the address from which it reaches the members.
         any_port: this is a worker without ``--listen`` and ``--advertise``. It takes other ports if its own are in use.
         ends_ms: when this worker ends by itself (``raftd.slot.kernel.boottime_ms``); 0 means never.
         error_file: where the node writes the error that ends it (``raftd.base.last_error``).
@@ -107,6 +108,7 @@ class Config(msgspec.Struct, frozen=True):
     # The node in its cluster.
     join_file: Path = Path()
     temporary: bool = False
+    any_host: bool = False
     any_port: bool = False
     ends_ms: int = 0
     error_file: Path | None = None
@@ -417,7 +419,9 @@ def load(
             take(key, value, SETTINGS[key].option)
     if "data_dir" in values:
         values["temporary"] = False
-    if "advertise" in values or sources["listen"] != "listen in the join file":
+    if "listen" in values:
+        values["any_host"] = False
+    if "advertise" in values or "listen" in values:
         values["any_port"] = False
     values.setdefault("data_dir", nodes_dir / check_name(sources["name"], values["name"]))
     config = Config(**values)

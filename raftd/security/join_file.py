@@ -36,7 +36,7 @@ from zlib import crc32
 
 import msgspec
 
-from raftd.base.addresses import DEFAULT_PORT, node_port
+from raftd.base.addresses import node_port
 from raftd.base.config import (
     ALLOW_ALL,
     check_name,
@@ -48,7 +48,7 @@ from raftd.base.config import (
 from raftd.base.formats import BASE_FORMAT, check_format
 from raftd.base.reading import decode, read_small
 from raftd.base.replacing import replacing
-from raftd.errors import ConfigError
+from raftd.errors import ConfigError, RaftdError
 
 if TYPE_CHECKING:
     from raftd.security.certificates import Signer
@@ -114,15 +114,13 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             path: this file.
 
         Raises:
-            ConfigError: the file belongs to a person; or this machine cannot find any member.
+            ConfigError: the file belongs to a person.
         """
         common = {"join_file": path.absolute(), "allow": self.allow}
         if self.role == MEMBER:
             return {**common, **self._member_settings()}
         if self.role == WORKER:
-            addresses = tuple(address for _, address in self.addresses)
-            listen = f"{_own_host(addresses)}:{DEFAULT_PORT}"
-            return {**common, "name": _worker_name(), "listen": listen, "temporary": True, "any_port": True}
+            return {**common, "name": _worker_name(), "temporary": True, "any_host": True, "any_port": True}
         raise ConfigError(
             f"{path} is for a person, not for a node: its role is {self.role}",
             try_=f"raftctl --join-file {path} status. For workers: raftctl cluster invite NAME --role worker",
@@ -192,25 +190,6 @@ def _worker_name() -> str:
     job = os.environ.get("SLURM_JOB_ID") or os.environ.get("NOMAD_ALLOC_ID", "").partition("-")[0]
     name = f"{socket.gethostname().partition('.')[0]}-{job}"
     return re.sub(r"[^A-Za-z0-9-]", "-", name).strip("-")[-64:].lstrip("-") or "worker"
-
-
-def _own_host(addresses: Sequence[str]) -> str:
-    """Return the IP address from which this machine reaches the members. They reach this machine there, too.
-
-    Raises:
-        ConfigError: there is no way to any of them.
-    """
-    for host, port in (split_reachable_address("members", address) for address in addresses):
-        with suppress(socket.gaierror):
-            for family, kind, protocol, _, found in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
-                with suppress(OSError), socket.socket(family, kind, protocol) as probe:
-                    probe.connect(found)  # this sends nothing: the kernel only chooses an address
-                    own: str = probe.getsockname()[0]
-                    return f"[{own}]" if ":" in own else own
-    raise ConfigError(
-        f"this machine has no way to {', '.join(addresses)}",
-        try_="check the names and the network of this machine",
-    )
 
 
 def prepare(
@@ -350,6 +329,14 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
     except (ValueError, ConfigError) as error:
         raise ConfigError(f"the join file {path} is damaged: {error}", try_=_COPY_AGAIN) from None
     return content
+
+
+def read_again(path: Path, known: JoinFile) -> JoinFile:
+    """Return what a join file contains now; ``known`` if it cannot be read any more, or is that of another cluster."""
+    with suppress(RaftdError):
+        if (found := read(path)).cluster_id == known.cluster_id:
+            return found
+    return known
 
 
 def _check(content: JoinFile) -> None:

@@ -143,11 +143,17 @@ class Discovery:
     async def run(self) -> None:
         """Listen to one member after another, until cancelled. Raises ``StoreRemoved`` if this worker must leave."""
         pause = GrowingPause(FIRST_PAUSE_S, MAX_PAUSE_S)
+        idle_rounds = 0
         while True:
+            idle_rounds += 1
             for one in self._to_ask():
                 # Skip a member that was removed while others were asked.
                 if one in self._to_ask() and await self._listen(one):
                     pause.reset()
+                    idle_rounds = 0
+            if idle_rounds == 1:
+                asked = ", ".join(one.address for one in self._to_ask())
+                log.info("waiting, because none of %s answers and knows a leader", asked)
             await asyncio.sleep(pause.take() * random.uniform(0.5, 1.0))
 
     def _to_ask(self) -> list[RemoteNode]:

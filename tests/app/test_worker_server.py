@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
-from raftd.app import credentials, worker_server
+from raftd.app import worker_server
 from raftd.app.credentials import accept_invitation
 from raftd.app.founding import create_worker_dir
 from raftd.app.member_server import MemberServer
@@ -259,16 +259,12 @@ async def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
         )
 
 
-async def test_a_worker_that_has_a_certificate_starts_without_a_member(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_worker_that_has_a_certificate_starts_without_a_member(tmp_path: Path) -> None:
     member = founded(tmp_path, 1)
     config = worker_config(tmp_path, member.listen)
     path, invitation = str(config.data_dir), read(config.join_file)
-    monkeypatch.setattr(credentials, "JOIN_S", 0.2)
     with pytest.raises(Unavailable, match=f"none of {member.listen} answers"):
-        await accept_invitation(path, invitation)
-    monkeypatch.undo()
+        await accept_invitation(path, invitation, wait_ms=0)
     async with running(member):
         with pytest.raises(Unauthenticated):
             await accept_invitation(path, replace(invitation, token="wrong"))

@@ -101,7 +101,13 @@ def test_variables_come_before_the_driver(
 def test_given_labels_come_before_the_machine() -> None:
     os.environ[NVIDIA] = "0"
     given = {"mem": "1G", "gpus": "", "zone": "a"}
-    assert capacity.with_offers(given) == given
+    assert capacity.with_offers(given, 100) == given
+
+
+def test_a_node_does_not_offer_the_memory_that_it_needs() -> None:
+    os.environ["SLURM_MEM_PER_NODE"] = "400"
+    assert capacity.with_offers({}, capacity.own_mib(2, is_worker=False))["mem"] == "278M"
+    assert capacity.with_offers({}, 500)["mem"] == "0M"
 
 
 def test_gpus_that_do_not_fit_into_a_label_are_left_out_with_a_warning(

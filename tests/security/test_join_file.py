@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 from pathlib import Path
 
 import pytest
@@ -174,24 +173,11 @@ def invited(path: Path, role: str, *addresses: str) -> Path:
     return path / "gpu.join"
 
 
-def test_a_worker_is_named_after_its_machine_and_listens_where_members_reach_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_worker_is_named_after_its_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "node_7.example.org")
     found = settings(invited(tmp_path, "worker", "127.0.0.1:7401", "127.0.0.1:7402"))
-    assert (found.name, found.listen) == ("node-7", "127.0.0.1:7411")
+    assert found.name == "node-7"
     assert found.data_dir.name == "node-7"
-
-
-def test_a_worker_that_cannot_find_a_member_says_which_names_it_tried(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def resolve(*_: object, **__: object) -> None:
-        raise socket.gaierror("no such name")
-
-    monkeypatch.setattr("socket.getaddrinfo", resolve)
-    with pytest.raises(ConfigError, match="this machine has no way to m1:7411, m2:7411"):
-        settings(invited(tmp_path, "worker", "m1:7411", "m2:7411"))
 
 
 def test_a_person_cannot_start_a_node(tmp_path: Path) -> None:
