@@ -42,6 +42,9 @@ from raftd.security import join_file
 LOOK_S = 1.0
 """How often a start looks whether its processes still run."""
 
+LOGOUT_S = 2.0
+"""How long a host may take to end the processes of an ssh session that has ended."""
+
 _HOST = re.compile(r"(?P<target>(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*))(?::(?P<port>[0-9]{1,5}))?", re.ASCII)
 
 # The beginning of each script; $node is the end of the node's directory. A node is found by its command line, and not
@@ -217,13 +220,20 @@ class Hosts:
             (umask 077 && mkdir -p "$dir") && cd "$dir" || exit
             {script}
             rm -f {ERROR}
-            RAFTCTL_STARTED=$node $(command -v setsid) {_program(options.raftd)} run --join-file="$dir/node.join" \\
+            detach=$(command -v setsid)
+            RAFTCTL_STARTED=$node ${{detach:+setsid}} {_program(options.raftd)} run --join-file="$dir/node.join" \\
                 --data-dir="$dir/{DATA}" --log-file="$dir/{LOG}" --error-file="$dir/{ERROR}" \\
                 {join(words)} >{STDERR} 2>&1 &
-            until look; [ -n "$pids" ] || ! alive $!; do sleep 0.1; done
+            until look; [ -n "${{own##* setsid *}}" ] || ! alive $!; do sleep 0.1; done
             """,
         )
         await self._look(name)
+        # Some hosts end all processes of a session together with it. That must happen before the node counts as ready.
+        self._shells.pop(name).close()
+        await asyncio.sleep(LOGOUT_S)
+        await self._look(name)
+        if directory.state(name) is ProcessState.GONE:
+            raise start_errors.ended_early(directory, name, None)
 
     async def signal(self, names: Sequence[str], number: int) -> list[str]:
         """See `Machines`."""

@@ -139,6 +139,12 @@ def ended_early(directory: ClusterDirectory, node_name: str, exit_code: int | No
         # an earlier start.
         message += f": {directory.path}: {os.strerror(errno.ENOSPC)}"
         return StartFailed(node_name, message, (), _try_with_space(node_name))
+    if error is None and directory.on_hosts() and not _tail(directory.stderr(node_name), 1):
+        message += ", without an error: its host may end all processes when their ssh session ends"
+        try_ = (
+            "add your user to KillExcludeUsers in the host's logind.conf, or run raftd as a unit of systemd"
+        )
+        return StartFailed(node_name, message, log_lines, try_)
     if error is None:
         return StartFailed(node_name, message, log_lines)
     # Leave out raftd's suggestion: the error contains a better one, which names the node.

@@ -55,6 +55,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for path, text in (("ssh", SSH), ("home/idle", IDLE_RAFTD)):
         (found / path).write_text(text)
         (found / path).chmod(0o700)
+    monkeypatch.setattr("raftctl.cluster.hosts.LOGOUT_S", 0)
     monkeypatch.setenv("HOSTS", str(found))
     monkeypatch.setenv(
         "PATH", os.pathsep.join((str(found), str(Path(sys.executable).parent), os.environ["PATH"]))
@@ -162,3 +163,10 @@ def test_a_worker_offers_its_whole_host_if_the_members_have_no_slots(
     raftctl(f"cluster up --hosts a:{free_port()} --slots 0")
     raftctl("node add anna@W_1.example --worker")
     assert {row["id"]: row["slots"] for row in raftctl("node list -o json").value} == {"a": 0, "W_1": 3}
+
+
+def test_a_host_that_ends_the_node_with_its_session_is_noticed(hosts: Path, raftctl: Raftctl) -> None:
+    (hosts / "setsid").write_text('#!/bin/sh\nexec "$@"')  # so the node is killed together with ssh
+    (hosts / "setsid").chmod(0o700)
+    ran = raftctl(f"cluster up --hosts b:{free_port()} --raftd ./idle", ExitCode.ERROR)
+    assert "its host may end all processes when their ssh session ends" in ran.err
