@@ -86,7 +86,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "seal": f"{STORED} packed",
     },
     Measured: {
-        "exit_status usage silent": f"{STORED} packed {SEEN}",
+        "exit_status usage silent files_deleted": f"{STORED} packed {SEEN}",
         "killed_after_grace": f"{STORED} packed",
     },
     Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},

@@ -331,6 +331,7 @@ class Attempt(Record, kw_only=True):
         gpus: the names of the GPUs of the node that it has, wholly or in part.
         silent: whether it is known to have ended without any output.
         cancelling: whether it is stopping because its task was cancelled.
+        files_deleted: whether its program, which has no `outputs`, has left new files in its temporary directory.
     """
 
     number: int
@@ -351,6 +352,7 @@ class Attempt(Record, kw_only=True):
     usage: Usage | None = None
     silent: bool = False
     cancelling: bool = False
+    files_deleted: bool = False
 
 
 class TaskResult(Record):
@@ -598,6 +600,11 @@ class JobRow(Record):
     paused: bool = False
 
 
+POOL_LABEL = "pool"
+TICKET_LABEL = "ticket"
+"""A random value that connects an allocation of a pool with its worker. The engine's id is not known in advance."""
+
+
 class NodeRow(Record):
     """A node as the cluster records it.
 
@@ -648,9 +655,14 @@ class NodeRow(Record):
         return self.role == "removed"
 
     @property
+    def is_in_pool(self) -> bool:
+        """Whether ``raftctl pool`` has started this worker, and so replaces it if it is lost."""
+        return self.role == "worker" and self.labels.keys() >= {POOL_LABEL, TICKET_LABEL}
+
+    @property
     def is_missing(self) -> bool:
-        """Whether the node should be up, and is not. That excludes a worker that has stopped in good order."""
-        return self.health not in ("up", "stopped") and not self.is_removed
+        """Whether the node should be up, and is not. That excludes workers of pools, and those that were stopped."""
+        return self.health not in ("up", "stopped") and not self.is_removed and not self.is_in_pool
 
 
 class Quorum(Record):

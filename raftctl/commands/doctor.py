@@ -343,7 +343,7 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
         )
     for node in view.status.nodes:
         name = node.name
-        if node.is_removed or (name in different and name not in view.infos):
+        if node.is_removed or ((name in different or node.is_in_pool) and name not in view.infos):
             continue
         if name not in view.infos:
             yield _check_silent(view, node, endpoints)

@@ -27,12 +27,14 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
         usage: what it has used.
         silent: it has written no output. Empty output is not copied, so only this tells it from lost output.
         killed_after_grace: it was told to stop, and was killed because it had not ended within its grace period.
+        files_deleted: its program has succeeded, returns no files, and has left new ones in its temporary directory.
     """
 
     exit_status: int | None = None
     usage: Usage | None = None
     silent: bool = False
     killed_after_grace: bool = False
+    files_deleted: bool = False
 
 
 NOT_MEASURED = Measured()

@@ -15,6 +15,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import IO
 
+from msgspec.structs import replace
+
 from raftd.base.measured import Measured, Usage
 from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, from_utf8
 from raftd.slot import kernel
@@ -25,6 +27,7 @@ from raftd.slot.launch import Launch, lower, set_limits
 from raftd.slot.log_files import COPY_EVERY_MS, LogFiles, open_log_files
 from raftd.slot.scripts import describe_refusal, find_fault, refusal_status, with_shell
 from raftd.slot.usage import USAGE_CHECK_MS, Limits, UsageMonitor, describe_status, is_sigkill, shell_status
+from raftd.slot.work_dirs import visible_files
 from raftd.tasks.context import TaskFailed
 
 _INTERRUPTED_WAIT_MS = 500
@@ -66,7 +69,10 @@ class Programs:
         if not request.files and not request.outputs:
             directory = launch.directory()
             with open_log_files(launch, directory) as logs:
-                return self.execute(argv, launch, directory or self._link.make_workdir(), logs=logs)
+                if directory:
+                    return self.execute(argv, launch, directory, logs=logs)
+                workdir = self._link.make_workdir()
+                return _note_new_files(self.execute(argv, launch, workdir, logs=logs), workdir, set())
         workdir = self._link.make_workdir()
         if context.files or request.outputs:
             directory = None
@@ -78,6 +84,9 @@ class Programs:
             variables = self.enter_project(launch, workdir, until) if PROJECT in request.files else {}
             if request.outputs:
                 context.files.note_old(request.outputs, workdir)
+            elif not directory:
+                old = set(visible_files(workdir))
+                return _note_new_files(self.execute(argv, launch, workdir, variables, logs), workdir, old)
             report = self.execute(argv, launch, directory or workdir, variables, logs)
         if report.outcome == "succeeded" and request.outputs:
             try:
@@ -274,6 +283,13 @@ class BuildFailed(Exception):
     def __init__(self, report: EndReport) -> None:
         super().__init__(report.reason)
         self.report = report
+
+
+def _note_new_files(report: EndReport, workdir: Path, old: set[str]) -> EndReport:
+    """Add to the report whether a program has left new files in its directory, which is going to be deleted."""
+    if report.outcome == "succeeded" and not old.issuperset(visible_files(workdir)):
+        report.measured = replace(report.measured, files_deleted=True)
+    return report
 
 
 def _describe_killed(names: Mapping[int, str]) -> str:

@@ -14,7 +14,7 @@ A slot removes these itself. raftd does it for a slot that was killed.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from raftd.slot import shared_memory
@@ -25,6 +25,13 @@ def make_run_dir(work: Path, supervisor_pid: int, serial: int) -> Path:
     run_dir = work / f"{supervisor_pid}-{serial}-{os.urandom(4).hex()}"
     run_dir.mkdir(0o700, parents=True)
     return run_dir
+
+
+def visible_files(directory: Path) -> Iterator[str]:
+    """Yield the paths of the files below a directory, except hidden ones and Python's caches."""
+    for parent, directories, files in os.walk(directory):
+        directories[:] = [name for name in directories if not name.startswith((".", "__pycache__"))]
+        yield from (os.path.join(parent, name) for name in files if not name.startswith("."))
 
 
 def remove_tree(path: Path) -> None:

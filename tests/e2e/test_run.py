@@ -33,6 +33,8 @@ printf "<a b><c'd><e\\nf><caf\\xe9>" | cmp - named; show $?
 echo piped | run -q -d --name later --out copy 'cat | tee copy' >id; show "$? $(grep -c '^t[0-9]*$' id)"
 run -q --after later --in later:copy cat copy; show $?
 "$PYTHON" -m raftctl logs later; show $?
+run --in bytes 'cp bytes lost' 2>&1 | grep -c 'were deleted'
+run --cwd private --array 1-2 touch lost{} 2>&1 | grep -c 'were deleted'
 run yes | head -2; show "${PIPESTATUS[*]}"
 """
 
@@ -53,6 +55,8 @@ piped
  = 0
 piped
  = 0
+1
+1
 y
 y
  = 141 0

@@ -115,3 +115,16 @@ def test_logs_go_on_after_a_program_has_emptied_its_file(
             (tmp_path / "log").write_text(text)
             assert logs.copy()
     assert capfd.readouterr().out == "a long line\nshort\n"
+
+
+async def test_new_files_that_are_deleted_are_reported(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        files = {"data/in": (await rig.store.put(b"input")).digest}
+        for task, is_reported in (
+            (sh(1, "touch new", {}), True),
+            (sh(2, "true", {}), False),
+            (sh(3, "sort data/in >data/sorted", files), True),
+            (sh(4, "mkdir __pycache__ .venv; touch __pycache__/a .venv/b .c", files), False),
+            (sh(5, "touch new other", files, "new"), False),
+        ):
+            assert (await rig.run(task)).measured.files_deleted == is_reported, task.args

@@ -36,7 +36,7 @@ class ClusterView(Record):
     Attributes:
         status: the status from the leader. Without a leader, that of another node, marked as stale.
         infos: the `NodeInfo` of each node that answered, by name.
-        silent: the names (or addresses) of nodes that did not answer.
+        silent: the names (or addresses) of nodes that did not answer, except the workers of pools.
         problem: why the leader did not answer; None if it did, or was not asked.
         cuts: pairs of nodes; messages from the first to the second are dropped by fault injection.
         absent: for silent nodes on this machine: ``down`` or ``paused``.
@@ -146,7 +146,8 @@ async def view_cluster(
         [row.name for row in chosen.nodes if row.role == "worker" and row.health == "up"]
     )
     absent = {name: why for name, why in answers.absent.items() if name not in answers.infos}
-    silent = answers.silent_names()
+    in_pools = {row.name for row in chosen.nodes if row.is_in_pool}
+    silent = tuple(name for name in answers.silent_names() if name not in in_pools)
     if answers.status is not None:
         # An old join file also names members that were replaced. The leader does not list them any more.
         known = {*router.nodes.addresses, *(row.name for row in chosen.nodes if not row.is_removed)}

@@ -11,7 +11,7 @@ from raftctl.base.durations import parse_duration_ms
 from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
-from raftctl.commands.pool.core import POOL_LABEL, TICKET_LABEL
+from raftctl.client.models import POOL_LABEL, TICKET_LABEL
 from raftctl.commands.pool.engines import (
     ENGINES,
     JOB_PREFIX,

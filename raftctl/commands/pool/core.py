@@ -11,17 +11,13 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from raftctl.client.models import NodeRow
+from raftctl.client.models import POOL_LABEL, TICKET_LABEL, NodeRow
 
 MAX_WAITING = 4
 """How many allocations may wait in the engine."""
 
 MAX_FAILURES = 3
 """The pool ends after this many allocations in a row whose worker never joined, or could not run their tasks."""
-
-POOL_LABEL = "pool"
-TICKET_LABEL = "ticket"
-"""A random value for each allocation. The engine's id cannot connect it with its worker: it is not known in advance."""
 
 _SLOW_ANSWER_S = 30.0
 

@@ -125,6 +125,7 @@ class Engine(Record):
         cancel: cancels an allocation that has not started.
         check: fails if `submit` would, and starts nothing; empty if there is no such command.
         output: prints the last lines that an allocation has written.
+        without_output: what the user can try if `output` fails.
     """
 
     describe: Callable[[Workers], str]
@@ -133,6 +134,7 @@ class Engine(Record):
     cancel: str
     check: str
     output: str
+    without_output: str
 
 
 SLURM = Engine(
@@ -142,6 +144,7 @@ SLURM = Engine(
     cancel="scancel --state=PENDING {id}",
     check="sbatch --test-only {options} --job-name={name}",
     output="tail -n 3 {name}-{id}.out",
+    without_output="start the pool in a directory that the compute nodes share, and put the join file there",
 )
 KUBERNETES = Engine(
     _manifest,
@@ -152,6 +155,7 @@ KUBERNETES = Engine(
     cancel="kubectl {options} delete job --ignore-not-found --wait=false {id}",
     check="kubectl {options} create -f - --dry-run=server",
     output="kubectl {options} logs --tail=3 job/{id}",
+    without_output="kubectl {options} describe job/{id}",
 )
 ENGINES = {"slurm": SLURM, "kubernetes": KUBERNETES}
 

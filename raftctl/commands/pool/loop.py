@@ -16,7 +16,8 @@ from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import alongside
 from raftctl.client.async_client import AsyncClient
-from raftctl.commands.pool.core import TICKET_LABEL, Plan, Pool
+from raftctl.client.models import TICKET_LABEL
+from raftctl.commands.pool.core import Plan, Pool
 from raftctl.commands.pool.engines import Allocations, CommandFailed, Workers
 from raftctl.errors import CliError, UsageError
 from raftd.errors import RaftdError, Unavailable
@@ -150,13 +151,15 @@ class PoolLoop:
                 f"although tasks like {min(last.task_ids, default='')} waited all the time",
                 "correct --gpus, --mem or --time-limit: the workers get less than the pool counts on, or are cordoned",
             )
+        try_ = f"read their output, from {os.getcwd()}: {self._allocations.line(self._engine.output, failed[-1])}"
         try:
             words = f"The last one wrote: {await self._allocations.run(self._engine.output, failed[-1])}"
         except CliError as error:
             words = f"Their output is not in the usual place: {error.message}"
+            try_ = self._allocations.line(self._engine.without_output, failed[-1])
         return CliError(
             f"the allocations {', '.join(failed)} have ended, and their workers never joined. {words}",
-            f"read their output, from {os.getcwd()}: {self._allocations.line(self._engine.output, failed[-1])}",
+            try_,
         )
 
     def _say(self, text: str) -> None:

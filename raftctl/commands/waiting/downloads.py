@@ -49,6 +49,7 @@ class Downloads:
         self._saved: list[Task] = []
         self._left_out: list[str] = []
         self._failures: list[CliError] = []
+        self._with_deleted_files = ""
 
     def _destination(self, task: Task) -> Destination:
         if self._submission is None:
@@ -104,6 +105,8 @@ class Downloads:
 
     async def fetch(self, task: Task) -> None:
         """Write the files of an ended task. If this fails, `finish` raises the error: other tasks still run."""
+        if task.last_attempt and task.last_attempt.files_deleted:
+            self._with_deleted_files = task.task_id
         if task.state is not TaskState.SUCCEEDED or not self._into:
             return
         again = (
@@ -127,6 +130,9 @@ class Downloads:
         """Say what `fetch` has written. Raises CliError if it could not write the files of a task."""
         if self._saved:
             output.say(self._asked, self.summary())
+        if task_id := self._with_deleted_files:
+            text = f"the new files of {task_id} were deleted with its temporary directory"
+            output.say(self._asked, f"note: {text}; to get them, run it again with --out NAME")
         if self._left_out:
             tasks = count_of(len(self._left_out), "earlier task")
             output.say(self._asked, f"note: some files of {tasks} were left out: {self._left_out[0]}")

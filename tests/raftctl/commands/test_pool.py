@@ -277,6 +277,13 @@ def test_the_pool_ends_with_the_error_of_workers_that_never_join(
     assert "cpu-3.out" in ran.err
 
 
+def test_without_the_output_of_workers_a_shared_directory_is_suggested(
+    engine: Engine, cluster: ThreadedCluster
+) -> None:
+    cluster.submit()
+    assert "try: start the pool in a directory that" in engine.run(list_="true", rounds=9).err
+
+
 @pytest.mark.usefixtures("engine")
 def test_the_engine_checks_the_options_before_anything_is_submitted(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch

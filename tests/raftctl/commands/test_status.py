@@ -264,3 +264,19 @@ def test_the_nodes_without_a_leader_are_labelled_stale_and_the_silent_ones_are_n
         ("silent", True),
         ("up", True),
     ]
+
+
+def test_a_lost_worker_degrades_the_cluster_unless_a_pool_has_started_it(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    cluster.start_worker("w1")
+    shell("node", "label", "w1", "pool=cpu", "ticket=1a")
+    cluster.stop("w1")
+    assert shell("status", "--check").code == 0
+    cluster.lose("w1")
+    assert shell("status", "--check").code == shell("cluster", "wait").code == 0
+    assert " w1 " not in shell("doctor").out
+    cluster.start_worker("w2")
+    shell("node", "label", "w2", "pool=cpu")
+    cluster.lose("w2")
+    assert shell("status", "--check").code == ExitCode.DEGRADED
