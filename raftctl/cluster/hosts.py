@@ -34,7 +34,7 @@ from raftctl.discovery.process import ProcessState
 from raftctl.errors import UsageError
 from raftd import __version__
 from raftd.base.addresses import DEFAULT_PORT
-from raftd.base.config import check_name, is_loopback
+from raftd.base.config import NODE_STOP_S, check_name, is_loopback
 from raftd.base.reading import decode, read_small
 from raftd.errors import ConfigError, Remedy
 from raftd.security import join_file
@@ -241,16 +241,20 @@ class Hosts:
         send = "kill_now $pids" if number == signal.SIGKILL else f"kill -{word} $pids"
         return await self._change(names, f'look; [ -z "$pids" ] || {{ {send} && echo changed; }}')
 
-    async def stop(self, names: Collection[str]) -> list[str]:
+    async def stop(self, names: Collection[str], *, with_grace: bool) -> list[str]:
         """See `Machines`."""
         self._progress(f"stopping {', '.join(names)}")
+        limit_s = NODE_STOP_S if with_grace else machines.STOP_GRACE_S
+        # A process that a shell has put into the background ignores SIGQUIT while it starts. So always send SIGTERM.
+        words = "TERM CONT" if with_grace else "QUIT TERM CONT"
         return await self._change(
             names,
             f"""
-            look; [ -z "$pids" ] || {{ echo changed; kill -TERM $pids; kill -CONT $pids; }} 2>/dev/null
-            wait_gone {round(10 * machines.STOP_GRACE_S)} $pids || kill_now $pids
+            look; [ -z "$pids" ] || {{ echo changed; for word in {words}; do kill -$word $pids; done; }} 2>/dev/null
+            wait_gone {round(10 * limit_s)} $pids || kill_now $pids
             wait_gone {round(10 * machines.LEFTOVER_GRACE_S)} $(left) || kill_now $(left)
             """,
+            extra_s=2 * limit_s,  # wait_gone counts only its pauses
         )
 
     async def delete(self, names: Collection[str]) -> None:
@@ -280,12 +284,14 @@ class Hosts:
         for shell in self._shells.values():
             shell.close()
 
-    async def _change(self, names: Collection[str], script: str) -> list[str]:
+    async def _change(self, names: Collection[str], script: str, extra_s: float = 0) -> list[str]:
         """Run a script for the nodes that were ever started. Return those for which it has printed ``changed``."""
         changed = set()
 
         async def change(name: str) -> None:
-            if self._directory.host_file(name).exists() and "changed" in await self._run(name, script):
+            if self._directory.host_file(name).exists() and "changed" in await self._run(
+                name, script, extra_s
+            ):
                 changed.add(name)
 
         failures = await self._on_each(names, change)
@@ -313,14 +319,16 @@ class Hosts:
 
         return [failure for failure in await asyncio.gather(*map(one, names)) if failure is not None]
 
-    async def _run(self, name: str, script: str) -> str:
+    async def _run(self, name: str, script: str, extra_s: float = 0) -> str:
         try:
             known = decode(read_small(self._directory.host_file(name)), HostFile)
         except ValueError as error:
             raise ssh.HostError(
                 f"its host.json is damaged: {error}", "raftctl cluster down --purge"
             ) from None
-        return await self._shell(name, known.ssh).run(f"node={quote(known.path)}{_FUNCTIONS}{script}")
+        return await self._shell(name, known.ssh).run(
+            f"node={quote(known.path)}{_FUNCTIONS}{script}", extra_s
+        )
 
     def _shell(self, name: str, target: str) -> ssh.Shell:
         if name not in self._shells:

@@ -4,6 +4,7 @@ Each method looks at the files and the processes, and does what is left. So afte
 call it again. Changes of one cluster happen one at a time, under its lock.
 """
 
+import asyncio
 import itertools
 import re
 import shutil
@@ -16,13 +17,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.base.durations import iso
+from raftctl.base.durations import format_duration, iso
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.polling import Wait
 from raftctl.cluster import cuts, join_files, ports, shares
 from raftctl.cluster.join_files import Backup
-from raftctl.cluster.machines import STATE_AFTER, Machines, ThisMachine
+from raftctl.cluster.machines import STATE_AFTER, STOP_GRACE_S, Machines, ThisMachine
 from raftctl.cluster.membership import LEADER, NotAdded
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest
 from raftctl.cluster.start_errors import AGAIN, HostsFailed, NotReady, NotStarted, StartFailed, last_lines
@@ -36,11 +37,12 @@ from raftctl.discovery.process import (
     ProcessState,
 )
 from raftctl.errors import CliError, UsageError, reported_error_try
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, RaftdError
 
 TIMEOUT_S = 60.0
 CREATE_ATTEMPTS = 3
 PORT_TIMEOUT_S = 1.0
+SLOW_STOP_S = 2.0
 
 
 def _ignore(_: str) -> None:
@@ -218,7 +220,7 @@ class Launcher:
     async def restart(self, request: UpRequest) -> Outcome:
         """Change the options of the cluster, stop all nodes, and start them again."""
         await self._change_options(request)
-        await self.stop(self.directory.require().names)
+        await self.stop(self.directory.require().names, with_grace=False)
         return await self.start()
 
     async def restart_in_turn(
@@ -285,8 +287,11 @@ class Launcher:
             left = [name for name in names if states[name] is not STATE_AFTER[number]]
             return await machines.signal(left, number)
 
-    async def stop(self, names: Sequence[str] | None = None) -> list[str]:
+    async def stop(self, names: Sequence[str] | None = None, *, with_grace: bool = True) -> list[str]:
         """Stop these nodes, or all, and keep their data. Return the names of those that ran.
+
+        Args:
+            with_grace: whether the tasks of named nodes get their grace. It is never so without `names`.
 
         Raises:
             HostsFailed: a host cannot be reached. If all nodes were to stop, the others have stopped; otherwise none.
@@ -299,13 +304,43 @@ class Launcher:
                     return await self._stop_all(machines, record.names)
                 if failures := await machines.look(names):
                     raise HostsFailed("no node was stopped", failures)
-                return await machines.stop(names)
+                if not with_grace:
+                    return await machines.stop(names, with_grace=False)
+                noting = asyncio.create_task(self._note_slow_stop(record, names))
+                try:
+                    return await machines.stop(names, with_grace=True)
+                finally:
+                    noting.cancel()
+                    await asyncio.wait([noting])
+
+    async def _note_slow_stop(self, record: ClusterRecord, names: Sequence[str]) -> None:
+        """Say for which tasks these nodes wait, unless this is cancelled soon."""
+        await asyncio.sleep(SLOW_STOP_S)
+        tasks, nodes, raftctl = [], " ".join(names), f"raftctl -c {self.directory.name}"
+        with suppress(RaftdError):  # there may be no leader
+            async with AsyncClient(self.directory.endpoints(record)) as client:
+                tasks = [
+                    one
+                    async for one in client.tasks(states=["running"])
+                    if one.grace_ms and one.attempts[-1].node in names
+                ]
+        if tasks:
+            self.note(
+                f"waiting up to {format_duration(max(one.grace_ms for one in tasks))} for "
+                f"{', '.join(one.task_id for one in tasks)} to end (--grace); "
+                f"to end the wait: Ctrl-C, then {raftctl} node stop {nodes}"
+            )
+        else:
+            await asyncio.sleep(STOP_GRACE_S)
+            self.note(
+                f"still waiting for the end of tasks and nodes; if they hang: {raftctl} node kill {nodes}"
+            )
 
     async def _stop_all(self, machines: Machines, names: Collection[str]) -> list[str]:
         """Stop all of these nodes that can be reached. Raises HostsFailed afterwards if there are others."""
         failures = await machines.look(names)
         unknown = [failure.node for failure in failures]
-        stopped = await machines.stop([name for name in names if name not in unknown])
+        stopped = await machines.stop([name for name in names if name not in unknown], with_grace=False)
         if failures:
             raise HostsFailed(
                 f"stopped {', '.join(stopped) or 'nothing'}, but {', '.join(unknown)} may still run", failures

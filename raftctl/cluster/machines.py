@@ -24,6 +24,7 @@ from raftctl.discovery.process import (
     state_of,
     wait_gone,
 )
+from raftd.base.config import NODE_STOP_S
 
 STOP_GRACE_S = 15.0
 LEFTOVER_GRACE_S = 5.0
@@ -66,8 +67,13 @@ class Machines(Protocol):
     async def signal(self, names: Sequence[str], number: int) -> list[str]:
         """Send a signal of STATE_AFTER to nodes, and wait for its effect. Return the nodes that have got it."""
 
-    async def stop(self, names: Collection[str]) -> list[str]:
-        """Stop nodes, and the processes that stopped nodes have left behind. Return the nodes that ran."""
+    async def stop(self, names: Collection[str], *, with_grace: bool) -> list[str]:
+        """Stop nodes, and the processes that stopped nodes have left behind. Return the nodes that ran.
+
+        Args:
+            with_grace: send SIGTERM, so that tasks get their grace, and a leader transfers its leadership. Otherwise
+                send SIGQUIT, because the whole cluster stops or the nodes were removed.
+        """
 
     async def delete(self, names: Collection[str]) -> None:
         """Delete the files of stopped nodes that are not in the directory of the cluster."""
@@ -157,7 +163,7 @@ class ThisMachine:
         await _until_state(changed.values(), STATE_AFTER[number], SIGNAL_TIMEOUT_S)
         return list(changed)
 
-    async def stop(self, names: Collection[str]) -> list[str]:
+    async def stop(self, names: Collection[str], *, with_grace: bool) -> list[str]:
         """See `Machines`."""
         directory, record = self._directory, self._record
         ending = {name: process for name in names if (process := directory.running(name)) is not None}
@@ -165,10 +171,9 @@ class ThisMachine:
         if ending:
             self._progress(f"stopping {', '.join(ending)}")
         for process in ending.values():
-            # With SIGTERM, a leader first transfers its leadership. That would only cost time if all nodes stop.
-            send_signal(process, signal.SIGTERM if others else signal.SIGQUIT)
+            send_signal(process, signal.SIGTERM if with_grace else signal.SIGQUIT)
             send_signal(process, signal.SIGCONT)  # a paused process would not handle the signal
-        await _kill_after(ending.values(), STOP_GRACE_S)
+        await _kill_after(ending.values(), NODE_STOP_S if with_grace else STOP_GRACE_S)
         for name in ending:
             directory.forget_process(name)
         if record is not None:

@@ -89,12 +89,13 @@ class Shell:
         self._processes: list[subprocess.Popen[bytes]] = []
         self._is_closed = False
 
-    async def run(self, script: str) -> str:
+    async def run(self, script: str, extra_s: float = 0) -> str:
         """Run a script with ``/bin/sh``, and return what it has printed, which must be less than 64 KiB.
 
-        The script is sent on the standard input, so other users cannot see secrets in it.
+        The script is sent on the standard input, so other users cannot see secrets in it. It may take `extra_s`
+        longer than other scripts.
         """
-        code, text, _ = await self._call(lambda machine: machine.run(script), SCRIPT_TIMEOUT_S)
+        code, text, _ = await self._call(lambda machine: machine.run(script), SCRIPT_TIMEOUT_S + extra_s)
         if code:
             raise HostError(
                 _last_line(text) or f"a command has ended with code {code}", f"ssh {self._target}"

@@ -135,7 +135,8 @@ def run(
 
     Only --join-file is necessary. The first start of a member creates its data directory, below
     ~/.local/state/raftd unless --data-dir names another. It waits until all members are up. A worker without
-    --data-dir has a temporary directory, and leaves the cluster when it ends.
+    --data-dir has a temporary directory, and leaves the cluster when it ends. At the signal, running tasks get their
+    --grace; a second signal ends the wait.
 
     --help shows the settings that people change first, and --help-all shows all. Each setting is also an
     environment variable and a key of the --config file: --log-level is RAFTD_LOG_LEVEL and log_level. (--label and

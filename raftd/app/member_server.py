@@ -99,6 +99,7 @@ class MemberServer:
         self._own_membership = OwnMembership(member, directory, self._network.set_members)
         self._measured = Measurements(member)
         self.member: ServingMember = self._add_duties(member)
+        self.executor = self.member.executor
         self._blob_calls = BlobsService(self.member)
         self._subscribe()
         self._host = ServerHost(config.listen, parts.local, parts.faults, member.node, self._services())

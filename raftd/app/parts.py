@@ -17,7 +17,7 @@ from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
 from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
-from raftd.executor.executor import Executor
+from raftd.executor.executor import END_RESERVE_MS, Executor
 from raftd.executor.executor_config import BlobStore, ExecutorConfig, LeaderWatch
 from raftd.node.member_views import MemberView
 from raftd.output.batches import Outbox
@@ -149,7 +149,7 @@ class Parts:
 
     async def execute(self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run the tasks that the leader sends. ``leave``: see ``Executor.stop``."""
-        self.started.push_async_callback(executor.stop, self.config.stop_grace_ms, leave)
+        self.started.push_async_callback(executor.stop, max(self.config.stop_grace_ms, END_RESERVE_MS), leave)
         await executor.start()
 
     def serve_metrics(self, executor: Executor, of_member: Callable[[], Metrics] = lambda: ()) -> None:

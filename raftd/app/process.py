@@ -58,11 +58,14 @@ STORAGE_EXIT_CODE = 3
 
 WORKER_TRIES = 5
 
+SAME_SIGNAL_S = 0.1
+"""A signal that comes twice within this time counts once: `timeout` sends it to its child, and then to its group."""
+
 
 def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
     """Run a node until its process is told to stop, and return the exit code.
 
-    After SIGTERM or SIGINT, a leader first transfers its leadership to another node. After SIGQUIT it does not.
+    After SIGTERM or SIGINT, tasks get their grace, and a leader then transfers its leadership. SIGQUIT skips both.
 
     Args:
         joined: the join file of this node. The first start creates the data directory from it.
@@ -94,19 +97,19 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
 
 async def _serve_worker(given: Config, joined: JoinFile, moved: bool) -> None:
     """Run a worker. Begin again if another worker has been faster to take its ports or its name."""
-    stop_requested = _watch_signals()  # before there is a directory to delete
+    signals = _Signals()  # before there is a directory to delete
     name, ends_ms = given.name, worker_settings.ends_ms(given)
     until_ms = min(boottime_ms() + (given.idle_timeout or math.inf), ends_ms or math.inf)
     finding = asyncio.ensure_future(wait_for_network(given, joined, until_ms))
-    if await _is_stopped(finding, stop_requested):
+    if await _is_stopped(finding, signals.first):
         return
     for tries_left in reversed(range(WORKER_TRIES)):
         with worker_settings.for_start(replace(finding.result(), name=name, ends_ms=ends_ms)) as config:
             opening = asyncio.ensure_future(open_worker(config, joined, until_ms, moved=moved))
-            if await _is_stopped(opening, stop_requested):
+            if await _is_stopped(opening, signals.first):
                 return
             try:
-                await _serve(config, opening.result(), stop_requested)
+                await _serve(config, opening.result(), signals)
             except PortInUse:
                 if not (config.any_port and tries_left):
                     raise
@@ -119,7 +122,7 @@ async def _serve_worker(given: Config, joined: JoinFile, moved: bool) -> None:
                 return
 
 
-async def _is_stopped(step: asyncio.Future[Any], stop_requested: asyncio.Future[bool]) -> bool:
+async def _is_stopped(step: asyncio.Future[Any], stop_requested: asyncio.Future[None]) -> bool:
     """Wait for a step of the start. If a signal comes first, cancel the step and return True."""
     await asyncio.wait((stop_requested, step), return_when=asyncio.FIRST_COMPLETED)
     if is_cancelled := step.cancel():
@@ -151,30 +154,41 @@ def build(
     return MemberServer(config, directory, fatal)
 
 
-def _watch_signals() -> asyncio.Future[bool]:
-    """Return a future for the first signal to stop. Its result says whether the other nodes go on."""
-    loop = asyncio.get_running_loop()
-    stop_requested: asyncio.Future[bool] = loop.create_future()
+class _Signals:
+    """The signals that stop a node.
 
-    def stop(hand_over: bool) -> None:
-        if not stop_requested.done():
-            stop_requested.set_result(hand_over)
+    Attributes:
+        first: is done after any of them.
+        second: is done after a further SIGTERM or SIGINT.
+        quit: is done after SIGQUIT, which means that all nodes stop. Then no leader is left to renew a lease, or to
+            take the leadership.
+    """
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop, True)
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # `nohup` ignores it
-        loop.add_signal_handler(signal.SIGHUP, stop, True)
-    # SIGQUIT means that all nodes stop. Then a leader does not transfer the leadership: the next leader stops as well.
-    loop.add_signal_handler(signal.SIGQUIT, stop, False)
-    return stop_requested
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.first, self.second, self.quit = (asyncio.Future[None]() for _ in range(3))
+        self._ignored_until_s: dict[int, float] = {}
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
+            self._loop.add_signal_handler(number, self._receive, number)
+        if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # `nohup` ignores it
+            self._loop.add_signal_handler(signal.SIGHUP, self._receive, signal.SIGHUP)
+
+    def _receive(self, number: int) -> None:
+        reached = [self.first]
+        if number == signal.SIGQUIT:
+            reached.append(self.quit)
+        elif number != signal.SIGHUP and self._loop.time() >= self._ignored_until_s.get(number, 0):
+            reached += [self.second] if self._ignored_until_s else []
+            self._ignored_until_s[number] = self._loop.time() + SAME_SIGNAL_S
+        for future in reached:
+            if not future.done():
+                future.set_result(None)
 
 
 async def _serve(
-    config: Config,
-    directory: DataDirectory | WorkerDirectory,
-    stop_requested: asyncio.Future[bool] | None = None,
+    config: Config, directory: DataDirectory | WorkerDirectory, signals: _Signals | None = None
 ) -> None:
-    stop_requested = stop_requested or _watch_signals()
+    signals = signals or _Signals()
     for handler in logging.getLogger().handlers:
         if isinstance(handler.formatter, JsonFormatter):
             handler.formatter.node = directory.identity.name
@@ -186,12 +200,20 @@ async def _serve(
         raise
     await server.start()
     finished = asyncio.ensure_future(server.finished())
-    await asyncio.wait((stop_requested, finished), return_when=asyncio.FIRST_COMPLETED)
-    if stop_requested.done():
+    await asyncio.wait((signals.first, finished), return_when=asyncio.FIRST_COMPLETED)
+    if signals.first.done():
         log.info("stopping")
+        if not signals.quit.done():
+            grace = asyncio.ensure_future(server.executor.attach.give_grace())
+            await asyncio.wait(
+                (grace, signals.second, signals.quit, finished), return_when=asyncio.FIRST_COMPLETED
+            )
+            grace.cancel()
+            if signals.second.done():
+                server.executor.attach.shut_down(0)
     elif finished.exception() is None:
         log.info("stopping: %s", finished.result())
-    await server.stop(hand_over=not stop_requested.done() or stop_requested.result())
+    await server.stop(hand_over=not signals.quit.done())
     if finished.done():
         # It may contain an exception, for example StoreRemoved if the node was removed while it was down. Raise it
         # here, so that the process exits with an error.

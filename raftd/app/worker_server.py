@@ -41,8 +41,8 @@ NO_LEADER_MS = 60_000
 """A worker that finds no leader waits at least this long before its idle timeout ends it."""
 
 LAST_OUTPUT_S = 8.0
-"""How long a temporary worker that must stop waits for readers of its output, and then for the copies. Slurm and
-Kubernetes kill it 30 s after SIGTERM."""
+"""How long a temporary worker that must stop waits for readers of its output, and then for the copies. Slurm
+kills it 30 s after SIGTERM."""
 
 
 class WorkerServer:

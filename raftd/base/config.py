@@ -32,6 +32,9 @@ MAX_SLOTS = 1024
 
 LINUX_ONLY = ("task_cpu_ms", "task_memory_bytes", "task_processes")
 
+NODE_STOP_S = 660
+"""How long a node may need after SIGTERM: the longest ``--grace``, and a minute. The files in contrib/ repeat it."""
+
 ALLOW_ALL = "all"
 """In ``allow``: all kinds of tasks that this machine offers."""
 

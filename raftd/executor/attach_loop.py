@@ -174,17 +174,30 @@ class AttachLoop:
         """Tell the leader which attempts wait for other tasks. Called when an attempt begins or stops waiting."""
         self._wake.set()
 
-    async def leave(self, grace_ms: int) -> None:
-        """Stop all attempts because this node shuts down, and wait until the leader has recorded their ends.
+    def shut_down(self, limit_ms: int | None = None) -> None:
+        """Stop all attempts because this node shuts down. ``limit_ms``: see ``SlotCore.shut_down``.
 
-        Every leader learns that this node takes no more tasks before it gets one of these ends. Otherwise it would
+        Every leader learns that this node takes no more tasks before it gets one of their ends. Otherwise it would
         assign the stopped tasks to this node again.
-
-        Args:
-            grace_ms: the time between SIGTERM and SIGKILL.
         """
-        self._attempts.shut_down(f"node {self._config.name} is shutting down", grace_ms)
+        self._attempts.shut_down(f"node {self._config.name} is shutting down", limit_ms)
         self._wake.set()
+
+    async def give_grace(self) -> None:
+        """Shut down, and wait until each attempt has ended or has used its grace period. The lease is still renewed."""
+        self.shut_down()
+        if left_ms := self._attempts.grace_left_ms:
+            tasks = ", ".join(f"t{one.task_id}" for one in self._attempts.running())
+            log.info(
+                "waiting up to %.0f s for %s to end; a second signal ends the wait", left_ms / 1000, tasks
+            )
+            await _until_first_ends(
+                self._wait_until(lambda: self._attempts.is_empty), asyncio.sleep(left_ms / 1000)
+            )
+
+    async def leave(self, limit_ms: int) -> None:
+        """Shut down, and wait until the leader has recorded the ends of all attempts."""
+        self.shut_down(limit_ms)
         await self._wait_until(lambda: self.is_idle)
 
     def give_up_lease(self) -> None:

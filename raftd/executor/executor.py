@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 SIGNALS = ("INT", "TERM", "HUP", "QUIT", "USR1", "USR2")
 """The signals that a user can send to a program."""
 
-_END_RESERVE_MS = 1_000
+END_RESERVE_MS = 1_000
 """The part of the shutdown time that is left for the last reports and for the supervisor's end."""
 
 _GIVE_UP_S = 3.0
@@ -126,7 +126,7 @@ class Executor:
         """
         try:
             async with asyncio.timeout(grace_ms / 1000):
-                kill_after_ms = min(self.config.node.stop_grace_ms, max(0, grace_ms - _END_RESERVE_MS))
+                kill_after_ms = min(self.config.node.stop_grace_ms, max(0, grace_ms - END_RESERVE_MS))
                 await self.attach.leave(kill_after_ms)
         except TimeoutError:
             log.warning("node %s stops before it could report the ends of all attempts", self.config.name)
@@ -136,7 +136,7 @@ class Executor:
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
-        await self.supervisor.stop(_END_RESERVE_MS / 1000)
+        await self.supervisor.stop(END_RESERVE_MS / 1000)
         self._pool.close()
 
     @property

@@ -179,6 +179,11 @@ class SlotCore:
         return not self._attempts
 
     @property
+    def grace_left_ms(self) -> int:
+        """How long it takes until the last grace period ends."""
+        return max([0, *(one.kill_at_ms - self._port.now_ms() for one in self._attempts.values())])
+
+    @property
     def has_discarded(self) -> bool:
         """Whether a discarded attempt may still run."""
         return any(attempt.discarded for attempt in self._attempts.values())
@@ -284,16 +289,18 @@ class SlotCore:
                 else:
                     self._finish(attempt, AttemptOutcome.LOST)
 
-    def shut_down(self, why: str, grace_ms: int) -> None:
+    def shut_down(self, why: str, limit_ms: int | None = None) -> None:
         """Stop all attempts and accept no more, because this node shuts down.
 
         Args:
-            grace_ms: the time until SIGKILL, also for attempts that have asked for more and are already being stopped.
+            limit_ms: the time until SIGKILL, also for attempts that have asked for more and are already being stopped.
+                With None, each attempt has its own grace period.
         """
         self._closed = True
         attempts = list(self._attempts.values())
         with self._queues_taken_back(attempts):
             for attempt in attempts:
+                grace_ms = self._grace_of(attempt) if limit_ms is None else limit_ms
                 # If no user has cancelled the task, the scheduler treats this outcome as a returned attempt, and starts
                 # the task elsewhere without using up one of its retries.
                 self._begin_stop(attempt, AttemptOutcome.CANCELLED, why, grace_ms)

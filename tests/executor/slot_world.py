@@ -262,9 +262,9 @@ class SlotWorld:
 
     # --- raftd ------------------------------------------------------------------------------------------------------
 
-    def shut_down(self, why: str) -> None:
+    def shut_down(self, why: str, limit_ms: int | None = None) -> None:
         """Shut the node down."""
-        self.core.shut_down(why, GRACE_MS)
+        self.core.shut_down(why, limit_ms)
         self.check()
 
     def fail(self, counter: int, why: str) -> None:

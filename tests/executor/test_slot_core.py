@@ -190,11 +190,14 @@ def test_an_attempt_can_have_its_own_grace_period(reason: StopReason | None) -> 
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
-def test_a_node_that_shuts_down_does_not_wait_for_a_long_grace_period(is_stopping: bool) -> None:
+def test_a_node_that_shuts_down_gives_the_grace_until_it_gets_a_limit(is_stopping: bool) -> None:
     world = with_long_grace()
     if is_stopping:
         world.stop(1)
     world.shut_down("n1 is shutting down")
+    world.wait(KILL_AFTER_MS)
+    assert (world.asked, world.core.grace_left_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
+    world.shut_down("n1 is shutting down", GRACE_MS)
     world.wait(KILL_AFTER_MS)
     assert world.asked == ["stop 1", "kill slot 0"]
 

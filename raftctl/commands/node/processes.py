@@ -35,6 +35,8 @@ async def start(asked: Invocation, client: AsyncClient, nodes: Nodes, moved: Mov
 async def stop(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
     """Stop nodes with SIGTERM; `node start` starts them again.
 
+    Running tasks get their --grace. A second `node stop` ends the wait.
+
     Examples:
       raftctl node stop n2
       raftctl node stop leader

@@ -17,6 +17,7 @@ from raftctl.base.record import Record
 from raftctl.base.text import to_json
 from raftctl.commands.pool.variables import for_commands
 from raftctl.errors import CliError, UsageError
+from raftd.base.config import NODE_STOP_S
 
 COMMAND_TIMEOUT_S = 120
 _NOT_FOUND = 127
@@ -93,6 +94,7 @@ def _manifest(workers: Workers) -> str:
     user = {"runAsNonRoot": True, "runAsUser": _POD_USER, "runAsGroup": _POD_USER}
     pod = {
         "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": NODE_STOP_S,
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,  # a service named raftd would set variables that raftd reads as settings
         "securityContext": {**user, "seccompProfile": {"type": "RuntimeDefault"}},
