@@ -87,7 +87,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     },
     Measured: {
         "exit_status usage silent files_deleted": f"{STORED} packed {SEEN}",
-        "killed_after_grace": f"{STORED} packed",
+        "killed_after_grace missing_module": f"{STORED} packed",
     },
     Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},
     Job: {

@@ -28,7 +28,7 @@ _SUBMISSION = Mirror(
     m.Submission,
     pb.Submission,
     only_record=["env", "cwd", "inherit_env", "cpus", "mem", "gpus", "limits"],
-    only_message=["env", "request_age_ms", "program", "needs", "surroundings_digest"],
+    only_message=["env", "request_age_ms", "program", "needs", "surroundings_digest", "refuse_other_python"],
 )
 _NEEDS = Mirror(Needs, pb.Needs)
 _ARRAY = Mirror(m.ArrayRange, pb.Array)

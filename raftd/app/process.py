@@ -41,11 +41,12 @@ from raftd.errors import (
     UnknownFormat,
 )
 from raftd.monitoring.json_log import JsonFormatter
-from raftd.scheduler.state.resources import check_labels
+from raftd.scheduler.state.resources import PYTHON_LABEL, check_labels
 from raftd.security.join_file import WORKER, JoinFile
 from raftd.slot.kernel import boottime_ms, leave_out_sleep
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.refusals import EntryFailed
+from raftd.tasks.builtin import PYTHON_VERSION
 
 if TYPE_CHECKING:
     from raftd.app.member_server import MemberServer
@@ -131,13 +132,13 @@ async def _is_stopped(step: asyncio.Future[Any], stop_requested: asyncio.Future[
 
 
 def _with_offers(config: Config, *, is_worker: bool) -> Config:
-    """Add the labels with which a node offers its memory and GPUs. Raises ConfigError if given ones are invalid."""
+    """Add the labels for the memory, GPUs and Python of a node. Raises ConfigError if given ones are invalid."""
     labels = capacity.with_offers(config.labels, capacity.own_mib(config.slots, is_worker=is_worker))
     try:
         check_labels(labels.items())
     except InvalidRequest as error:
         raise ConfigError(error.message, try_=error.try_) from None
-    return replace(config, labels=labels)
+    return replace(config, labels={PYTHON_LABEL: PYTHON_VERSION} | labels)
 
 
 def build(

@@ -483,10 +483,12 @@ def _check(config: Config, sources: Mapping[str, str]) -> None:
             f"({config.election_ticks} ticks of {config.tick_ms} ms); otherwise no election could succeed"
         )
     texts = (*config.labels.keys(), *config.labels.values())
-    if len({*config.labels, "mem", "gpus"}) > MAX_LABELS or any(len(text) > MAX_TEXT_CHARS for text in texts):
+    if len({*config.labels, "mem", "gpus", "python"}) > MAX_LABELS or any(
+        len(text) > MAX_TEXT_CHARS for text in texts
+    ):
         raise ConfigError(
             f"{sources['labels']}: at most {MAX_LABELS} labels, of at most {MAX_TEXT_CHARS} characters each; "
-            "mem and gpus always count"
+            "mem, gpus and python always count"
         )
     if config.metrics and not split_address(config.metrics)[1]:
         raise ConfigError(f"{sources['metrics']} = {config.metrics} needs a fixed port")

@@ -28,6 +28,7 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
         silent: it has written no output. Empty output is not copied, so only this tells it from lost output.
         killed_after_grace: it was told to stop, and was killed because it had not ended within its grace period.
         files_deleted: its program has succeeded, returns no files, and has left new ones in its temporary directory.
+        missing_module: it has failed because this module is not installed, before any of its calls has run.
     """
 
     exit_status: int | None = None
@@ -35,6 +36,7 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
     silent: bool = False
     killed_after_grace: bool = False
     files_deleted: bool = False
+    missing_module: str = ""
 
 
 NOT_MEASURED = Measured()

@@ -50,7 +50,7 @@ from raftd.scheduler.state.replies import (
     Reply,
     TaskChanged,
 )
-from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL
+from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL
 from raftd.scheduler.state.values import fill_all, fill_one, task_args, task_title
 
 TOKEN = Mirror(FencingToken, pb.FencingToken)
@@ -92,10 +92,12 @@ _SUBMISSION = Mirror(
     TaskSpec,
     pb.Submission,
     only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms", "paused"],
-    only_message=["request_id", "request_age_ms", "array", "after", "replace"],
+    only_message=["request_id", "request_age_ms", "array", "after", "replace", "refuse_other_python"],
 )
 # The message Attempt has the fields of both the record Attempt and its ``measured``.
-_MEASURED = Mirror(Measured, pb.Attempt, only_record=["killed_after_grace"], only_message=None)
+_MEASURED = Mirror(
+    Measured, pb.Attempt, only_record=["killed_after_grace", "missing_module"], only_message=None
+)
 _ATTEMPT = Mirror(
     Attempt,
     pb.Attempt,
@@ -438,7 +440,9 @@ def encode_explanation(explanation: Explanation, read: pb.ReadInfo, dates: Dates
 
 def _node_words(node: Node) -> str:
     """Return the properties of a node that an operator can change, such as ``cordoned, gpu=yes zone=a``."""
-    hidden = {MEMORY_LABEL, GPUS_LABEL} - dict(node.operator_labels).keys()  # every node has them
+    hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - dict(
+        node.operator_labels
+    ).keys()  # every node has them
     labels = " ".join(f"{name}={value}" for name, value in node.all_labels if name not in hidden)
     return f"{node.eligibility.name.lower()}, {labels or 'no labels'}"
 

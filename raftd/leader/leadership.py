@@ -96,6 +96,7 @@ class Leadership:
         self._in_flight = InFlight()
         self._reservable = ReservableSlots(self._member.state.nodes)
         self.last_plan = LastPlan()
+        self.sessions.missing = self.last_plan.missing
         self._plan_soon()
         log.info("this node leads in term %d", term)
 
@@ -234,7 +235,12 @@ class Leadership:
             return ()
         self._next_withdrawals_ms = now_ms + WITHDRAW_CHECK_MS
         wanted = withdrawals(
-            state, self._reservable.run_times, self._in_flight.stopping, self._silent(), cluster_ms
+            state,
+            self._reservable.run_times,
+            self._in_flight.stopping,
+            self._silent(),
+            cluster_ms,
+            self.last_plan.missing,
         )
         commands = list(islice(wanted, self._in_flight.room()))
         self._in_flight.proposed(commands)

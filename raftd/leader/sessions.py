@@ -49,6 +49,7 @@ from raftd.leader.session import (
     vacate,
 )
 from raftd.node.member import Member
+from raftd.scheduler.planning.missing_modules import MissingModules
 from raftd.scheduler.reads.queries import assignments
 from raftd.scheduler.rules.nodes import still_leaving
 from raftd.scheduler.state.attach import (
@@ -107,6 +108,7 @@ class Sessions:
         self._leases = leases
         self._plan_soon = plan_soon
         self.attached: frozenset[str] = frozenset()
+        self.missing = MissingModules()  # shared with the planner
         self._sessions: dict[str, Session] = {}
         self._heard_ms: dict[str, int] = {}
         self._starts: dict[tuple[int, int], int] = {}
@@ -523,7 +525,11 @@ class Sessions:
         The state machine refuses the end of an attempt that was replaced by a later one. The executor does not report
         such an end again.
         """
-        settings = self._member.state.settings
+        state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
+        settings = state.settings
+        ended = [
+            self.missing.judge(state, end, now_ms) if end.measured.missing_module else end for end in ended
+        ]
         ended = await self._store_results(ended, settings.max_inline_result_bytes)
         for part, size in split_vacates([vacate(end, settings) for end in ended]):
             replies = await self._member.node.propose(

@@ -505,6 +505,7 @@ class Submission(_message.Message):
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
     SURROUNDINGS_DIGEST_FIELD_NUMBER: _builtins.int
+    REFUSE_OTHER_PYTHON_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Chosen by the client. If the client repeats the call with the same id, it gets the first answer again and no second
     task. Without an id, a repeated call creates a second task. Each name in a token has ids of its own.
@@ -558,6 +559,10 @@ class Submission(_message.Message):
     surroundings_digest: _builtins.str
     """Digests of the task's directory and of the variables that the user has set, with a colon between them. The cluster
     only stores this text; `raftctl run --resume` compares it.
+    """
+    refuse_other_python: _builtins.bool
+    """For the kind python, outside of graphs: if the nodes have only other versions of Python, refuse the task. Otherwise
+    it waits for a node with its version.
     """
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -631,10 +636,11 @@ class Submission(_message.Message):
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
         surroundings_digest: _builtins.str = ...,
+        refuse_other_python: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "needs", b"needs", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "surroundings_digest", b"surroundings_digest", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "surroundings_digest", b"surroundings_digest", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -3902,10 +3908,12 @@ class Measured(_message.Message):
     SILENT_FIELD_NUMBER: _builtins.int
     KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
     FILES_DELETED_FIELD_NUMBER: _builtins.int
+    MISSING_MODULE_FIELD_NUMBER: _builtins.int
     exit_status: _builtins.int
     silent: _builtins.bool
     killed_after_grace: _builtins.bool
     files_deleted: _builtins.bool
+    missing_module: _builtins.str
     @_builtins.property
     def usage(self) -> Global___Usage: ...
     def __init__(
@@ -3916,10 +3924,11 @@ class Measured(_message.Message):
         silent: _builtins.bool = ...,
         killed_after_grace: _builtins.bool = ...,
         files_deleted: _builtins.bool = ...,
+        missing_module: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "files_deleted", b"files_deleted", "killed_after_grace", b"killed_after_grace", "silent", b"silent", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "files_deleted", b"files_deleted", "killed_after_grace", b"killed_after_grace", "missing_module", b"missing_module", "silent", b"silent", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015

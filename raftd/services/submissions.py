@@ -25,7 +25,15 @@ from raftd.codec.api import (
     task_count,
     task_name,
 )
-from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind
+from raftd.errors import (
+    DiskFull,
+    InvalidArguments,
+    InvalidRequest,
+    Overloaded,
+    QueueFull,
+    RaftdError,
+    UnknownKind,
+)
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.reads.job_progress import spec_of
@@ -35,6 +43,7 @@ from raftd.scheduler.rules.request_ids import created_ms
 from raftd.scheduler.rules.returned_files import MAX_SEARCHED_CHARS, sources_of
 from raftd.scheduler.rules.submission import accepts_all, refuse_new
 from raftd.scheduler.state import commands
+from raftd.scheduler.state.indexes import class_of
 from raftd.scheduler.state.model import (
     INLINE_PAYLOAD_BYTES,
     MAX_TIME_MS,
@@ -45,6 +54,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Refused, Reply
+from raftd.scheduler.state.room import other_pythons
 from raftd.scheduler.state.values import fill, has_placeholder
 from raftd.services import owners
 from raftd.services.grpc_status import Context, refuse, remaining_s
@@ -232,6 +242,8 @@ class Submissions(MemberService):
                 elif self._is_within_limits(command.spec, command.array):  # if not, the rule refuses it
                     searched_chars += self._check_values(command.spec, command.array, searched_chars)
                     await self._check_arguments(command.spec, command.array)
+                if submission.refuse_other_python:
+                    self._check_python(class_of(command.spec).python)
                 if command.spec.cron:
                     command = replace(command, schedule=await self._new_schedule(command.spec))
             except RaftdError as error:
@@ -240,6 +252,17 @@ class Submissions(MemberService):
                 answers.append(None)
                 submits.append(command)
         return size, submits, answers
+
+    def _check_python(self, version: str) -> None:
+        """Raise `InvalidArguments` if the nodes that run functions have only other versions of Python."""
+        state = self._member.state
+        if others := version and other_pythons(
+            state, version, lambda node: "python" in node.kinds and node.slots > 0
+        ):
+            raise InvalidArguments(
+                f"the function was pickled by Python {version}, and the nodes have Python {others}",
+                try_=f"submit it from their version, or start the cluster from Python {version}",
+            )
 
     async def _new_schedule(self, spec: TaskSpec) -> Schedule:
         """Return a schedule that begins now. Raises InvalidRequest and Refused."""

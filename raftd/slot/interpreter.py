@@ -29,6 +29,7 @@ import traceback
 from pathlib import Path
 from typing import Any, NoReturn
 
+from raftd.base.measured import Measured
 from raftd.slot import kernel, normal_exit
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
@@ -256,6 +257,8 @@ class Interpreter:
             over = request.limits.error_for_exception(error)
             report.reason, result = self._describe_failure(error, over)
             report.traceback_bytes = getattr(error, "traceback_bytes", None)
+            if isinstance(error, TaskFailed) and error.missing_module:
+                report.measured = Measured(missing_module=shorten(error.missing_module))
         else:
             report.outcome = "succeeded"
         is_clean = self._complete(report, kind.result, request, result)

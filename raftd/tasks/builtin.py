@@ -184,7 +184,7 @@ class RemoteError(Exception):
 
 
 def _check_python(args: Sequence[str]) -> None:
-    """Refuse invalid arguments, and functions pickled by another Python version. Raises ``InvalidArguments``."""
+    """Raise ``InvalidArguments`` unless the only argument is a version of Python."""
     if args and args[0].endswith(".py"):
         raise InvalidArguments(
             "tasks of the kind python call functions of a program; scripts run with the kind shell",
@@ -194,11 +194,6 @@ def _check_python(args: Sequence[str]) -> None:
         raise InvalidArguments(
             "a python task needs the Python version that pickled its function",
             try_="submit Python functions with the SDK: Client().call or RaftExecutor()",
-        )
-    if args[0] != PYTHON_VERSION:
-        raise InvalidArguments(
-            f"the function was pickled by Python {args[0]}, and this node runs Python {PYTHON_VERSION}",
-            try_=f"submit it from Python {PYTHON_VERSION}",
         )
 
 
@@ -218,9 +213,14 @@ def python(ctx: TaskContext, args: Args) -> bytes:
             The node appends the end of what the function has printed.
     """
     caller = os.getpid()
-    _check_python(args)  # again, because the node that accepted the task may run another Python version
+    _check_python(args)
+    if args[0] != PYTHON_VERSION:  # the label python of this node is wrong
+        raise InvalidArguments(
+            f"the function was pickled by Python {args[0]}, and this node runs Python {PYTHON_VERSION}",
+            try_=f"submit it from Python {PYTHON_VERSION}",
+        )
     # Not at the top: servers import this module to check submissions.
-    from raftd.tasks.main_program import load, set_up
+    from raftd.tasks.main_program import load, missing_module, set_up
     from raftd.tasks.pickles import dump_result
 
     function: Any = None
@@ -238,7 +238,10 @@ def python(ctx: TaskContext, args: Args) -> bytes:
             raise NotStarted(f"raftd {__version__} on this node cannot read the function: {error}") from None
         pickled, text = describe_exception(error)
         reason = f"{type(error).__name__}: {error}"
-        raise TaskFailed(reason, pickled, traceback_bytes=len(text.encode(errors="replace"))) from error
+        size = len(text.encode(errors="replace"))
+        raise TaskFailed(
+            reason, pickled, traceback_bytes=size, missing_module=missing_module(error)
+        ) from error
 
 
 def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str]:
@@ -256,6 +259,8 @@ def _pickled_error(error: BaseException, text: str) -> bytes:
     from raftd.tasks.pickles import dump_result
 
     add_advice(error)
+    if isinstance(error, ImportError) and (node := os.environ.get("RAFTD_NODE")):
+        vars(error).setdefault("__notes__", []).append(f"the call ran on the node {node}")
     name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
     try:
         data = dump_result((error, text))

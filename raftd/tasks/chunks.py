@@ -59,7 +59,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
         took. No call runs if this task has crashed before, because one of them may be the cause.
     """
     from raftd.tasks.builtin import describe_exception
-    from raftd.tasks.main_program import load
+    from raftd.tasks.main_program import load, missing_module
     from raftd.tasks.pickles import dump_result
 
     ends: list[tuple[bool, bytes]] = []
@@ -72,6 +72,10 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
             ends.append((True, call_warnings.add_to(dump_result(function(*load(arguments))))))
         except BaseException as error:  # also SystemExit, because the submitter waits for a result
             if isinstance(error, NotStarted | TaskCancelled | LimitExceeded) or os.getpid() != pid:
+                raise
+            if missing_module(error):
+                if ends:
+                    break  # the client sends this call again, as the first one of a task
                 raise
             hint = f"the output of this call and its chunk: raftctl logs {current_context().task_id}\n"
             ends.append((False, describe_exception(error, hint)[0]))

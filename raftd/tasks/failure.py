@@ -9,9 +9,18 @@ class TaskFailed(Exception):
         result: the bytes of the result.
         traceback_bytes: if this is not None, the node appends the end of the task's output to the result, without this
             many last bytes of stderr. Tasks of the kind ``python`` use this.
+        missing_module: see ``Measured``; only for the kind ``python``.
     """
 
-    def __init__(self, reason: str, result: bytes = b"", *, traceback_bytes: int | None = None) -> None:
+    def __init__(
+        self,
+        reason: str,
+        result: bytes = b"",
+        *,
+        traceback_bytes: int | None = None,
+        missing_module: str = "",
+    ) -> None:
         super().__init__(reason)
         self.result = bytes(result)
         self.traceback_bytes = traceback_bytes
+        self.missing_module = missing_module

@@ -175,6 +175,22 @@ def load(data: bytes | BinaryIO) -> Any:
         raise ImportError(f"{name} has called sys.exit({error.code!r}) when it was imported") from error
 
 
+def missing_module(error: BaseException) -> str:
+    """Return the module for lack of which a call could not begin; empty if `error` has another cause.
+
+    The call has not begun if the error comes from `set_up`, or if only code of raftd and raftctl has led to `load`.
+    """
+    cause = SETUP.error or error
+    if not isinstance(cause, ModuleNotFoundError):
+        return ""
+    for frame, _ in walk_tb(error.__traceback__):
+        if frame.f_code in (load.__code__, set_up.__code__):
+            return cause.name or str(cause)
+        if not str(frame.f_globals.get("__name__")).startswith(("raftd.", "raftctl.")):
+            break
+    return ""
+
+
 def spawn_advice() -> str:
     """Return the end of an advice, which names "spawn"; empty if the program has no main file that can be imported."""
     if os.path.basename(vars(sys.modules["__main__"]).get("__file__") or "") in (

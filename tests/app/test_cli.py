@@ -27,6 +27,7 @@ from raftd.errors import (
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
 from raftd.security.join_file import WORKER
 from raftd.storage.directory import DataDirectory, WorkerDirectory
+from raftd.tasks.builtin import PYTHON_VERSION
 from tests.certificates import write_join_file
 from tests.support import free_port
 
@@ -98,7 +99,9 @@ def test_a_node_offers_its_machine_unless_its_settings_say_otherwise(
     configs = []
 
     async def serve(config: Config, directory: DataDirectory) -> int:
-        configs.append((config.slots, config.labels))
+        labels = dict(config.labels)
+        assert labels.pop("python") == PYTHON_VERSION
+        configs.append((config.slots, labels))
         directory.close()
         return 0
 
@@ -109,7 +112,7 @@ def test_a_node_offers_its_machine_unless_its_settings_say_otherwise(
     raftd(*node(tmp_path))
     monkeypatch.setenv("RAFTD_LABELS", "gpus=0,1,mem=2G")
     raftd(*node(tmp_path), "--slots", "0")
-    assert configs == [(128, {"mem": "8000M", "gpus": "2,3"}), (0, {"mem": "2G", "gpus": "0,1"})]
+    assert configs == [(128, {"mem": "6492M", "gpus": "2,3"}), (0, {"mem": "2G", "gpus": "0,1"})]
 
 
 def test_every_founder_gets_the_same_first_entry(tmp_path: Path) -> None:

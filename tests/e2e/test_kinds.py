@@ -81,8 +81,6 @@ def test_a_function_runs_only_on_nodes_that_allow_it(
     assert cloudpickle.loads(result_of(three, task, tmp_path / "value"))[0] == 42
     assert "multiplies" in three.run("task", "logs", task).stderr
     wait_until(lambda: three.task(wrong)["state"] == "failed", 60, "what is no function has failed")
-    refused = three.run("submit", "python", "--", "2.7", code=2)
-    assert "pickled by Python 2.7" in refused.stderr
 
 
 @pytest.mark.parametrize(

@@ -77,6 +77,7 @@ class Leader:
             self.in_flight.stopping,
             self.silent,
             self.world.now_ms,
+            self.world.last_plan.missing,
         )
         commands = list(found)
         assert all(command.reason is StopReason.WITHDRAWN for command in commands)

@@ -12,6 +12,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
 
+from raftd.base.measured import Measured
 from raftd.executor.supervisor import Cause
 from raftd.slot.frames import (
     BlobAnswer,
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 Ts = TypeVarTuple("Ts")
 
-KINDS = ("fail", "noop", "sleep")
+KINDS = ("fail", "noop", "python", "sleep")
 LONGEST_S = 2.0
 QUEUE_SIZE = 40
 KILLED = 9
@@ -193,7 +194,12 @@ class SlotProcess(FakeProcess):
             outcome = "failed"
         report = EndReport(request.token, outcome, has_output=random.random() < 0.1)
         report.started_at_ms, report.ended_at_ms = self._began_ms, self._supervisor.clock.boottime_ms()
-        if outcome == "succeeded":
+        if request.kind == "python" and outcome == "succeeded" and self._supervisor.missing_module:
+            report.outcome, report.measured = (
+                "failed",
+                Measured(missing_module=self._supervisor.missing_module),
+            )
+        elif outcome == "succeeded":
             report.result, report.data = "inline", request.token.encode()
             report.output_files = self._output_files
             if self._output_files:
@@ -236,6 +242,7 @@ class Supervisor:
     Attributes:
         late_s: how late it kills slots; less than the safety margin of leases.
         blobs: see ``Plan``.
+        missing_module: if it is not empty, all tasks of the kind python fail for lack of it.
     """
 
     def __init__(
@@ -243,6 +250,7 @@ class Supervisor:
     ) -> None:
         self.late_s = 0.0
         self.blobs = 0.0
+        self.missing_module = ""
         self.clock = clock
         self.random = random
         self.running = running

@@ -67,7 +67,6 @@ def test_valid_arguments_are_accepted(kind: str, args: tuple[str, ...]) -> None:
         ("shell", ("x" * 5000,), "4096"),
         ("python", (), "needs the Python version"),
         ("python", ("latest",), "needs the Python version"),
-        ("python", ("2.7",), f"pickled by Python 2.7, and this node runs Python {VERSION}"),
         ("python", (VERSION, "x"), "needs the Python version"),
         ("render-tile", ("64",), "outside the frame"),
         ("render-tile", (), "needs the number"),

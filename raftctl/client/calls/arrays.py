@@ -219,6 +219,7 @@ class NamedMap:
     async def _submit(self) -> None:
         accepted = await self._until_answered(self._send)
         self._maps.note(accepted)
+        self._calls.note_python(accepted.task_ids[0], self._message)
         self._calls.uploads.submitted(self._message.files.values())
         self._job_id, self._blobs = accepted.job_id, {}
         for index, future in self._open.items():

@@ -76,7 +76,7 @@ class Caller:
 
         The function and its arguments are pickled with cloudpickle before this method returns. The pickle includes
         lambdas, closures and everything that the main program defines. Functions and classes of modules are imported on
-        the node. The nodes need the same minor version of Python. If a node is lost, the function may run more than
+        the node. Only nodes with your minor version of Python get it. If a node is lost, the function may run more than
         once; only one result counts.
 
         An argument can be the future of another call. The new call then starts when the other one has ended, and gets
@@ -216,6 +216,7 @@ class Caller:
             )
             message = wire.submission_to_wire(submission)
             sent.add_to(message)
+            message.refuse_other_python = self._surroundings.is_local
             self._messages[name] = message
         return message
 

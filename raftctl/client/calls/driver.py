@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import logging
 import math
 import random
 import threading
@@ -34,7 +35,10 @@ from raftctl.client.routing.failures import more_useful
 from raftctl.client.sender import Sender
 from raftd.base.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.resources import WAITS_FOR_PYTHON
 from raftd.tasks import call_warnings
+
+log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
 
 T = TypeVar("T")
 
@@ -85,6 +89,7 @@ class Calls:
         self._changed = asyncio.Event()  # set whenever a call may have ended
         self._blobs = asyncio.Semaphore(BLOBS_AT_ONCE)
         self._closed = False
+        self._explained: set[frozenset[tuple[str, str]]] = set()  # see `note_python`
         self._ending = threading.RLock()  # held so that no call starts while `close` runs
         self.latest = ("", "")  # what this client has submitted last: the id of the task, and its request id
         self.on_lost: Callable[[errors.ClusterLost], None] | None = None
@@ -422,10 +427,25 @@ class Calls:
     def _report(self, action: call_core.Report) -> None:
         if action.is_running:
             futures.begin(action.call.future)
+        else:
+            self.note_python(action.call.future.task_id or "", action.call.template)
         # If this program runs in a task, tell its node that the task waits for a call. The node can then run another
         # task, for example the call itself. So tell it only now, when the cluster has accepted the call. Earlier, the
         # node might have started an unrelated task. Short calls need no notice: they end before they are reported.
         self.notice.begin_calls()
+
+    def note_python(self, task_id: str, template: pb.Submission) -> None:
+        """Print a note if no node has the Python for an accepted call. Ask once for each set of required labels."""
+        labels = frozenset(template.require.items() if template.require else ())
+        if labels not in self._explained:
+            self._explained.add(labels)
+            self._start_transfer(self._explain(pb.ExplainRequest(task_id=task_id)))
+
+    async def _explain(self, request: pb.ExplainRequest) -> None:
+        with contextlib.suppress(errors.RaftdError):  # the call does not depend on the note
+            answer = await self._sender.call(lambda s: s.scheduler.Explain, request)
+            if WAITS_FOR_PYTHON in answer.summary:
+                log.warning("note: %s; try: start such a worker, or use their version", answer.summary)
 
     def _answer(self, submitted: Call | Request, answer: Accepted | Exception) -> None:
         if isinstance(submitted, Request):

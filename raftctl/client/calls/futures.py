@@ -19,6 +19,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.client import errors, pickling
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.resources import MISSING_ON
 from raftd.tasks import call_warnings
 
 T = TypeVar("T")
@@ -357,5 +358,11 @@ def _error_of(task: pb.TaskEnd, data: bytes) -> BaseException:
     if task.state == pb.TASK_STATE_CANCELLED:
         return errors.TaskCancelled(f"{task.task_id} cancelled{because}", try_)
     if data:
-        return pickling.load_error(task.task_id, data)
+        error = pickling.load_error(task.task_id, data)
+        _, mark, nodes = task.reason.partition(MISSING_ON)
+        if mark and mark not in str(error):  # the error of a call that the function has made has it already
+            error.args = (f"{error}{mark}{nodes}",)
+            if isinstance(error, ImportError):
+                error.msg = error.args[0]
+        return error
     return errors.TaskFailed(f"{task.task_id} failed{because}", try_)

@@ -19,7 +19,7 @@ from raftctl.cluster.membership import all_named, named
 from raftctl.commands.node.names import Node, Nodes, check_leader_is_meant
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError, UsageError
-from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, parse_gpus
+from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL, parse_gpus
 
 DRAIN_POLL_S = 0.25
 """The pause between two looks at a draining node. It may take hours, and the leader answers each look."""
@@ -167,7 +167,7 @@ async def label(
             )
     name = await named(client, node)
     after = await client.admin.set_labels(name, set_=set_, remove=remove)
-    hidden = {MEMORY_LABEL, GPUS_LABEL} - {*set_, *remove}  # every node has them
+    hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - {*set_, *remove}  # every node has them
     shown = " ".join(f"{key}={after[key]}" for key in sorted(after.keys() - hidden)) or "no labels"
     if GPUS_LABEL in set_:  # gpus=2 looks like a number, but is a name
         shown += f"; it offers {count_of(len(parse_gpus(set_[GPUS_LABEL])), 'GPU')}"

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftctl.client.models import POOL_LABEL, TICKET_LABEL, NodeRow
+from raftd.scheduler.state.resources import PYTHON_LABEL
 
 MAX_WAITING = 4
 """How many allocations may wait in the engine."""
@@ -58,6 +59,9 @@ class Pool:
         self._task_ids: AbstractSet[str] = frozenset()
         self.workers: list[NodeRow] = []
         self.kinds: tuple[str, ...] = ()
+        self.labels: dict[
+            str, str
+        ] = {}  # those that the workers have set by themselves, as far as they matter
         self.failed: dict[str, Expected] = {}
 
     def note_nodes(self, nodes: Iterable[NodeRow], now_s: float) -> None:
@@ -70,6 +74,8 @@ class Pool:
         self.workers = [node for node in own if node.health == "up"]
         if self.workers:
             self.kinds = tuple(sorted({kind for node in self.workers for kind in node.kinds}))
+            version, *others = {node.labels.get(PYTHON_LABEL) for node in self.workers}
+            self.labels = {PYTHON_LABEL: version} if version and not others else {}
         by_ticket = {node.labels.get(TICKET_LABEL): node for node in own}
         for allocation, expected in tuple(self._expected.items()):
             if (node := by_ticket.get(expected.ticket)) is not None:

@@ -122,7 +122,11 @@ class PoolLoop:
             )
         demand = await self._client.demand(
             slots=workers.slots,
-            labels={GPUS_LABEL: ",".join(map(str, range(workers.gpus))), **workers.labels},
+            labels={
+                GPUS_LABEL: ",".join(map(str, range(workers.gpus))),
+                **self._pool.labels,
+                **workers.labels,
+            },
             kinds=self._pool.kinds,
             time_limit_ms=workers.time_limit_ms,
         )

@@ -48,8 +48,8 @@ class Held:
 class _Failures:
     """Classes for which a plan has looked at all nodes without success.
 
-    A class that differs only in its owner, in its limits or by more memory would fail, too. So a plan does not look at
-    all nodes again for each owner and each size.
+    A class that differs only in its owner, program or limits, or by more memory would fail, too. So a plan does not
+    look at all nodes again for each owner and each size.
     """
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class _Failures:
 def _shape(wanted: TaskClass) -> tuple[tuple[TaskClass, int], int]:
     """Return what decides which nodes have room for a class: all but its memory, and its memory."""
     needs = wanted.needs or _NO_NEEDS
-    return (replace(wanted, needs=None, owner=""), needs.milli_gpus), needs.memory_mib
+    return (replace(wanted, needs=None, owner="", program=""), needs.milli_gpus), needs.memory_mib
 
 
 class _Candidates:

@@ -380,15 +380,16 @@ def _placements(
     for task, wanted in turns:
         if wasted[wanted.owner] > MAX_LOOKS:
             continue
-        command = None if wanted in reserving else _place(view, ranking, task, wanted)
+        narrowed = last.missing.narrow(state, wanted, now_ms)
+        command = None if wanted in reserving else _place(view, ranking, task, narrowed)
         if command is None and reservable is not None and reservable.accepts(task):
             reserving.add(wanted)
-            if reservation := reservable.take(wanted):
+            if reservation := reservable.take(narrowed):
                 command = Occupy(task.id, *reservation, reserve=True)
         elif command is None:
             if turns.largest_owners:
                 blocked.add(task, wanted)
-            _make_way(ranking, reservable, task, wanted, has_most=wanted.owner in turns.largest_owners)
+            _make_way(ranking, reservable, task, narrowed, has_most=wanted.owner in turns.largest_owners)
         before, looks = looks, ranking.looks + (0 if reservable is None else reservable.looks)
         wasted[wanted.owner] += looks - before - (0 if command is None else _LOOKS_FOR_A_PLACEMENT)
         if command is None:
@@ -431,7 +432,7 @@ def _most_nodes(view: PlanningView, task: Task, wanted: TaskClass) -> float:
     each node gets its share of them in one plan, instead of one task in each plan.
     """
     indexes = view.state.indexes
-    count = len(indexes.queue.get(wanted, ()))
+    count = len(indexes.queue.get(class_of(task.spec) if wanted.avoided else wanted, ()))
     if count <= MAX_PLACEMENTS or view.reservable is None or not view.reservable.accepts(task):
         return math.inf
     return max(MIN_NODES, sum(map(len, indexes.free.values())) * MAX_PLACEMENTS / count)
@@ -511,7 +512,7 @@ def place_new_tasks(
         return ()
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
-        array, wanted = command.array, class_of(command.spec)
+        array, wanted = command.array, view.last.missing.narrow(state, class_of(command.spec), now_ms)
         count = len(command.requests)
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.max_array)

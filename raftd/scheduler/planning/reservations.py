@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 
+from raftd.scheduler.planning.missing_modules import MissingModules
 from raftd.scheduler.state.commands import MarkStopping
 from raftd.scheduler.state.indexes import OrderedKeys, TaskClass, class_of
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, Node, StopReason, Task
@@ -306,7 +307,12 @@ def _overdue(state: State, node: Node, slot: int, now_ms: int) -> bool:
 
 
 def withdrawals(
-    state: State, run_times: RunTimes, stopping: AbstractSet[int], excluded: AbstractSet[str], now_ms: int
+    state: State,
+    run_times: RunTimes,
+    stopping: AbstractSet[int],
+    excluded: AbstractSet[str],
+    now_ms: int,
+    missing: MissingModules,
 ) -> Iterator[MarkStopping]:
     """Yield commands that withdraw reserved tasks which should not wait any longer.
 
@@ -345,7 +351,9 @@ def withdrawals(
                     if waits_us <= WORTHWHILE_US or wanted in state.indexes.queue:
                         continue
                     if wanted not in idle:
-                        idle[wanted] = _idle_slots(state, wanted, excluded, now_ms)
+                        idle[wanted] = _idle_slots(
+                            state, missing.narrow(state, wanted, now_ms), excluded, now_ms
+                        )
                     if not idle[wanted]:
                         continue
                     idle[wanted] -= 1

@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from heapq import heapify, heappop, heapreplace
 from itertools import chain, islice
 
+from raftd.scheduler.planning.missing_modules import MissingModules
 from raftd.scheduler.planning.placement import Ranking, sort_of
 from raftd.scheduler.state.indexes import TaskClass, class_of, task_of
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
@@ -51,6 +52,7 @@ class LastPlan:
         left_out: the classes that had no room, of owners who have used up ``MAX_LOOKS``. The next plan leaves them out,
             so that it reaches the other classes of these owners.
         wasted_looks: about how many classes and nodes the last plan has looked at without placing a task.
+        missing: the nodes that lack modules.
     """
 
     holders: Sequence[int] = ()
@@ -59,6 +61,7 @@ class LastPlan:
     number: int = 0
     left_out: frozenset[TaskClass] = frozenset()
     wasted_looks: int = 0
+    missing: MissingModules = field(default_factory=MissingModules)
 
 
 def queues_to_plan(state: State, last: LastPlan) -> dict[TaskClass, Iterable[int]]:

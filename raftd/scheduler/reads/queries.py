@@ -35,8 +35,8 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replicated import BLOB_BUCKETS, State, reserved_on
-from raftd.scheduler.state.resources import MIB
-from raftd.scheduler.state.room import can_run, why_unfit
+from raftd.scheduler.state.resources import MIB, WAITS_FOR_PYTHON
+from raftd.scheduler.state.room import can_run, other_pythons, why_unfit
 from raftd.scheduler.state.tables import TaskSummary
 from raftd.scheduler.state.values import fill_all, fill_one, task_args
 
@@ -513,7 +513,7 @@ def _explain_reserved(state: State, task: Task) -> Explanation:
 def _explain_pending(
     state: State, task: Task, now_ms: int, silent: frozenset[str], last: LastPlan | None
 ) -> Explanation:
-    wanted = class_of(task.spec)
+    wanted = (last or LastPlan()).missing.narrow(state, class_of(task.spec), now_ms)
     waits = _pause(state, task) + [_dependency(state, task, one) for one in task.after[:MAX_NAMED]]
     if len(task.after) > MAX_NAMED:
         waits.append(f"{len(task.after) - MAX_NAMED} more dependencies")
@@ -534,6 +534,11 @@ def _explain_pending(
     elif not any(verdict.fits for verdict in verdicts):
         waits.append("a node that can run it")
         summary = f"t{task.id} waits for a node that can run it; none of the {len(verdicts)} nodes can"
+        anywhere = replace(wanted, python="")
+        if others := wanted.python and other_pythons(
+            state, wanted.python, lambda node: can_run(node, anywhere, now_ms)
+        ):
+            summary = f"t{task.id} {WAITS_FOR_PYTHON} {wanted.python}; the nodes have {others}"
     elif any(verdict.available for verdict in verdicts):
         summary = f"t{task.id} is about to start"
     else:

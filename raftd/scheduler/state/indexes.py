@@ -45,6 +45,9 @@ class TaskClass(Record):
 
     Attributes:
         time_ms: how long an attempt may take with its grace, rounded up; 0 if it has no run timeout.
+        python: of calls, the version of Python that has pickled them.
+        program: of calls, ``TaskSpec.program``. If one program avoids a node, the calls of others must still get there.
+        avoided: names of nodes that must not get the tasks. Only the planner sets it (``MissingModules.narrow``).
     """
 
     kind: str
@@ -53,11 +56,18 @@ class TaskClass(Record):
     needs: Needs | None = None
     owner: str = ""
     time_ms: int = 0
+    python: str = ""
+    program: str = ""
+    avoided: frozenset[str] = frozenset()
 
 
 def class_of(spec: TaskSpec) -> TaskClass:
     """Return the class of the tasks with this spec."""
     time_ms = spec.run_timeout_ms and _rounded_up(spec.run_timeout_ms + spec.grace_ms)
+    if spec.kind == "python" and spec.args:
+        return TaskClass(
+            spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms, spec.args[0], spec.program
+        )
     return TaskClass(spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms)
 
 

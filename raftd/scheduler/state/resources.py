@@ -19,6 +19,15 @@ MEMORY_LABEL = "mem"
 GPUS_LABEL = "gpus"
 """The label with the names of the GPUs that a node offers, such as ``0,1``."""
 
+PYTHON_LABEL = "python"
+"""The label with the version of Python in which a node runs functions, such as ``3.12``."""
+
+WAITS_FOR_PYTHON = "waits for a node with Python"
+"""The explanation of a call has these words if the nodes have only other versions. The SDK then prints it."""
+
+MISSING_ON = "; the module is missing on "
+"""If a call fails with ``Measured.missing_module``, the leader appends this, the nodes and an advice to its reason."""
+
 MIB = 1 << 20
 MAX_MEMORY_MIB = 1 << 30
 MAX_GPUS = 64
@@ -116,8 +125,13 @@ def parse_gpus(text: str) -> tuple[str, ...]:
 
 
 def check_labels(labels: Iterable[tuple[str, str]]) -> None:
-    """Raise `InvalidRequest` if the label ``mem`` or ``gpus`` among these has an invalid value."""
+    """Raise `InvalidRequest` if the label ``mem``, ``gpus`` or ``python`` among these has an invalid value."""
     for name, value in labels:
+        if name == PYTHON_LABEL and not re.fullmatch(r"[0-9]{1,2}\.[0-9]{1,3}", value):
+            raise InvalidRequest(
+                f"the label python is invalid: {value[:80]!r} is not a version such as 3.12",
+                "leave it out, because each node sets it; give a label of your own another name",
+            )
         try:
             if name == MEMORY_LABEL:
                 parse_memory_mib(value)

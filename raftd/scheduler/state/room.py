@@ -6,7 +6,7 @@ less what the running attempts have. The state machine, the planner and the expl
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 
@@ -18,6 +18,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.resources import (
     GPUS_LABEL,
     MEMORY_LABEL,
+    PYTHON_LABEL,
     format_memory,
     parse_gpus,
     parse_memory_mib,
@@ -123,6 +124,33 @@ def _read_labels(labels: tuple[tuple[str, str], ...]) -> tuple[int, tuple[str, .
     return memory_mib, gpus
 
 
+def python_of(node: Node) -> str:
+    """Return the version of Python of a node. It is empty for a worker that a pool has yet to start."""
+    return dict(node.labels + node.operator_labels).get(PYTHON_LABEL, "")
+
+
+def other_pythons(state: State, version: str, is_suitable: Callable[[Node], bool]) -> str:
+    """Return the versions of the suitable nodes, as in ``3.11 (n1, n2)``; empty if one of them has this version.
+
+    If no node is suitable, all nodes count.
+    """
+    suitable: dict[str, list[str]] = {}
+    others: dict[str, list[str]] = {}
+    for node in state.nodes.values():
+        (suitable if is_suitable(node) else others).setdefault(python_of(node) or version, []).append(
+            node.name
+        )
+        if version in suitable:
+            return ""
+    found = suitable or others
+    if version in found:
+        return ""
+    return " and ".join(
+        f"{one} ({', '.join(sorted(names)[:3])}{', ...' * (len(names) > 3)})"
+        for one, names in sorted(found.items())
+    )
+
+
 def can_run(node: Node, wanted: TaskClass, now_ms: int) -> bool:
     """Return whether a node could start a task of this class at this cluster time if it ran nothing else."""
     return not any(why_unfit(node, wanted, now_ms))
@@ -139,13 +167,13 @@ def why_unfit(node: Node, wanted: TaskClass, now_ms: int) -> Iterator[str]:
         yield f"it is {node.eligibility.name.lower()}"
     if wanted.kind not in node.kinds:
         yield f"it does not offer tasks of kind {wanted.kind}"
+    if wanted.python:
+        if python_of(node) not in (wanted.python, ""):
+            yield f"it has Python {python_of(node)}, not {wanted.python}"
+        if node.name in wanted.avoided:
+            yield "it has lacked a module of this program in the last minute"
     if wanted.require:
-        labels = dict(node.all_labels)
-        for name, value in wanted.require:
-            if name not in labels:
-                yield f"label {name}={value} is missing"
-            elif labels[name] != value:
-                yield f"label {name} is {labels[name]}, not {value}"
+        yield from _wrong_labels(node, wanted)
     if node.slots < wanted.slots:
         yield _too_few("slot", node.slots, wanted.slots)
     if wanted.needs is not None:
@@ -157,6 +185,15 @@ def why_unfit(node: Node, wanted: TaskClass, now_ms: int) -> Iterator[str]:
             yield some if memory_mib else "it offers no memory"
         if len(gpus) < _gpu_count(needs):
             yield _too_few("GPU", len(gpus), _gpu_count(needs))
+
+
+def _wrong_labels(node: Node, wanted: TaskClass) -> Iterator[str]:
+    labels = dict(node.all_labels)
+    for name, value in wanted.require:
+        if name not in labels:
+            yield f"label {name}={value} is missing"
+        elif labels[name] != value:
+            yield f"label {name} is {labels[name]}, not {value}"
 
 
 def _too_few(noun: str, count: int, needed: int) -> str:

@@ -321,3 +321,9 @@ def test_bad_input_is_refused(shell: Shell, line: str) -> None:
     ran = shell("pool", *line.split())
     assert ran.code in (1, 2)
     assert "try:" in ran.err
+
+
+def test_a_pool_learns_its_python_if_all_its_workers_have_the_same() -> None:
+    old, new = [replace(worker(), labels={"pool": "cpu", "python": one}) for one in ("3.11", "3.12")]
+    assert pool_with(new, new).labels == {"python": "3.12"}
+    assert pool_with(old, new).labels == {}

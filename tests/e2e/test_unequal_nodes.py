@@ -1,0 +1,71 @@
+"""Functions on real nodes that lack a module, or whose label says that they have another Python."""
+
+import os
+from concurrent.futures import BrokenExecutor
+from importlib import import_module
+from typing import Any
+
+import pytest
+
+from raftctl import Client, RaftExecutor
+from raftctl.client.errors import InvalidArguments
+from raftd.tasks.builtin import PYTHON_VERSION
+from tests.e2e.conftest import ProcessCluster
+from tests.support import wait_until
+
+
+class MissingOn:
+    """Is unpickled as the name of the node. On the given nodes, this imports a module that does not exist."""
+
+    def __init__(self, *nodes: str) -> None:
+        self._nodes = nodes
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        nodes = self._nodes
+        return lambda: import_module("abacus") if (node := os.environ["RAFTD_NODE"]) in nodes else node, ()
+
+
+@pytest.fixture(autouse=True)
+def nodes(pair: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    for key, value in pair.environment.items():
+        monkeypatch.setenv(key, value)
+    return sorted(pair.nodes())
+
+
+@pytest.mark.parametrize("options", [{}, {"name": "named"}])
+def test_calls_move_to_the_node_that_has_their_module(nodes: list[str], options: Any) -> None:
+    with RaftExecutor(initializer=int, **options) as executor:  # with an initializer, it is a new program
+        assert set(executor.map(str, [MissingOn(nodes[0])] * 20, timeout=60)) == {nodes[1]}
+
+
+def test_errors_name_the_nodes_without_the_module(nodes: list[str]) -> None:
+    words = f"'abacus'; the module is missing on {', '.join(nodes)}; .*project="
+    with RaftExecutor() as executor:
+        with pytest.raises(ModuleNotFoundError, match=words):
+            executor.submit(str, MissingOn(*nodes)).result(60)
+        with pytest.raises(ModuleNotFoundError, match="'abacus'\nthe call ran on the node"):
+            executor.submit(import_module, "abacus").result(60)
+    with (
+        RaftExecutor(initializer=import_module, initargs=("abacus",)) as executor,
+        pytest.raises(BrokenExecutor, match=words),
+    ):
+        executor.submit(int).result(60)
+
+
+def test_without_a_node_for_its_python_a_call_is_refused_or_waits(
+    pair: ProcessCluster, nodes: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    address = pair.nodes()[nodes[0]]["address"]
+    with Client() as local, RaftExecutor(cluster=pair.endpoints(address)) as remote:
+        try:
+            for node in nodes:
+                local.admin.set_labels(node, set_={"python": "2.7"})
+            with pytest.raises(InvalidArguments, match=r"the nodes have Python 2\.7"):
+                local.call(int).result(60)
+            waiting = remote.submit(abs, -1)
+            note = f"waits for a node with Python {PYTHON_VERSION}; the nodes have 2.7"
+            wait_until(lambda: note in caplog.text, 60, "the note is printed")
+        finally:
+            for node in nodes:
+                local.admin.set_labels(node, remove=["python"])
+        assert waiting.result(60) == 1
