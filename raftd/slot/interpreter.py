@@ -119,6 +119,9 @@ class Interpreter:
         workdir = WorkDir(own_dir, project_dir, keep=project_dir is not None)
         self._link = AttemptLink(channel, own_dir, workdir)
         self._project_dir = project_dir
+        self._project_path = [
+            one for one in sys.path if project_dir and Path(one).is_relative_to(project_dir)
+        ]
         self._pid = os.getpid()
         self._shared_memory = Notes(own_dir)
         self._kind: TaskKind | None = None
@@ -292,6 +295,7 @@ class Interpreter:
         os.chdir(directory or (self._link.make_workdir() if kind.workdir or is_private else self._own_dir))
         if self._project_dir is not None:  # those of the submitter name another virtual environment
             launch.env[b"VIRTUAL_ENV"] = os.fsencode(sys.prefix)
+            launch.env[b"PYTHONPATH"] = os.fsencode(os.pathsep.join(self._project_path))
             launch.env[b"PATH"] = os.fsencode(f"{sys.prefix}/bin{os.pathsep}{search_path(launch.env)}")
         self._environment.set(launch.env_in(os.getcwd()))
         if launch.found is not None:
@@ -313,6 +317,12 @@ class Interpreter:
                     call_warnings.collect()
                 if self._project_dir is None:  # otherwise `import_first` has done it
                     leave_packages()
+            if launch.found.packages:
+                from raftd.tasks.package_versions import compare  # importlib.metadata loads slowly
+
+                compare(
+                    launch.found.packages, os.environ["RAFTD_NODE"], in_project=self._project_dir is not None
+                )
 
     def _describe_failure(self, error: BaseException, over: str) -> tuple[str, bytes]:
         """Return the reason and the result of a task that has raised an exception, and print the traceback."""

@@ -1,9 +1,13 @@
 """The Python environments of projects: built with uv from the lock file, once on each node, and kept for later tasks.
 
-``<data>/environments`` contains for each environment, whose name is a digest of the lock file:
+An environment never changes after it is built, and never refers to the copy of the project from which it was built.
+So *local packages*, which are directories of the project, are not installed: each task imports them from its own copy.
 
-- ``DIGEST``: the environment. It is complete if it contains the file ``complete``
-- ``DIGEST.lock``: a file that tasks lock while they use the environment, and while they build it
+``<data>/environments`` contains for each environment, whose name is a digest of the files that list its packages:
+
+- ``DIGEST``: the environment. It is complete if it contains the file ``complete``. ``local`` lists the local packages
+- ``DIGEST.lock``: a file that tasks lock while they use the environment
+- ``DIGEST.build``: a file that a task locks while it builds the environment
 
 Slots import this module only for tasks that belong to a project.
 """
@@ -12,20 +16,55 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import json
 import os
+import re
+import shlex
 import shutil
 import sys
+import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from raftd.slot.work_dirs import remove_tree
+from raftd.tasks.context import TaskFailed
 
 KEPT = 10
 """The number of environments that a node keeps. If there are more, it deletes the least recently used ones."""
 
 _UV = {"UV_NO_WRAP": "1"}
 """Keep each error of uv on one line: the last line is shown as the reason why the task has failed."""
+
+_SDK, _SDK_DIR = "raft-scheduler", Path(__file__).parents[2]
+"""A project that needs this package gets the node's. No index has it, and its wheel is on the submitter's machine."""
+
+_NAMES_SDK = re.compile(rb"^[^#\n]*\braft[-_]scheduler\b", re.MULTILINE | re.IGNORECASE)
+
+_LISTS = (
+    "uv.lock",
+    "uv.toml",
+    ".python-version",
+    "requirements.txt",
+    "pyproject.toml",
+    "setup.py",
+    "setup.cfg",
+)
+
+_NAMED_FILE = re.compile(r"\s*(?:(-[rc]|--requirements?|--constraints?)[\s=]*|\S+\s*@\s*)?(?:file:)?([^#;]*)")
+"""A line of requirements: the option that includes a file, if any, and what may be a path."""
+
+# A line with #! cannot name an interpreter whose path is long or has spaces.
+_LAUNCHER = """#!/bin/sh
+'''exec' {python} "$0" "$@"
+' '''
+import pkgutil, sys
+main = pkgutil.resolve_name({function!r})
+if __name__ == "__main__":
+    sys.exit(main())
+"""
 
 Run = Callable[[Sequence[str], dict[str, str]], None]
 """Runs a program with these variables added to the task's environment. Raises an exception if the program fails."""
@@ -34,14 +73,15 @@ Run = Callable[[Sequence[str], dict[str, str]], None]
 def find_uv(path: str) -> str | None:
     """Return the path of uv, or None.
 
-    It may be installed beside the interpreter of this process, in a directory of the task's PATH, or in one of the
-    node's PATH.
+    It may be installed beside the interpreter of this process, in a directory of the task's PATH, in one of the
+    node's PATH, or where its installer puts it. Over ssh and under systemd, that is not on the PATH.
 
     Args:
         path: the task's PATH.
     """
-    beside = Path(sys.executable).with_name("uv")
-    return str(beside) if beside.exists() else shutil.which("uv", path=path) or shutil.which("uv")
+    installed = map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))
+    places = os.path.dirname(sys.executable), path, *os.get_exec_path(), *installed
+    return shutil.which("uv", path=os.pathsep.join(places))
 
 
 @contextmanager
@@ -61,28 +101,48 @@ def environment(cache: Path, project: Path, uv: str, run: Run) -> Iterator[dict[
     directory, complete = cache / digest, cache / digest / "complete"
     cache.mkdir(exist_ok=True)
     with open(f"{directory}.lock", "w") as lock:
-        while True:
-            # Keep this lock until the task has ended, so that no other task deletes the environment.
-            fcntl.flock(lock, fcntl.LOCK_SH)
-            if complete.exists():
-                break
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        # Keep this lock until the task has ended, so that no other task deletes the environment.
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        with open(f"{directory}.build", "w") as building:
+            fcntl.flock(building, fcntl.LOCK_EX)
             if not complete.exists():
                 remove_tree(directory)
                 _build(directory, project, uv, run)
                 complete.touch()
         os.utime(complete)
         _remove_old(cache)
-        path = os.pathsep.join(map(str, (project, project / "src")))
+        local = json.loads((directory / "local").read_bytes())
+        path = os.pathsep.join(str(project / one / below) for one in local for below in ("", "src"))
         yield {"VIRTUAL_ENV": str(directory), "PYTHONPATH": path}
 
 
+def _inputs(project: Path) -> set[Path]:
+    """Return the files that determine the packages of a project: lists, the files that they name, and wheels."""
+    found = {
+        Path(directory, name)
+        for directory, _, names in os.walk(project)
+        for name in names
+        if name in _LISTS or name.endswith(".whl")
+    }
+    lists = [project / "requirements.txt"]
+    for file in filter(os.path.isfile, lists):  # the loop appends to the list
+        data = file.read_bytes()
+        text = data.decode(json.detect_encoding(data), "replace")  # PowerShell writes UTF-16
+        for line in filter(None, map(_NAMED_FILE.match, re.sub(r"\\\r?\n", "", text).splitlines())):
+            named = Path(os.path.normpath((file.parent if line[1] else project) / line[2].strip(" \t'\"")))
+            found.add(named)
+            if line[1] and named not in lists:
+                lists.append(named)
+    return set(filter(os.path.isfile, found))
+
+
 def _digest(project: Path) -> str:
-    """Return a digest of the Python version and of the files that list the packages of the project."""
-    digest = hashlib.sha256(sys.version.encode())
-    for name in ("uv.lock", "requirements.txt", "pyproject.toml", ".python-version"):
-        if (project / name).is_file():
-            digest.update(f"\0{name}\0".encode() + (project / name).read_bytes())
+    """Return a digest of all that an environment is built from."""
+    digest = hashlib.sha256(os.fsencode(f"{sys.version} {_SDK_DIR}"))
+    for file in sorted(_inputs(project)):
+        digest.update(os.fsencode(f"\0{str(file).removeprefix(str(project))}\0"))
+        with file.open("rb") as content:
+            digest.update(hashlib.file_digest(content, "sha256").digest())
     return digest.hexdigest()[:32]
 
 
@@ -93,13 +153,76 @@ def _base_path() -> str:
 
 
 def _build(directory: Path, project: Path, uv: str, run: Run) -> None:
-    """Install the packages that the project needs. Its own modules are not installed: they come with each task."""
+    """Install the packages that the project needs, and launchers for the scripts of its local packages."""
+    needs_sdk = any(
+        _NAMES_SDK.search(file.read_bytes()) for file in _inputs(project) if file.suffix != ".whl"
+    )
     if (project / "uv.lock").exists():
-        sync = ("sync", "--quiet", "--frozen", "--no-dev", "--no-install-project")
-        run((uv, *sync), _UV | {"UV_PROJECT_ENVIRONMENT": str(directory), "PATH": _base_path()})
-        return
+        local = _install_locked(directory, project, uv, run)
+    else:
+        local = _install_requirements(directory, project, uv, run, needs_sdk)
+    local = list(dict.fromkeys([".", *local]))
+    (directory / "local").write_text(json.dumps(local))
+    for packages in directory.glob("lib/*/site-packages") if needs_sdk else ():
+        for name in ("raftd", "raftctl"):
+            (packages / name).symlink_to(_SDK_DIR / name)
+    python = shlex.quote(str(directory / "bin" / "python"))
+    for one in reversed(local):  # the project's own script replaces another one with its name
+        declared = _read_toml(project, f"{one}/pyproject.toml").get("project", {})
+        for name, function in (declared.get("gui-scripts", {}) | declared.get("scripts", {})).items():
+            launcher = directory / "bin" / os.path.basename(name)
+            launcher.unlink(missing_ok=True)  # it may be a link to a file outside of the environment
+            launcher.write_text(_LAUNCHER.format(python=python, function=re.sub(r"\s|\[.*", "", function)))
+            launcher.chmod(0o755)
+
+
+def _install_locked(directory: Path, project: Path, uv: str, run: Run) -> list[str]:
+    """Install the packages of ``uv.lock``, except the local ones. Return the paths of these."""
+    local = {
+        package["name"]: found
+        for package in _read_toml(project, "uv.lock").get("package", ())
+        for kind, path in package.get("source", {}).items()
+        if kind in ("editable", "directory", "virtual") and (found := _local_path(project, path))
+    }
+    left_out = (f"--no-install-package={name}" for name in (_SDK, *local))
+    sync = ("sync", "--quiet", "--frozen", "--no-dev", "--no-install-project", *left_out)
+    run((uv, *sync), _UV | {"UV_PROJECT_ENVIRONMENT": str(directory), "PATH": _base_path()})
+    return list(local.values())
+
+
+def _install_requirements(directory: Path, project: Path, uv: str, run: Run, needs_sdk: bool) -> list[str]:
+    """Install the packages of ``requirements.txt``, except the local ones. Return the paths of these."""
     run((uv, "venv", "--quiet", str(directory)), _UV | {"PATH": _base_path()})
-    run((uv, "pip", "install", "--quiet", "--python", str(directory), "-r", "requirements.txt"), _UV)
+    options, wanted = ("--quiet", "--python", str(directory)), ["-r", "requirements.txt"]
+    if needs_sdk:
+        from importlib.metadata import requires  # not at the top, because it loads slowly
+
+        override = directory / "override.txt"
+        override.write_text(f"{_SDK}; sys_platform == 'never'")
+        wanted += ["--override", override.as_uri(), *(requires(_SDK) or ())]  # uv splits a path at spaces
+    run((uv, "pip", "install", *options, *wanted), _UV)
+    # Only uv can tell which packages are local, and what they need. So remove them afterwards (PEP 610).
+    local = {
+        origin.parent.name.partition("-")[0]: found
+        for origin in sorted(directory.glob("lib/*/site-packages/*/direct_url.json"))
+        if (found := _local_path(project, unquote(urlsplit(json.loads(origin.read_bytes())["url"]).path)))
+    }
+    if local:
+        run((uv, "pip", "uninstall", *options, *local), _UV)
+    return list(local.values())
+
+
+def _local_path(project: Path, path: str) -> str:
+    """Return a path relative to the project; empty if it is not a directory of the project."""
+    root, found = project.resolve(), (project / path).resolve()
+    return str(found.relative_to(root)) if found.is_relative_to(root) and found.is_dir() else ""
+
+
+def _read_toml(project: Path, name: str) -> dict[str, Any]:
+    try:
+        return tomllib.loads((project / name).read_text("utf-8-sig")) if (project / name).exists() else {}
+    except ValueError as error:
+        raise TaskFailed(f"{name} of the project is not valid TOML: {error}") from None
 
 
 def _remove_old(cache: Path) -> None:

@@ -21,6 +21,9 @@ MARK = pickle.PROTO + b"\x05" + pickle.NONE + pickle.POP + pickle.BINBYTES
 _Sent: TypeAlias = tuple[str, tuple[tuple[str, str], ...], str, int]
 """The text, the modules and names of the category and its bases, the file, and the line."""
 
+_ONCE = "raftctl.once"  # the module in the warnings of `warn_once`, whose file is their subject
+_subjects: set[str] = set()  # those that this process has issued
+
 _waiting: dict[_Sent, str] = {}  # the value is the name of the file's module
 _issued: dict[
     _Sent, tuple[object, list[Any]]
@@ -50,6 +53,11 @@ def collect() -> None:
     warnings.showwarning = keep
 
 
+def warn_once(subject: str, text: str) -> None:
+    """Send a warning that the caller issues only if no interpreter has warned it about this subject before."""
+    _waiting[text, (("builtins", "UserWarning"),), f"<{subject}>", 1] = _ONCE
+
+
 def add_to(result: bytes) -> bytes:
     """Return a pickled result or exception with the warnings that have not been sent."""
     if not _waiting:
@@ -72,12 +80,14 @@ def issue(result: bytes) -> None:
     for sent, module in pickle.loads(memoryview(result)[len(MARK) + 4 :]).items():
         # Python's own registry is not enough: each ``catch_warnings`` in a library empties it.
         filters, copy = _issued.get(sent, (None, []))
-        if filters is not warnings.filters or copy != filters:
-            text, names, filename, lineno = sent
+        text, names, filename, lineno = sent
+        if filename not in _subjects and (filters is not warnings.filters or copy != filters):
             category = _category(names)
             # Its constructor may need other arguments.
             warnings.warn_explicit(category.__new__(category, text), category, filename, lineno, module)
             _issued[sent] = warnings.filters, list(warnings.filters)
+            if module == _ONCE:
+                _subjects.add(filename)
 
 
 def _category(names: tuple[tuple[str, str], ...]) -> type[Warning]:

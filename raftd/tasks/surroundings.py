@@ -99,6 +99,7 @@ class Surroundings(Struct):
         limits: the resource limits of the submitter (``ulimit``), as (soft, hard) by name, such as ``RLIMIT_NOFILE``.
         version: the version of the client; ``encode`` sets it.
         encoding: how the submitter encodes the names of files; empty if the task does not share its files.
+        packages: see ``raftd.tasks.package_versions.imported``; empty if the task uses the submitter's own packages.
     """
 
     cwd: str = ""
@@ -115,6 +116,7 @@ class Surroundings(Struct):
     limits: dict[str, tuple[int, int]] = {}
     version: str = ""
     encoding: str = ""
+    packages: dict[str, tuple[str, str]] = {}
 
     @property
     def is_local(self) -> bool:

@@ -2,12 +2,14 @@
 
 import os
 import pickle
+import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from raftctl.client.pickling import dump_call
@@ -22,6 +24,7 @@ from tests.executor.fakes import Rig, assignment
 UV = """#!/bin/sh
 echo "$@" >> {log}
 grep -s bad requirements.txt >&2 && exit 1
+[ "$1" = sync ] && set -- venv --quiet "$UV_PROJECT_ENVIRONMENT"
 [ "$1" = venv ] || exit 0
 mkdir -p "$3/bin" && ln -s {python} "$3/bin/python"
 """
@@ -172,7 +175,7 @@ async def test_a_project_can_have_other_versions_of_the_packages_that_raftd_need
 
 async def test_without_uv_the_error_says_how_to_get_it(tmp_path: Path) -> None:
     (tmp_path / "project").mkdir()
-    async with Rig(tmp_path / "node", task_env={"PATH": "/nowhere"}) as rig:
+    async with Rig(tmp_path / "node", task_env={"PATH": "/nowhere", "HOME": "/nowhere"}) as rig:
         end = await rig.run(await sent(rig, tmp_path / "project", assignment(1, "shell", "true")))
         assert end.reason == "this node needs uv to install the packages of a project: pip install uv"
 
@@ -203,3 +206,64 @@ def test_only_the_latest_environments_are_kept_and_those_that_tasks_use(tmp_path
         kept = [path for path in built if Path(path).exists()]
         assert kept[0] == built[0]
         assert len(kept) <= projects.KEPT + 1
+
+
+def write(directory: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+@pytest.mark.parametrize(
+    ("line", "changed", "is_new"),
+    [
+        ("-r base.txt # a comment", "base.txt", True),
+        ("-cbase.txt", "base.txt", True),
+        ("--requirement=my base.in", "my base.in", True),
+        ("--constraint \\\n 'base.txt'", "base.txt", True),
+        ("\ufeff-r lists/cycle.txt", "lists/inner.txt", True),
+        ("a @ file:vendor/a.tar.gz ; os_name == 'posix'", "vendor/a.tar.gz", True),
+        ("--find-links vendor", "vendor/a.whl", True),
+        ("-e libs/a", "libs/a/pyproject.toml", True),
+        ("-e libs/a", "libs/a/a.py", False),
+        ("# -r base.txt", "base.txt", False),
+    ],
+)
+def test_only_other_inputs_give_a_new_environment(
+    tmp_path: Path, line: str, changed: str, is_new: bool
+) -> None:
+    def run(command: Sequence[str], variables: dict[str, str]) -> None:
+        if command[1] == "venv":
+            Path(command[-1]).mkdir()
+
+    files = {"requirements.txt": line, "lists/cycle.txt": "-r ../requirements.txt\n-c inner.txt"}
+    used = []
+    for copy in ("first", "second"):
+        write(tmp_path / copy, files | {changed: copy})
+        with projects.environment(tmp_path / "cache", tmp_path / copy, "uv", run) as variables:
+            used.append(variables["VIRTUAL_ENV"])
+    assert (used[0] != used[1]) is is_new
+
+
+async def test_each_task_brings_the_packages_of_its_workspace_and_finds_their_scripts(tmp_path: Path) -> None:
+    log, project = tmp_path / "log", tmp_path / "project"
+    write(tmp_path, {".local/bin/uv": UV.format(log=log, python=sys.executable)})
+    (tmp_path / ".local/bin/uv").chmod(0o755)
+    files = {
+        "uv.lock": 'package = [{name = "common", source = {editable = "libs/common"}}]',
+        "pyproject.toml": 'project.scripts.app = "app:main"',
+        "src/app.py": "import common, sys\ndef main(): print(common.VALUE, sys.argv[1])",
+    }
+    variables = {"PATH": os.defpath, "HOME": str(tmp_path)}
+    async with Rig(tmp_path / "a node", kinds=("shell", "python"), task_env=variables) as rig:
+        for number in (1, 2):
+            write(project, files | {"libs/common/src/common.py": f"VALUE = {number}"})
+            end = await rig.run(await sent(rig, project, assignment(number, "shell", "app", "a b")))
+            assert end.result == b"%d a b\n" % number, end.reason
+        payload = dump_call(subprocess.check_output, ([sys.executable, "-c", "import common"],), {})
+        end = await rig.run(
+            await sent(rig, project, assignment(3, "python", PYTHON_VERSION, payload=payload))
+        )
+        assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
+    [command] = log.read_text().splitlines()
+    assert command.endswith("--no-install-package=raft-scheduler --no-install-package=common")

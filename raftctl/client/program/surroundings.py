@@ -395,6 +395,10 @@ class ProgramSurroundings:
                 found.sources = PROGRAM.sources()
             elif is_function and options.send_modules:
                 found.modules, modules = PROGRAM.modules()
+            if is_function and not (self.is_local and options.send_modules):  # a project sends no modules
+                from raftd.tasks import package_versions  # not at the top: importlib.metadata loads slowly
+
+                found.packages = package_versions.imported()
             self._sent = self._with_setup(self._stored(found, modules), found)
             # Set `_seen` last. If it were set before one of the steps above fails, the next call would find no change
             # and return old values.
