@@ -296,6 +296,8 @@ class Interpreters:
         in_project = PROJECT in launch.request.files
         numbers = (os.getpid(), *fds, threads, int(in_project), int(kernel.counts_sleep()))
         env = self._environment.original | _start_variables(launch.env)
+        if in_project:  # the packages in these directories would replace those of the project
+            env.pop(b"PYTHONPATH", None)
         if _has_own_encoding(launch):
             env = {name: value for name, value in env.items() if not name.startswith(_LOCALE_VARIABLES)}
             env |= {name: value for name, value in launch.env.items() if name.startswith(_LOCALE_VARIABLES)}

@@ -27,6 +27,7 @@ grep -s bad requirements.txt >&2 && exit 1
 [ "$1" = sync ] && set -- venv --quiet "$UV_PROJECT_ENVIRONMENT"
 [ "$1" = venv ] || exit 0
 mkdir -p "$3/bin" && ln -s {python} "$3/bin/python"
+echo "include-system-site-packages = false" > "$3/pyvenv.cfg"
 """
 
 
@@ -267,3 +268,18 @@ async def test_each_task_brings_the_packages_of_its_workspace_and_finds_their_sc
         assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
     [command] = log.read_text().splitlines()
     assert command.endswith("--no-install-package=raft-scheduler --no-install-package=common")
+
+
+async def test_the_packages_of_a_project_come_before_the_pythonpath_of_the_node(tmp_path: Path) -> None:
+    uv = UV.format(log=tmp_path / "log", python=sys.executable)
+    write(tmp_path, {"bin/uv": uv, "project/requirements.txt": ""})
+    (tmp_path / "bin/uv").chmod(0o755)
+    payload = dump_call(
+        lambda: sys.path.index(os.path.dirname(os.__file__)) < sys.path.index("/of/node"), (), {}
+    )
+    variables = {"PATH": f"{tmp_path}/bin:{os.defpath}", "PYTHONPATH": "/of/node"}
+    async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
+        call = assignment(1, "python", PYTHON_VERSION, payload=payload)
+        end = await rig.run(await sent(rig, tmp_path / "project", call))
+        assert isinstance(end.result, bytes)
+        assert pickle.loads(end.result) is True
