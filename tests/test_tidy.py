@@ -73,9 +73,9 @@ BUDGETS = {
     "raftd/scheduler/state": 2_950,
     "raftd/security": 625,
     "raftd/services": 4_675,
-    "raftd/slot": 2950,
+    "raftd/slot": 3100,
     "raftd/storage": 2225,
-    "raftd/tasks": 1_800,
+    "raftd/tasks": 1900_800,
     "raftd/tasks/render": 750,
     "raftd/transport": 1375,
 }

@@ -7,6 +7,7 @@ import warnings
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftctl.client.pickling import dump_call
 from raftd.tasks import call_warnings
@@ -83,3 +84,16 @@ async def test_the_caller_is_warned_once_for_each_package_and_version(
             assert [
                 str(one.message).split(" in this program, but 1 on the node ")[0] for one in caught
             ] == expected
+
+
+async def test_the_warning_is_not_lost_with_a_call_that_the_node_gives_back(tmp_path: Path) -> None:
+    install(tmp_path / "site-packages", old="old.py")
+    found = Surroundings(with_node_env=True, packages={"old": ("old", "2")})
+    variables = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
+    needs_module = b"cno_such_module\nfunction\n."
+    async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
+        for number, payload in enumerate((needs_module, dump_call(int, (), {})), 1):
+            task = assignment(number, "python", PYTHON_VERSION, payload=payload)
+            end = await rig.run(sent(rig, replace(task, is_last=True), found))
+        assert isinstance(end.result, bytes)
+        assert b"old is 2" in end.result
