@@ -95,5 +95,5 @@ async def test_the_warning_is_not_lost_with_a_call_that_the_node_gives_back(tmp_
         for number, payload in enumerate((needs_module, dump_call(int, (), {})), 1):
             task = assignment(number, "python", PYTHON_VERSION, payload=payload)
             end = await rig.run(sent(rig, replace(task, is_last=True), found))
-        assert isinstance(end.result, bytes)
-        assert b"old is 2" in end.result
+            assert isinstance(end.result, bytes)
+            assert b"old is 2" in end.result
