@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 from raftctl.base.durations import parse_duration_ms
 from raftctl.discovery import defaults
-from raftctl.discovery.choice import JOIN_FILE, address_variable, chosen_address, resolve_cluster
+from raftctl.discovery.choice import JOIN_FILE, choosing_variable, chosen_address, resolve_cluster
 from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S
 from raftctl.errors import UsageError
 from raftd.base.options import build_options
 from raftd.errors import ExitCode
 
-_COMMAND = r"\braftctl (?=[a-z])(?!cluster (up|down|list)\b)"
+_COMMAND = r"\braftctl (?=[a-z])(?!cluster (up|down|list|use)\b)"
 """Finds commands that accept ``-c NAME``. `cluster up` and `cluster down` have the name as an argument."""
 _ANY_FILE = frozenset({"render", "result"})  # commands whose -o may also be a file to write
 
@@ -123,7 +123,11 @@ class Invocation(Struct):
                 "this command needs a local cluster and cannot be used with --address or --join-file",
                 "-c NAME instead",
             )
-        variable = address_variable()
+        if not (variable := choosing_variable()):
+            raise UsageError(
+                f"this command needs a local cluster, but `cluster use` has chosen {self.address[1:]}",
+                "ask the person who runs that cluster; for one of your own, add -c NAME",
+            )
         raise UsageError(
             f"this command needs a local cluster, but {variable} chooses the nodes of {os.environ[variable]}",
             f"-c NAME, or unset {variable}",

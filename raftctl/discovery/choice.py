@@ -32,7 +32,7 @@ def chosen_address(cluster: str | None = None, address: str | None = None) -> st
     """Return the addresses of the cluster that is meant, or None if a local cluster is meant by its name.
 
     This is the only place that decides between the two. An option decides, then RAFTCTL_ADDRESS: in a task, it contains
-    the address of the task's own node. Then RAFTCTL_JOIN_FILE decides. `resolve_cluster` finds the name of a local
+    the address of the task's own node. Then `chosen_join_file` decides. `resolve_cluster` finds the name of a local
     cluster.
 
     Args:
@@ -41,14 +41,26 @@ def chosen_address(cluster: str | None = None, address: str | None = None) -> st
     """
     if cluster is not None or address is not None:
         return address
-    if file := os.environ.get("RAFTCTL_JOIN_FILE"):
-        file = JOIN_FILE + file
-    return os.environ.get("RAFTCTL_ADDRESS") or file or None
+    if own := os.environ.get("RAFTCTL_ADDRESS"):
+        return own
+    return JOIN_FILE + file if (file := chosen_join_file()) else None
 
 
-def address_variable() -> str:
-    """Return the variable from which `chosen_address` takes the address."""
-    return "RAFTCTL_ADDRESS" if os.environ.get("RAFTCTL_ADDRESS") else "RAFTCTL_JOIN_FILE"
+def chosen_join_file() -> str:
+    """Return RAFTCTL_JOIN_FILE, or else the join file of ``cluster use``; empty if neither applies."""
+    if (file := os.environ.get("RAFTCTL_JOIN_FILE", "")) or os.environ.get("RAFTCTL_CLUSTER"):
+        return file
+    return chosen if is_path(chosen := default_cluster()) else ""
+
+
+def is_path(cluster: str) -> bool:
+    """Return whether the value of ``cluster use`` is the path of a join file, and not a name."""
+    return "/" in cluster or cluster.endswith(".join")
+
+
+def choosing_variable() -> str:
+    """Return the variable that overrides ``cluster use``; empty if none is set."""
+    return next(filter(os.environ.get, ("RAFTCTL_ADDRESS", "RAFTCTL_JOIN_FILE", "RAFTCTL_CLUSTER")), "")
 
 
 def resolve_cluster(name: str | None = None) -> str:

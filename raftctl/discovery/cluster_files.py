@@ -284,7 +284,8 @@ class ClusterDirectory:
         if record is None or not record.complete:
             raise CliError(
                 f"there is no local cluster {self.name!r}",
-                f"raftctl cluster up {self.name} -n 5, or raftctl cluster list",
+                f"raftctl cluster up {self.name} -n 5, or raftctl cluster list; "
+                "if you were given a join file: raftctl cluster use FILE",
                 ExitCode.NOT_FOUND,
             )
         if record.is_old and not may_be_old:

@@ -5,6 +5,9 @@ An option overrides the variable, which overrides the file ``$XDG_CONFIG_HOME/ra
     cluster = "test"
     output = "wide"
     timeout = "30s"
+
+    [test]
+    cwd = "."
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import msgspec
 
 from raftctl.errors import UsageError
 from raftd.base.reading import decode, read_small
@@ -29,6 +34,18 @@ class Setting(NamedTuple):
 
     value: str
     source: str
+
+
+class TaskDefaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A table of the file: ``--cwd`` and ``--inherit-env`` for the cluster whose name or join file is its heading."""
+
+    cwd: str = ""
+    inherit_env: tuple[str, ...] = ()
+
+
+_TABLE = (
+    'a line ["~/anna.join"] or [NAME] for the cluster, and below it only cwd = "." and inherit_env = ["PATH"]'
+)
 
 
 def config_file() -> Path:
@@ -46,7 +63,18 @@ def setting(name: str) -> Setting | None:
     return Setting(value, str(config_file())) if value else None
 
 
-def read_file() -> Mapping[str, str]:
+def task_defaults(cluster: str, join_file: str) -> TaskDefaults:
+    """Return the defaults for the cluster with this name or this join file. Either may be empty."""
+    for heading, table in read_file().items():
+        path = os.path.realpath(os.path.expanduser(heading))
+        if isinstance(table, TaskDefaults) and (
+            path == os.path.realpath(join_file) if join_file else heading == cluster
+        ):
+            return table
+    return TaskDefaults()
+
+
+def read_file() -> Mapping[str, Any]:
     """Return the contents of the settings file; empty if there is none. Raises UsageError if it is invalid."""
     path = config_file()
     try:
@@ -56,9 +84,16 @@ def read_file() -> Mapping[str, str]:
     except ValueError as error:
         raise UsageError(f"{path} is not valid TOML: {error}", 'cluster = "test"') from None
     for name, value in found.items():
-        if name not in NAMES:
-            raise UsageError(f"there is no setting {name!r} in {path}", f"one of: {', '.join(NAMES)}")
-        if not isinstance(value, str):
+        if name not in NAMES and isinstance(value, dict) and name.isprintable():
+            try:
+                found[name] = msgspec.convert(value, TaskDefaults)
+            except msgspec.ValidationError as error:
+                raise UsageError(f"the table {name!r} in {path} is not valid: {error}", _TABLE) from None
+        elif name not in NAMES:
+            raise UsageError(
+                f"there is no setting {name!r} in {path}", f"one of: {', '.join(NAMES)}; or {_TABLE}"
+            )
+        elif not isinstance(value, str):
             raise UsageError(f"{name} in {path} must be text in quotes", f'{name} = "{value}"')
     return found
 
@@ -69,7 +104,8 @@ def write_setting(name: str, value: str) -> None:
     lines = path.read_text(encoding="utf-8").splitlines() if read_file() or path.exists() else []
     kept = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]
     if value:
-        kept.append(f"{name} = {json.dumps(value)}")
+        first_table = next((at for at, line in enumerate(kept) if line.lstrip().startswith("[")), len(kept))
+        kept.insert(first_table, f"{name} = {json.dumps(value, ensure_ascii=False)}")
     path.parent.mkdir(parents=True, exist_ok=True)
     with replacing(path) as file:
         file.write("".join(f"{line}\n" for line in kept).encode())

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.discovery.choice import JOIN_FILE, chosen_address, resolve_cluster
+from raftctl.discovery.choice import JOIN_FILE, chosen_address, chosen_join_file, resolve_cluster
 from raftctl.discovery.cluster_files import load_endpoints, local_nodes
 from raftctl.discovery.endpoints import Endpoints, start_elsewhere
 from raftctl.errors import CliError, UsageError
@@ -63,7 +63,7 @@ def _find(cluster: str | None, address: str | None) -> Endpoints:
         found = load_endpoints(resolve_cluster(cluster))
     elif own_node := os.environ.get("RAFTCTL_OWN_NODE"):
         found = _of_task(own_node, _local_cluster_of(addresses))
-    elif file := os.environ.get("RAFTCTL_JOIN_FILE", ""):
+    elif file := chosen_join_file():
         found = _of_join_file(file)
     elif (local := _local_cluster_of(addresses)) is not None:
         found = local

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ClusterFactory, ProcessCluster
+from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
 from tests.e2e.test_documents import Command, follow, recipe
 from tests.support import wait_until
 
@@ -87,6 +87,11 @@ def test_a_colleague_gets_one_gpu_for_each_task(
     (tmp_path / "train.py").write_text(
         "import os, sys\nprint(os.environ['CUDA_VISIBLE_DEVICES'], file=open(sys.argv[2] + '.gpu', 'w'))"
     )
-    follow(recipe("A shared machine with GPUs"), home, tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    text = (ROOT / "docs" / "recipes.md").read_text(encoding="utf-8").partition("## A shared machine")[2]
+    (home / "raftctl").mkdir(mode=0o700, exist_ok=True)
+    (home / "raftctl" / "config.toml").write_text(text.split("```toml")[1].partition("```")[0])
+    follow([Command("export RAFTCTL_CLUSTER=", ""), *recipe("A shared machine with GPUs")], home, tmp_path)
+    assert (tmp_path / "0.1.gpu").stat().st_mode & 0o777 == 0o664
     assert {(tmp_path / f"{rate}.gpu").read_text() for rate in (0.1, 0.01)} <= {"4\n", "5\n"}
     assert [task["owner"] for task in ProcessCluster("default", home).tasks()] == ["anna", "anna"]

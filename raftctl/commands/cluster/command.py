@@ -1,5 +1,6 @@
 """``raftctl cluster``: create, start, stop, inspect and delete local clusters."""
 
+import os
 import time
 from collections.abc import Awaitable, Iterator
 from contextlib import nullcontext
@@ -23,11 +24,12 @@ from raftctl.commands.cluster import conditions, join_files, keys, listing, reco
 from raftctl.commands.cluster.local import Moved, Name, launching, local_directory
 from raftctl.commands.node.eligibility import drained
 from raftctl.discovery import defaults
-from raftctl.discovery.choice import address_variable, chosen_address, default_cluster, resolve_cluster
+from raftctl.discovery.choice import choosing_variable, is_path, resolve_cluster
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
+from raftd.security import join_file
 
 app = Commands("Create and manage local clusters, and prepare clusters on several machines.")
 
@@ -306,21 +308,26 @@ app.command()(listing.info)
 
 @app.command()
 async def use(
-    asked: Invocation, cluster_name: Annotated[str, typer.Argument(metavar="NAME", help="The cluster.")]
+    asked: Invocation,
+    cluster_name: Annotated[str, typer.Argument(metavar="NAME", help="A local cluster, or a join file.")],
 ) -> None:
     """Choose the default cluster.
 
     Examples:
       raftctl cluster use test
-      raftctl cluster use default
+      raftctl cluster use anna.join
     """
-    chosen = resolve_cluster(cluster_name)
-    if not ClusterDirectory(chosen).exists():
+    if is_path(cluster_name):
+        asked.cluster = None  # otherwise, suggestions would contain `-c FILE`
+        chosen = os.path.abspath(os.path.expanduser(cluster_name))  # noqa:ASYNC240  # nothing else runs
+        if join_file.read(Path(chosen)).role == join_file.WORKER:
+            raise UsageError(f"{cluster_name} is for workers", "raftctl cluster invite NAME --role submitter")
+    elif not ClusterDirectory(chosen := resolve_cluster(cluster_name)).exists():
         known = ", ".join(cluster_names()) or "none yet"
         raise CliError(f"there is no local cluster {chosen!r}", f"one of: {known}", ExitCode.NOT_FOUND)
     defaults.write_setting("cluster", chosen)
-    meant = chosen_address() or default_cluster()
-    variable = "RAFTCTL_CLUSTER" if chosen_address() is None else address_variable()
+    variable = choosing_variable()
+    meant = os.environ.get(variable, chosen)
     if meant == chosen:
         done = f"commands now use {chosen}"
     else:

@@ -22,6 +22,7 @@ from raftctl.commands.submit.sending import Work, submit_and_return, submit_and_
 from raftctl.commands.submit.submission import new_submission
 from raftctl.commands.submit.submission_file import from_file
 from raftctl.commands.submit.task_options import TaskOptions, with_task_options
+from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 
@@ -152,15 +153,18 @@ async def _submit_file(
     If the user repeats the command with this ``--request-id``, no task is submitted twice.
     """
     found = await from_file(path, EarlierWork(asked, client), asked.given_timeout_s)
+    add_defaults = UserDefaults(asked, client).add_to
     work: Work
     if isinstance(found, Graph):
-        work = replace(found, request_id=found.request_id or request_id)
+        tasks = tuple(replace(one, submission=add_defaults(one.submission)) for one in found.tasks)
+        work = replace(found, tasks=tasks, request_id=found.request_id or request_id)
     else:
         names = (
             [request_id] if len(found) == 1 else [f"{request_id}-{number}" for number in range(len(found))]
         )
         work = [
-            replace(one, request_id=one.request_id or name) for one, name in zip(found, names, strict=True)
+            replace(add_defaults(one), request_id=one.request_id or name)
+            for one, name in zip(found, names, strict=True)
         ]
         if wait and len(work) == 1:
             [work] = work

@@ -29,6 +29,7 @@ from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill, refuse_escape, used_in
 from raftctl.commands.submit.earlier_work import EarlierWork
 from raftctl.commands.submit.task_options import TaskOptions
+from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError, naming_file
 
 _PATH = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
@@ -56,8 +57,9 @@ async def with_files(
     local, returned = await _split_inputs(earlier, options.inputs or ())
     submission = replace(submission, inputs=tuple(returned))
     names = input_names(local, submission.array)
+    sent = dict.fromkeys(names if options.project is None else [*names, PROJECT], "")
+    submission = replace(UserDefaults(asked, client).add_to(replace(submission, files=sent)), files={})
     if submission.kind == "shell":
-        sent = dict.fromkeys(names if options.project is None else [*names, PROJECT], "")
         directory = client._surroundings.directory_of(replace(submission, files=sent))
         _check_log_files(submission, directory, is_local=client._surroundings.is_local)
         _note_overwriting(asked, submission, directory)

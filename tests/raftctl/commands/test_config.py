@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from raftctl.cli.options import Invocation
 from raftctl.discovery import defaults
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 @pytest.fixture(autouse=True)
@@ -44,7 +46,18 @@ def test_a_change_keeps_the_rest_of_the_file() -> None:
     assert defaults.config_file().read_text() == '# my defaults\noutput = "wide"\ncluster = "b"\n'
 
 
-@pytest.mark.parametrize("text", ["cluster = 3", 'colour = "red"', "cluster", 'output = "xml"'])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "cluster = 3",
+        'colour = "red"',
+        "cluster",
+        'output = "xml"',
+        'cwd = "."',
+        "[a]\ncwd = 1",
+        "[a]\nmem = 1",
+    ],
+)
 def test_an_invalid_file_is_named(shell: Shell, text: str) -> None:
     write(text)
     ran = shell("task", "list")
@@ -61,3 +74,39 @@ def test_use_names_the_variable_that_overrides_its_choice(
     (tmp_path / "raftctl" / "test" / "cluster.json").touch()
     assert dispatch.run(["cluster", "use", "test"]) == 0
     assert "unset RAFTCTL_JOIN_FILE" in capsys.readouterr().err
+
+
+def test_use_takes_a_join_file(shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    file = Path(os.environ["RAFTCTL_JOIN_FILE"])
+    monkeypatch.delenv("RAFTCTL_JOIN_FILE")
+    write('[other]\ncwd = "."\n')
+    monkeypatch.chdir(file.parent)
+    assert dispatch.run(["cluster", "use", file.name]) == 0
+    assert dispatch.run(["cluster", "use", "missing.join"]) != 0
+    monkeypatch.chdir(tmp_path)
+    assert dispatch.run(["submit", "noop"]) == 0
+    assert dispatch.run(["cluster", "down"]) == ExitCode.USAGE
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
+    assert Invocation().cluster_name() == "other"
+
+
+def test_defaults_hold_for_one_cluster_and_for_tasks_that_accept_them(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def sent(line: str) -> tuple[str, bool]:
+        ran = shell("-q", *line.split())
+        assert ran.code == 0, ran.err
+        found = cluster.surroundings(ran.out.strip())
+        return found.cwd, b"RATE" in found.env
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RATE", "1")
+    Path("task.json").write_text('{"kind": "shell", "args": ["true"]}')
+    table = 'cwd = "."\ninherit_env = ["NOT_SET", "RATE"]\n'
+    write(f'["~/other.join"]\n{table}[default]\n{table}')
+    assert sent("submit shell true") == ("", False)
+    defaults.config_file().write_text(f'["{os.environ["RAFTCTL_JOIN_FILE"]}"]\n{table}')
+    assert sent("submit shell true") == sent("submit --file task.json") == (str(tmp_path), True)
+    for option in ("--cwd private", "--in task.json", "--out result"):
+        assert sent(f"submit {option} shell true") == ("", True)
+    assert shell("submit", "noop").code == 0

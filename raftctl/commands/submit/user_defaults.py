@@ -1,0 +1,39 @@
+"""Adds the user's defaults for ``--cwd`` and ``--inherit-env`` to submissions."""
+
+import os
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Submission
+from raftctl.discovery.defaults import task_defaults
+from raftctl.discovery.find import find_endpoints
+from raftd.errors import InvalidRequest
+
+
+class UserDefaults:
+    """What ``config.toml`` says about the cluster of a command."""
+
+    def __init__(self, asked: Invocation, client: AsyncClient) -> None:
+        self._client = client
+        if asked.address is None:
+            self._chosen = task_defaults(asked.cluster_name(), "")
+        else:
+            found = find_endpoints(asked.cluster, asked.address)
+            self._chosen = task_defaults(found.cluster, found.join_file)
+
+    def add_to(self, submission: Submission) -> Submission:
+        """Add each default that this task accepts. For example, one with input files accepts no directory."""
+        if self._chosen.cwd and not submission.cwd:
+            submission = self._if_accepted(submission, cwd=os.path.expanduser(self._chosen.cwd))
+        for pattern in self._chosen.inherit_env:
+            submission = self._if_accepted(submission, inherit_env=(*submission.inherit_env, pattern))
+        return submission
+
+    def _if_accepted(self, submission: Submission, **change: object) -> Submission:
+        with suppress(InvalidRequest):
+            self._client._surroundings.directory_of(changed := replace(submission, **change))
+            return changed
+        return submission
