@@ -7,8 +7,8 @@ FROM $BASE AS build
 COPY pyproject.toml README.md LICENSE /source/
 COPY raftd /source/raftd
 COPY raftctl /source/raftctl
-# Schedules need the time zones, which small images lack.
-RUN python3 -m venv --system-site-packages /opt/raft && /opt/raft/bin/pip install --no-cache-dir /source tzdata
+# Schedules need the time zones, which small images lack. --project needs uv.
+RUN python3 -m venv --system-site-packages /opt/raft && /opt/raft/bin/pip install --no-cache-dir /source tzdata uv
 
 FROM $BASE
 COPY --from=build /opt/raft /opt/raft
