@@ -432,6 +432,12 @@ def test_all_versions_are_equal() -> None:
     assert f"## {version.partition('.dev')[0]}" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
 
 
+def test_each_entry_of_the_changelog_begins_with_a_summary() -> None:
+    for entry in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1:]:
+        version, _, summary = entry.partition("\n### ")[0].partition("\n")
+        assert 1 <= len(summary.strip().splitlines()) <= 10, f"{version}: move the details below a heading"
+
+
 def test_every_task_kind_has_a_function() -> None:
     for kind, target in project()["project"]["entry-points"]["raftd.tasks"].items():
         module, _, name = target.partition(":")
