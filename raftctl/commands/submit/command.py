@@ -5,7 +5,6 @@ from difflib import get_close_matches
 from typing import Annotated, Any
 
 import typer
-import typer.core
 from msgspec.structs import replace
 
 from raftctl.cli.commands import Commands
@@ -21,7 +20,7 @@ from raftctl.commands.submit.misunderstood import note_not_waiting
 from raftctl.commands.submit.sending import Work, submit_and_return, submit_and_wait
 from raftctl.commands.submit.submission import new_submission
 from raftctl.commands.submit.submission_file import from_file
-from raftctl.commands.submit.task_options import TaskOptions, with_task_options
+from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, with_task_options
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
@@ -44,7 +43,7 @@ Wait = Annotated[bool, typer.Option("--wait", help="Wait for the task; exit code
 Follow = Annotated[bool, typer.Option("--follow", help="Like --wait, and print the task's output.")]
 
 
-class SubmitCommand(typer.core.TyperCommand):
+class SubmitCommand(TaskCommand):
     """The submit command.
 
     If the command reads an argument of the task as its own option, the error says where to put ``--``.

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from typing import Annotated, Any
 
 import typer
-import typer.core
 from msgspec.structs import replace
 
 from raftctl.base.text import printable
@@ -26,7 +25,7 @@ from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.sending import submit_and_return, submit_and_wait
 from raftctl.commands.submit.shell_values import quoted_line, shell_words
 from raftctl.commands.submit.submission import new_submission
-from raftctl.commands.submit.task_options import TaskOptions, path_option, with_task_options
+from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, path_option, with_task_options
 from raftctl.commands.waiting.downloads import Downloads
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
@@ -60,7 +59,7 @@ Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
 """Accepted because `submit` has these options. Without -d, `run` always does what they ask for."""
 
 
-class RunCommand(typer.core.TyperCommand):
+class RunCommand(TaskCommand):
     """The run command. Its own failures have an exit code that programs rarely use, as with ``env`` and ``docker``.
 
     With -d there is no exit status of a program, so each failure has its usual exit code.

@@ -7,11 +7,39 @@ from functools import wraps
 from typing import Annotated, Any, get_origin
 
 import typer
+import typer.core
 from msgspec.structs import fields
 
 from raftctl.base.record import Record
 
 _Command = Callable[..., Coroutine[Any, Any, None]]
+
+_HELP_GROUPS = {
+    "Arguments": "program kind args",
+    "Everyday options": "--detach --wait --follow --name --retries --dry-run",
+    "Many values": "--each --each-row --each-line --null --array --file --at-once --max-failures --resume",
+    "Files": "--in --out --into --stdin --stdout --stderr",
+    "Resources": "--cpus --mem --gpus --require --limit",
+    "Time": "--run-timeout --queue-timeout --grace --backoff --delay --cron --zone --replace",
+    "Order": "--after --after-each --priority",
+    "Environment": "--cwd --env --inherit-env --project",
+}
+
+
+class TaskCommand(typer.core.TyperCommand):
+    """A command that has the options of a task. Its help lists them in groups."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the groups of `_HELP_GROUPS`, and then all other options."""
+        rows = {one.opts[0]: row for one in self.get_params(ctx) if (row := one.get_help_record(ctx))}
+        width = max(len(usage) for usage, _ in rows.values())
+        groups = {
+            title: [rows.pop(name) for name in names.split() if name in rows]
+            for title, names in _HELP_GROUPS.items()
+        }
+        for title, group in (*groups.items(), ("Other options", list(rows.values()))):
+            with formatter.section(title):
+                formatter.write_dl([(usage.ljust(width), text) for usage, text in group])
 
 
 def _option(name: str, metavar: str, help: str) -> Any:
@@ -24,7 +52,7 @@ def path_option(name: str, metavar: str, text: str) -> Any:
 
 
 class TaskOptions(Record, kw_only=True):
-    """The values of the options. Each annotation declares an option, and the help lists them in this order."""
+    """The values of the options. Each annotation declares an option."""
 
     name: Annotated[str, _option("--name", "NAME", "A name for lists, and for commands such as logs.")] = ""
     slots: Annotated[

@@ -55,6 +55,16 @@ def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
     )
 
 
+@pytest.mark.parametrize(("command", "first"), [("run", "--detach"), ("submit", "--wait")])
+def test_the_options_of_a_task_are_listed_in_groups(shell: Shell, command: str, first: str) -> None:
+    sections = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", shell(command, "--help").out, re.MULTILINE)
+    groups = {title: re.findall(r"^  (?:-\w, )?([\w-]+)", rows, re.MULTILINE) for title, rows in sections}
+    assert list(groups)[:3] == ["Arguments", "Everyday options", "Many values"]
+    assert groups["Everyday options"][0] == first
+    assert groups["Other options"] == ["--request-id", "--help"], "add a new option to _HELP_GROUPS"
+    assert max(map(len, groups.values())) <= 10
+
+
 def test_the_commands_in_the_documentation_exist(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("raftd.toml", "learn.toml", "split.toml"):
