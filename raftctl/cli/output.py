@@ -14,10 +14,9 @@ import contextlib
 import os
 import select
 import shutil
-import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Self, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 import typer
 
@@ -168,55 +167,6 @@ def _discard(stream: TextIO) -> None:
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
-
-
-class Picture:
-    """A picture that fills the terminal and is drawn again and again, until the ``with`` block ends.
-
-    Only lines that have changed are written, so that nothing flickers. The last picture stays in the terminal.
-    """
-
-    def __init__(self) -> None:
-        self.console = console()
-        self._lines: list[str] = []
-        self._size = (0, 0)
-        self._latest: RenderableType = ""
-
-    def __enter__(self) -> Self:
-        self._lines = []
-        self._write("\x1b[?1049h\x1b[?25l")  # the alternate screen, without a cursor
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._write("\x1b[?25h\x1b[?1049l")
-        self.console.print(self._latest)
-
-    def show(self, drawn: RenderableType) -> None:
-        """Replace the picture. If it does not fit, leave out its last lines."""
-        size = (self.console.width, self.console.height)
-        with self.console.capture() as capture:
-            self.console.print(drawn)
-        lines = capture.get().splitlines()[: size[1]]
-        lines += [""] * (size[1] - len(lines))
-        before = self._lines if size == self._size else []
-        changed = [
-            "" if place < len(before) and line == before[place] else f"\x1b[K{line}"
-            for place, line in enumerate(lines)
-        ]
-        if any(changed):
-            self._write("\x1b[H" + "\r\n".join(changed))
-        self._lines, self._size, self._latest = lines, size, drawn
-
-    def suspend(self) -> None:
-        """Stop this process, as Ctrl-Z does, and show the picture again when it continues."""
-        self.__exit__()
-        os.kill(os.getpid(), signal.SIGSTOP)
-        self.__enter__()
-        self.show(self._latest)
-
-    def _write(self, text: str) -> None:
-        sys.stdout.write(text)
-        sys.stdout.flush()
 
 
 # --- progress --------------------------------------------------------------------------------------------------------

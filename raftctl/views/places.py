@@ -1,4 +1,4 @@
-"""In which table of ``raftctl status`` each node stands: *Executing*, *Free Nodes* or *Away*."""
+"""Which nodes work, which are free, and which are away and why."""
 
 from raftctl.base.record import Record
 from raftctl.client.models import ExecutingRow, FreeNodeRow, NodeRow
@@ -8,7 +8,7 @@ DISK_FULL = "disk full"
 
 
 class AwayNode(Record):
-    """A node in the table *Away*: it is down or unreachable, or it is idle and accepts no tasks.
+    """A node that is away: it is down or unreachable, or it is idle and accepts no tasks.
 
     Attributes:
         reasons: ``lost``, ``down``, ``cut off from the leader``, ``cordoned`` and the like.
@@ -21,41 +21,43 @@ class AwayNode(Record):
 
 
 class Places(Record):
-    """The rows of the tables *Executing*, *Free Nodes* and *Away*.
-
-    Attributes:
-        notes: remarks on nodes that are not in *Away*, by name of the node: ``draining``, ``disk full``.
-    """
+    """The rows of the tables *Executing* and *Free Nodes*, and the nodes that are in neither."""
 
     executing: tuple[ExecutingRow, ...]
     free: tuple[FreeNodeRow, ...]
     away: tuple[AwayNode, ...]
-    notes: dict[str, str]
 
 
 def places(view: ClusterView) -> Places:
-    """Return the rows of the tables *Executing*, *Free Nodes* and *Away*."""
+    """Return the rows of the tables *Executing* and *Free Nodes*, and the nodes that are away."""
     found = view.status
     busy = {row.node for row in found.executing}
     free = {row.node for row in found.free_nodes}
     away: dict[str, AwayNode] = {}
-    notes: dict[str, str] = {}
     for node in found.nodes:
         if node.is_removed:
             continue
-        gone, limits = _gone(view, node), _limits(view, node)
+        gone = _gone(view, node)
         if gone or node.name not in busy | free:
             tasks = tuple(dict.fromkeys(row.task_id for row in found.executing if row.node == node.name))
-            reasons = (*gone, *limits) or ("no slots" if node.slots == 0 else "no free slot",)
+            reasons = (*gone, *limits(view, node)) or ("no slots" if node.slots == 0 else "no free slot",)
             away[node.name] = AwayNode(node, reasons, tasks)
-        elif limits:
-            notes[node.name] = ", ".join(limits)
     return Places(
         tuple(row for row in found.executing if row.node not in away),
         tuple(row for row in found.free_nodes if row.node not in away),
         tuple(away.values()),
-        notes,
     )
+
+
+def troubles(view: ClusterView) -> dict[str, str]:
+    """Return a short word for each node that is down or unreachable, by name: ``down``, ``cut off``, ``lost``."""
+    short = {"cut off from the leader": "cut off", "unregistered": "starting"}
+    found = {}
+    for node in view.status.nodes:
+        if not node.is_removed and (reasons := _gone(view, node)):
+            word = next((one for one in reversed(reasons) if one != "does not answer"), "silent")
+            found[node.name] = short.get(word, word)
+    return found
 
 
 def _gone(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
@@ -73,7 +75,7 @@ def _gone(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     return tuple(reasons)
 
 
-def _limits(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
+def limits(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     """Return the warnings about a healthy node: a full disk, an old version, and so on."""
     info = view.infos.get(node.name)
     found = []

@@ -1,11 +1,10 @@
-"""The tables of ``raftctl status``: *Jobs*, *Executing*, *Free Nodes*, *Away*, *Failed*, *Pending* and *Recent*.
+"""The tables of ``raftctl status``: *Nodes*, *Executing*, *Free Nodes*, *Jobs*, *Failed*, *Pending* and others.
 
 *Jobs* has a bar for each job that has not ended. Its tasks are not in *Pending* and *Recent*, where they would replace
 all others.
 
-A node that is down or unreachable is only in *Away*, with the tasks that it ran. A healthy node is in *Executing* or in
-*Free Nodes*, or in both if only some of its slots are occupied. A healthy node that is idle and accepts no tasks, for
-example because it is cordoned, is only in *Away*.
+A node that is down or unreachable is only in *Nodes*, with the tasks that it ran. A healthy node that accepts tasks is
+also in *Executing* or in *Free Nodes*, or in both if only some of its slots are occupied.
 
 All functions depend only on a `ClusterView` and the time, so that ``--watch`` draws the same tables. Changes of the
 cluster are lines of text, for ``raftctl events`` and ``--watch``.
@@ -13,31 +12,30 @@ cluster are lines of text, for ``raftctl events`` and ``--watch``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 
-from msgspec.structs import replace
+from msgspec import field
 from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raftctl.base.durations import ago, between, clock, format_duration, without_fraction
 from raftctl.base.record import Record
-from raftctl.base.text import printable
-from raftctl.client.models import Change, ExecutingRow, FreeNodeRow, JobRow, NodeRow, Task
-from raftctl.client.progress import rough_time
+from raftctl.base.text import count_of, printable
+from raftctl.client.models import Change, ExecutingRow, Explanation, JobRow, Needs, NodeRow, Status, Task
+from raftctl.client.progress import bar, rough_time
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
+from raftctl.client.user import user_name
 from raftctl.cluster.cuts import in_words
 from raftctl.views import resources, style
 from raftctl.views.failures import short_title
-from raftctl.views.places import AwayNode, Places, places
+from raftctl.views.places import limits, places, troubles
 from raftctl.views.reasons import brief
-from raftctl.views.steady import Steady
+from raftctl.views.sentence import sentence
 from raftctl.views.style import STATE_STYLES
 from raftctl.views.tasks import last_run, next_date
+from raftd.scheduler.state.resources import format_gpus, format_memory
 
-LEAST_ROWS = 2
-"""If there is no space for this many rows of a section, it is left out."""
-SHOWN_TASKS = 2
-"""If a node in the table *Away* ran more tasks than this, only their number is shown."""
 SHOWN_FAILURES = 5
 SHOWN_FAILURES_MS = 3_600_000
 """Tasks that failed longer ago are not shown any more."""
@@ -46,6 +44,58 @@ MAX_TITLE = 24
 ALL_CORDONED = "all nodes are cordoned, so no task starts; to start the work: raftctl node uncordon --all"
 USUAL_SILENCE_MS = 2_000
 """The leader hears more often from a healthy node."""
+
+
+class Details(Record):
+    """What the tables show besides the status.
+
+    Attributes:
+        me: the owner of the tasks that the user submits.
+        waiting: why tasks wait, for each job that runs none; the key of the tasks without a job is empty.
+        needs: the memory and GPUs of the running tasks, by id.
+    """
+
+    me: str = ""
+    waiting: Mapping[str, tuple[Explanation, ...]] = field(default_factory=dict)
+    needs: Mapping[str, Needs] = field(default_factory=dict)
+
+    def is_foreign(self, work: Task | JobRow | ExecutingRow) -> bool:
+        """Return whether a task or job belongs to another owner than the user."""
+        return work.owner not in (self.me or user_name(), "")
+
+
+class Section(Record):
+    """A table, such as *Pending*.
+
+    Attributes:
+        columns: their names, as for `style.table`, and whether each is needed. A text means that the column is needed
+            if it has any other value.
+        note: what stands beside the title.
+        if_empty: what stands there if there are no rows. Without this text, an empty table is left out.
+    """
+
+    title: str
+    columns: Mapping[str, str | bool]
+    rows: Sequence[Sequence[str | Text]]
+    note: str = ""
+    if_empty: str = ""
+
+    def needed(self) -> dict[str, int]:
+        """Return the columns that are needed, with their positions."""
+        return {
+            name: at
+            for at, (name, usual) in enumerate(self.columns.items())
+            if (usual if isinstance(usual, bool) else any(str(row[at]) != usual for row in self.rows))
+        }
+
+    def __rich__(self) -> RenderableType:
+        if not self.rows:
+            return style.heading(self.title, self.if_empty)
+        needed = self.needed()
+        made = style.table(self.title, *needed, note=self.note)
+        for row in self.rows:
+            made.add_row(*(row[at] for at in needed.values()))
+        return made
 
 
 def summary(view: ClusterView, cluster: str, columns: int | None = None) -> Text:
@@ -95,28 +145,127 @@ def partition(view: ClusterView) -> str:
     return f"cut: {words}" if words else ""
 
 
-def jobs(view: ClusterView) -> Section:
-    """Return the *Jobs* table: how much of each unfinished job is done."""
-    found = view.status
-    rows = [
-        (
-            row.job_id,
-            style.bar((row.total - row.pending - row.running) / row.total),
-            f"{row.total - row.pending - row.running:>{len(str(row.total))}}/{row.total}",
-            Text(str(row.failed), style="red" if row.failed else "dim"),
-            style.state("paused") if row.paused else "-" if row.left_ms is None else about(row.left_ms),
-            row.owner or "-",
-            row.task,
+def shown_nodes(view: ClusterView) -> list[NodeRow]:
+    """Return the nodes in the order of *Nodes*: the members, then the workers."""
+    return sorted(
+        (node for node in view.status.nodes if not node.is_removed), key=lambda node: not node.is_member
+    )
+
+
+def nodes(
+    view: ClusterView, shown: Sequence[NodeRow], since_ms: int = 0, gone_ms: Mapping[str, int] | None = None
+) -> Section:
+    """Return the *Nodes* table: the role or the trouble of each node.
+
+    Args:
+        since_ms: the age of the view.
+        gone_ms: for how long nodes have been in trouble, as far as that is known.
+    """
+    gone, ran = troubles(view), {row.node.name: row.task_ids for row in places(view).away}
+
+    def cells(node: NodeRow) -> tuple[str | Text, ...]:
+        notes = list(limits(view, node))
+        if node.name in gone:
+            time = f" {without_fraction(gone_ms[node.name])}" if gone_ms and node.name in gone_ms else ""
+            notes = [_starts_again(node, ran[node.name], since_ms), *notes] if ran[node.name] else notes
+            colour = "dim" if gone[node.name] == "stopped" else "red"
+            return Text(gone[node.name] + time, colour), Text("-", "dim"), Text(", ".join(notes), "red")
+        if (node.last_seen_ms or 0) >= USUAL_SILENCE_MS:
+            notes.append(f"last seen {without_fraction((node.last_seen_ms or 0) + since_ms)} ago")
+        role = node.raft_role.removeprefix("pre_") if node.role == "voter" else node.role
+        busy = f"{node.slots - node.slots_free}/{node.slots}"
+        return (
+            style.state("leader" if node.name == view.status.leader else role),
+            busy,
+            Text(", ".join(notes), "yellow"),
         )
-        for row in found.jobs
-    ]
-    columns = {"ID": "", "PROGRESS": "", ">ENDED": "", ">FAILED": "", "TIME LEFT": ""} | _last(found.jobs)
-    return Section("Jobs", columns, rows, _shown_of(found.job_count))
+
+    rows = [(Text(node.name, "bold"), *cells(node)) for node in shown]
+    return Section("Nodes", dict.fromkeys(("NODE", "STATE", ">BUSY", "NOTE"), ""), rows)
 
 
-def _last(found: Sequence[Task | JobRow | ExecutingRow]) -> dict[str, str]:
-    """Return the last two columns of a table. That of the owners is left out if there is only one owner."""
-    return {"OWNER": (found and found[0].owner) or "-", "TASK": ""}
+def _starts_again(node: NodeRow, task_ids: Sequence[str], since_ms: int) -> str:
+    """Return when the tasks of a lost node start again. They may still run there until its lease has ended."""
+    tasks = f"{len(task_ids)} tasks start" if task_ids[1:] else f"{task_ids[0]} starts"
+    if node.lease_left_ms is None:
+        return f"{tasks} again later"
+    return f"{tasks} again in {without_fraction(max(node.lease_left_ms - since_ms, 1) + 999)}"
+
+
+def jobs(
+    view: ClusterView, details: Details, now: int, *, bar_width: int = 16, title_width: int = 60
+) -> Section:
+    """Return the *Jobs* table: how much of each unfinished job is done, and its time left or why it does not move."""
+
+    def cells(row: JobRow) -> tuple[str | Text, ...]:
+        ended = row.total - row.pending - row.running
+        title, done = Text(printable(row.task)), bar(ended / row.total, bar_width)
+        title.truncate(title_width, overflow="ellipsis")
+        done.style = style.WORK
+        why = "paused" if row.paused else "" if row.running else _why(view, details, row.job_id, now)
+        left = "" if row.left_ms is None else f"{about(row.left_ms)} left"
+        return (
+            *(row.job_id, row.owner or "-", title, done, f"{ended:>{len(str(row.total))}}/{row.total}"),
+            Text(f"{row.failed} failed" if row.failed else "", "red"),
+            Text(why, "yellow") if why else left,
+        )
+
+    found = view.status
+    columns: dict[str, str | bool] = {"ID": "", "OWNER": _has_others(found, details)}
+    columns |= dict.fromkeys(("TASK", "DONE", ">ENDED", ">FAILED", "NOTE"), "")
+    return Section("Jobs", columns, list(map(cells, found.jobs)), _more(found.job_count - len(found.jobs)))
+
+
+def single_count(found: Status) -> int | None:
+    """Return how many waiting tasks belong to no job; None if that is unknown, because there are too many jobs."""
+    return (
+        None
+        if found.job_count > len(found.jobs)
+        else max(found.pending - sum(row.pending for row in found.jobs), 0)
+    )
+
+
+def single_tasks(view: ClusterView, details: Details, now: int) -> Text:
+    """Return a line about the waiting tasks that belong to no job; empty if there are none."""
+    count, why = single_count(view.status), _why(view, details, "", now)
+    if count == 0 or not (count or why):
+        return Text()
+    tasks = count_of(count, "single task") if count else "Single tasks"
+    return Text.assemble(f"{tasks} wait{'s' * (count == 1)}{': ' * bool(why)}", (why, "yellow"))
+
+
+def _why(view: ClusterView, details: Details, job_id: str, now: int) -> str:
+    """Return why the tasks of a job wait, in a few words; empty if that is unknown."""
+    held = {node.name: node.eligibility for node in view.status.nodes if node.eligibility != "ready"}
+
+    def words(found: Explanation) -> str:
+        task = found.task
+        if task.paused:
+            return "paused"
+        if task.waiting_for:
+            return "" if task.waiting_for[0].id == task.job_id else f"after {task.waiting_for[0].id}"
+        if (left_ms := (task.not_before_ms or 0) - now) > 0:
+            return f"{'retry in' if task.attempts else 'delayed for'} {rough_time(left_ms / 1000)}"
+        if found.nodes and not any(one.fits for one in found.nodes):
+            only_held = (held[one.node] for one in found.nodes if one.node in held and len(one.reasons) == 1)
+            return next((f"nodes are {word}" for word in only_held), "no node fits")
+        lacking = [
+            one.removesuffix(" to become free") for one in found.waits if one.endswith(" to become free")
+        ]
+        return f"needs {lacking[0]}" if lacking else ""
+
+    return "; ".join(dict.fromkeys(filter(None, map(words, details.waiting.get(job_id, ())))))
+
+
+def _has_others(found: Status, details: Details) -> bool:
+    """Return whether another owner than the user has work."""
+    work: list[Task | JobRow | ExecutingRow] = [*found.executing, *found.jobs, *found.next_pending]
+    return any(map(details.is_foreign, work))
+
+
+def _last(tasks: Sequence[Task], details: Details) -> dict[str, str | bool]:
+    """Return the last two columns of a table of tasks. That of the owners is left out if all are the user's."""
+    return {"OWNER": any(map(details.is_foreign, tasks)), "TASK": ""}
 
 
 def about(left_ms: int) -> str:
@@ -127,109 +276,55 @@ def about(left_ms: int) -> str:
     return f"about {rough_time(min(round(seconds, -1), 50) if seconds < 60 else seconds)}"
 
 
-def executing(found: Places, since_ms: int = 0, *, one_slot: bool = False) -> Section:
-    """Return the *Executing* table.
+def executing(view: ClusterView, details: Details, since_ms: int = 0, *, wide: bool = True) -> Section:
+    """Return the *Executing* table, with one row for each task.
 
     Args:
         since_ms: the age of the view, which is added to the run times of the tasks.
-        one_slot: whether each node has only one slot. Then the number of the slot is left out.
+        wide: whether there is room for progress bars. Otherwise the percentage stands before the title.
     """
-    rows = [
-        (
-            _noted(row.node, found),
-            str(row.slot),
-            row.task_id,
-            without_fraction(row.elapsed_ms + since_ms),
-            Text("stopping", style="yellow") if row.stopping else style.bar(row.progress, row.message[:24]),
-            row.owner or "-",
-            f"attempt {row.attempt}: {row.task}" if row.attempt > 1 else row.task,
+    found, running = view.status, places(view).executing
+    slots = Counter(row.task_id for row in running)
+
+    def cells(row: ExecutingRow) -> tuple[str | Text, ...]:
+        needs = details.needs.get(row.task_id, Needs())
+        percent = "" if wide or row.progress is None else f"{row.progress:>3.0%} "
+        remark = "stopping: " if row.stopping else f"attempt {row.attempt}: " * (row.attempt > 1)
+        return (
+            *(Text(row.node, "bold"), row.task_id, without_fraction(row.elapsed_ms + since_ms)),
+            *(row.owner or "-", str(slots[row.task_id])),
+            format_memory(needs.memory_mib) if needs.memory_mib else "-",
+            format_gpus(needs.milli_gpus) if needs.milli_gpus else "-",
+            style.bar(row.progress, row.message[:24]),
+            Text.assemble((percent, style.WORK), (remark, "yellow"), printable(row.task)),
         )
-        for row in found.executing
-    ]
-    columns = {
-        "NODE": "",
-        ">SLOT": "0" if one_slot else "",
-        "ID": "",
-        ">ELAPSED": "",
-        "PROGRESS": "-",
-        **_last(found.executing),
-    }
-    return Section("Executing", columns, rows, _shown_of(len(rows)), if_empty="nothing")
 
-
-def _noted(name: str, found: Places) -> Text:
-    text = Text(name, style="bold")
-    note = found.notes.get(name)
-    return text.append(f", {note}", style="not bold yellow") if note else text
-
-
-def free_nodes(view: ClusterView, found: Places, since_ms: int = 0) -> Section:
-    """Return the *Free Nodes* table. It has memory and GPUs only if tasks ask for them."""
-    status = view.status
-    free = {node.name: resources.free([node]) for node in status.nodes}
-    rows = [
-        (
-            Text(row.node, style="bold"),
-            style.slots(row.slots_free, row.slots),
-            *free[row.node],
-            row.role,
-            style.state(found.notes.get(row.node, "ready")),
-            _silence(row, since_ms),
-        )
-        for row in found.free
-    ]
-    only_voters = all(node.role == "voter" for node in status.nodes)
     columns: dict[str, str | bool] = {
-        "NODE": "",
-        ">SLOTS": "",
-        ">MEMORY": status.needs_memory,
-        ">GPUS": status.needs_gpus,
-        "ROLE": "voter" if only_voters else "",
-        "STATE": "ready",
-        ">LAST SEEN": "now",
+        "NODE": True,
+        "ID": True,
+        ">TIME": True,
+        "OWNER": _has_others(found, details),
     }
-    return Section("Free Nodes", columns, rows, _shown_of(len(rows)), if_empty="none")
+    columns |= {">SLOTS": "1", ">MEM": found.needs_memory, ">GPUS": found.needs_gpus}
+    columns |= {"PROGRESS": wide and "-", "TASK": True}
+    rows = [cells(row) for row in {row.task_id: row for row in running}.values()]
+    return Section("Executing", columns, rows, if_empty="nothing")
 
 
-def _silence(row: FreeNodeRow, since_ms: int) -> str:
-    """Return how long ago the leader heard from a node; ``now`` if this is the usual time between two messages."""
-    if row.last_seen_ms is None:
-        return "-"
-    return (
-        "now"
-        if row.last_seen_ms < USUAL_SILENCE_MS
-        else f"{format_duration(row.last_seen_ms + since_ms)} ago"
-    )
-
-
-def away(found: Places, since_ms: int = 0) -> Section:
-    """Return the *Away* table: nodes that accept no tasks, why not, and when other nodes can run their tasks."""
-    ran = ["TASKS"] if any(row.task_ids for row in found.away) else []
-    rows: list[Sequence[RenderableType]] = [
+def free_nodes(view: ClusterView, *, wide: bool = True) -> Section:
+    """Return the *Free Nodes* table. It has memory and GPUs only if tasks ask for them, and their totals if `wide`."""
+    found = view.status
+    free = {node.name: resources.free([node]) for node in found.nodes}
+    rows: list[Sequence[str | Text]] = [
         (
-            Text(row.node.name, style="bold"),
-            row.node.role,
-            Text(", ".join(row.reasons), style="red"),
-            *([_placed_again(row, since_ms)] if ran else []),
-            row.node.address,
+            Text(row.node, "bold"),
+            str(row.slots_free),
+            *(one if wide else one.split("/")[0] for one in free[row.node]),
         )
-        for row in found.away
+        for row in places(view).free
     ]
-    columns = dict.fromkeys(("NODE", "ROLE", "STATE", *ran, "ADDRESS"), "")
-    return Section("Away", columns, rows, _shown_of(len(rows)))
-
-
-def _placed_again(row: AwayNode, since_ms: int) -> str:
-    """Return the tasks of a node, and when other nodes can run them: ``t3, placed again in 4.1s``.
-
-    The task may still run on the lost node, so no other node may run it before the lease has ended.
-    """
-    count = len(row.task_ids)
-    tasks = " ".join(row.task_ids) if count <= SHOWN_TASKS else f"{count} tasks"
-    left_ms = row.node.lease_left_ms
-    if not count or left_ms is None:
-        return tasks
-    return f"{tasks}, placed again in {format_duration(max(left_ms - since_ms, 0))}"
+    columns = {"NODE": True, ">SLOTS": True, ">MEMORY": found.needs_memory, ">GPUS": found.needs_gpus}
+    return Section("Free Nodes", columns, rows, if_empty="none")
 
 
 def failed(view: ClusterView, now: int) -> Section:
@@ -260,18 +355,15 @@ def without_jobs(view: ClusterView, tasks: Sequence[Task]) -> tuple[Task, ...]:
     return tuple(task for task in tasks if task.job_id not in shown)
 
 
-def pending(view: ClusterView, now: int) -> Section:
+def pending(view: ClusterView, details: Details, now: int) -> Section:
     """Return the table of the tasks that are next in the queue."""
     tasks = without_jobs(view, view.status.next_pending)
     rows = [
         (task.task_id, _waiting(task, now), str(task.priority), task.owner or "-", task.title)
         for task in tasks
     ]
-    total = view.status.pending
-    columns = {"ID": "", ">WAITING": "", ">PRIORITY": "0"} | _last(tasks)
-    return Section(
-        "Pending", columns, rows, lambda shown: f"and {total - shown} more" if total > shown else ""
-    )
+    columns = {"ID": "", ">WAITING": "", ">PRIORITY": "0"} | _last(tasks, details)
+    return Section("Pending", columns, rows, _more(view.status.pending - len(rows)))
 
 
 def _waiting(task: Task, now: int) -> str:
@@ -283,7 +375,7 @@ def _waiting(task: Task, now: int) -> str:
     return ago(task.submitted_at_ms, now).removesuffix(" ago")
 
 
-def schedules(view: ClusterView) -> Section:
+def schedules(view: ClusterView, details: Details) -> Section:
     """Return the table of the schedules that are due next."""
     tasks = view.status.schedules
     rows = [
@@ -296,11 +388,11 @@ def schedules(view: ClusterView) -> Section:
         )
         for one in tasks
     ]
-    columns = {"ID": "", "NEXT": "", "LAST RUN": ""} | _last(tasks)
-    return Section("Scheduled", columns, rows, _shown_of(view.status.scheduled))
+    columns = {"ID": "", "NEXT": "", "LAST RUN": ""} | _last(tasks, details)
+    return Section("Scheduled", columns, rows, _more(view.status.scheduled - len(rows)))
 
 
-def recent(view: ClusterView, now: int) -> Section:
+def recent(view: ClusterView, details: Details, now: int) -> Section:
     """Return the table of the tasks that ended last, without those in *Jobs* and *Failed*."""
     found = view.status
     above = {task.task_id for task in recent_failures(view, now)}
@@ -318,179 +410,56 @@ def recent(view: ClusterView, now: int) -> Section:
         for task in tasks
     ]
     counts = f"{found.succeeded} succeeded, {found.failed} failed, {found.cancelled} cancelled"
-    columns = {"ID": "", "STATE": "succeeded", "NODE": "", ">TOOK": "", "AT": ""} | _last(tasks)
-    return Section("Recent", columns, rows, lambda _: counts)
+    columns = {"ID": "", "STATE": "succeeded", "NODE": "", ">TOOK": "", "AT": ""} | _last(tasks, details)
+    return Section("Recent", columns, rows, counts)
 
 
-def _shown_of(total: int) -> Callable[[int], str]:
-    """Return the note of a table that says if rows are left out: ``5 of 12``."""
-    return lambda shown: f"{shown} of {total}" if total > shown else ""
+def _more(count: int) -> str:
+    return f"and {count} more" if count > 0 else ""
+
+
+def warnings(view: ClusterView) -> list[Text]:
+    """Return a line for each problem of the whole cluster, the worst first."""
+    serious = [f"{one.message}; try: {one.try_}" for one in view.different_states.values()]
+    serious += [f"{view.lacking_blobs}; try: raftctl doctor"] * bool(view.lacking_blobs)
+    others = [partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
+    return [
+        *style.lost_entries(with_lost_entries(view.infos.values())),
+        *(Text(text, "bold red") for text in serious),
+        *(Text(text, "bold yellow") for text in others if text),
+    ]
 
 
 def page(
-    view: ClusterView,
-    cluster: str,
-    now: int,
-    *,
-    since_ms: int = 0,
-    columns: int | None = None,
-    lines: int | None = None,
-    news: Sequence[Text] = (),
-    happened: Sequence[Text] = (),
-    steady: Steady | None = None,
+    view: ClusterView, cluster: str, now: int, details: Details | None = None, *, columns: int | None = None
 ) -> Group:
-    """Return the whole status, or as much of it as fits on the terminal.
+    """Return the whole status.
 
     Args:
-        view: the state of the cluster.
-        cluster: its name.
+        cluster: the name of the cluster.
         now: Unix milliseconds.
-        since_ms: how old the view is, in milliseconds.
         columns: the width of the terminal; None means no limit.
-        lines: the height of the terminal; None means no limit.
-        news: lines that are always shown, right under the first line.
-        happened: the last changes, one line each.
-        steady: what the page has shown before, if it is drawn again and again.
     """
-    steady = steady or Steady()
-    found, nodes = view.status, places(view)
-    stale, cut = staleness(view), partition(view)
-    head = [
-        summary(view, cluster, columns),
-        *([stale] if stale is not None else []),
-        *([Text(cut, style="bold yellow")] if cut else []),
-        *([Text(ALL_CORDONED, style="bold yellow")] if all_cordoned(found.nodes) else []),
-        *style.lost_entries(with_lost_entries(view.infos.values())),
-        *[
-            Text(f"{one.message}; try: {one.try_}", style="bold red")
-            for one in view.different_states.values()
-        ],
+    details, (wrong, meaning) = details or Details(), sentence(view)
+    head = Text.assemble(wrong, " " * bool(wrong), (meaning, "bold"))
+    parts: list[RenderableType] = [head, summary(view, cluster, columns)]
+    parts += filter(None, (staleness(view), *warnings(view)))
+    for part in (
+        *(nodes(view, shown_nodes(view)), executing(view, details), free_nodes(view)),
         *(
-            [Text(f"{view.lacking_blobs}; try: raftctl doctor", style="bold red")]
-            if view.lacking_blobs
-            else []
+            jobs(view, details, now, bar_width=16 if (columns or 0) > 100 else 8),
+            single_tasks(view, details, now),
         ),
-        *news,
-    ]
-    if lines is not None:
-        head = [_unwrapped(line) for line in head]
-    sections = (
-        jobs(view),
-        executing(nodes, since_ms, one_slot=all(node.slots <= 1 for node in found.nodes)),
-        free_nodes(view, nodes, since_ms),
-        away(nodes, since_ms),
-        failed(view, now),
-        pending(view, now),
-        schedules(view),
-        recent(view, now),
-        Section("Changes", {}, [[_unwrapped(line)] for line in happened]),
-    )
-    steadied = [replace(one, room=steady.room(one.title, len(one.rows), now)) for one in sections]
-    return Group(*head, *fitted(steadied, steady, None if lines is None else lines - len(head)))
-
-
-def _unwrapped(line: Text) -> Text:
-    """Return a line that is cut off if it does not fit."""
-    copy = line.copy()
-    copy.no_wrap, copy.overflow = True, "ellipsis"
-    return copy
-
-
-# --- fitting sections into a terminal --------------------------------------------------------------------------------
-
-
-class Section(Record):
-    """A part of the page, such as the table *Pending*.
-
-    Attributes:
-        columns: as for `style.filled`. Without columns, each row is a line of text, and the last ones are shown.
-        note: returns what stands beside the title if this many rows are shown.
-        if_empty: what stands beside the title if there are no rows. A section with this text is vital: it is always
-            shown.
-        room: how many rows it has room for. Blank lines follow the others, so that the sections below do not move.
-    """
-
-    title: str
-    columns: Mapping[str, str | bool]
-    rows: Sequence[Sequence[RenderableType]]
-    note: Callable[[int], str] = lambda _: ""
-    if_empty: str = ""
-    room: int = 0
-
-    @property
-    def frame(self) -> int:
-        """How many lines the section has besides its rows."""
-        return 3 if self.columns else 1
-
-    @property
-    def least(self) -> int:
-        """The smallest number of lines that the section needs, including the blank line above it."""
-        if self.if_empty:
-            return 1 + (self.frame if self.room else 1)
-        return 1 + self.frame + min(self.room, LEAST_ROWS)
-
-    def drawn(self, steady: Steady, room: int) -> list[RenderableType]:
-        """Return the section with room for this many rows. Blank lines stand for the rows that it does not have."""
-        count = min(len(self.rows), room)
-        blank = [Text()] * (room - count)
-        if not self.rows:
-            title = style.heading(self.title, self.if_empty) if self.if_empty else Text()
-            return [title, *[Text()] * (self.frame - 1 if room else 0), *blank]
-        if not self.columns:
-            return [style.heading(self.title), *(line for [line] in self.rows[-count:]), *blank]
-        return [
-            style.filled(self.title, self.columns, self.rows[:count], steady, note=self.note(count)),
-            *blank,
-        ]
-
-
-def fitted(sections: Sequence[Section], steady: Steady, lines: int | None) -> list[RenderableType]:
-    """Return the sections that fit into this many lines, with a blank line above each; None means all of them.
-
-    The vital sections are always shown, and get their rows first. Any other section is left out if its rows do not fit.
-    """
-    parts: list[RenderableType] = []
-    there = [section for section in sections if section.if_empty or section.room]
-    limits = [section.room for section in there] if lines is None else _row_limits(there, lines)
-    for section, limit in zip(there, limits, strict=True):
-        if limit != 0 or section.if_empty:
-            parts += [Text(), *section.drawn(steady, limit)]
-    return parts
-
-
-def _row_limits(sections: Sequence[Section], lines: int) -> list[int]:
-    """Return how many rows each section gets; 0 for one that is left out."""
-    limits = [0] * len(sections)
-    vital = [place for place, section in enumerate(sections) if section.if_empty]
-    room = lines - sum(sections[place].least for place in vital)
-    room = _share(sections, limits, vital, max(room, len(vital)))
-    chosen = []
-    for place, section in enumerate(sections):
-        if not section.if_empty and section.least <= room:
-            limits[place] = min(section.room, LEAST_ROWS)
-            room -= section.least
-            chosen.append(place)
-    _share(sections, limits, chosen, room)
-    return limits
-
-
-def _share(sections: Sequence[Section], limits: list[int], places: Sequence[int], room: int) -> int:
-    """Distribute lines evenly among sections that do not show all of their rows yet.
-
-    Args:
-        sections: all sections of the page.
-        limits: the number of rows that each section shows. This function increases them.
-        places: the indexes of the sections that may get more rows.
-        room: the number of free lines.
-
-    Returns:
-        The number of lines that are still free.
-    """
-    while room > 0 and (short := [place for place in places if limits[place] < sections[place].room]):
-        for place in short[:room]:
-            limits[place] += 1
-            room -= 1
-    return room
+        *(
+            failed(view, now),
+            pending(view, details, now),
+            schedules(view, details),
+            recent(view, details, now),
+        ),
+    ):
+        if part.rows or part.if_empty if isinstance(part, Section) else part:
+            parts += [Text(), part]
+    return Group(*parts)
 
 
 _STYLES = {
@@ -530,8 +499,3 @@ def note(text: str, now: int) -> Text:
     """Return a line about ``--watch`` itself, for example that its connection to a node was lost."""
     out = Text(clock(now), style="dim").append(f"  -      {'watch':<10}", style="yellow")
     return out.append(f"  {printable(text)}")
-
-
-def news(text: str, now: int) -> Text:
-    """Return a line about the cluster itself, to be shown right under its name."""
-    return Text(clock(now), style="dim").append(f"  {printable(text)}", style="not dim yellow")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 from rich import box
@@ -17,7 +17,6 @@ from rich.text import Text
 from raftctl.base.text import printable
 from raftctl.client import progress
 from raftctl.client.models import ReadInfo
-from raftctl.views.steady import Steady
 
 STATE_STYLES = {
     "pending": "yellow",
@@ -49,21 +48,21 @@ STATE_STYLES = {
     "unknown": "dim",
 }
 
+WORK = "#4c8ed9"
+"""The colour of work. It is readable on dark and light backgrounds, which the blue of many terminals is not."""
+
+_ASCII = str.maketrans("╭╮╰╯│─━╸…·▁▂▃▄▅▆█", "++++|-#-~x_.:-=#!")
 _BAR_WIDTH = 8
 _UNLIMITED = 1_000_000  # columns
 _GAP = 2  # the blanks between two columns of a table
-_LONG = ("TASK", "REASON", "DESCRIPTION")
+_LONG = ("TASK", "REASON", "DESCRIPTION", "NOTE")
 """Columns that are shortened if a table does not fit."""
 _MIN_WIDTHS = {
     **dict.fromkeys(_LONG, 8),
     "ID": len("t12345"),
     "PROGRESS": _BAR_WIDTH + len(" 100%"),
-    "TIME LEFT": len("about 59 min"),
 }
-"""The minimum widths of some columns. Every other column is at least as wide as its name.
-
-They have room for the usual values, so that the columns of a live table stay where they are.
-"""
+"""The minimum widths of some columns. Every other column is at least as wide as its name."""
 
 
 def staleness(read: ReadInfo | None, why: str = "") -> Text | None:
@@ -147,38 +146,9 @@ def table(title: str, *columns: str, note: str = "") -> Table:
     return made
 
 
-def filled(
-    title: str,
-    columns: Mapping[str, str | bool],
-    rows: Iterable[Sequence[RenderableType]],
-    steady: Steady,
-    *,
-    note: str = "",
-) -> Table:
-    """Return a table with these rows.
-
-    Args:
-        columns: the names of the columns, as for `table`. If a column has only the value that is given here, it is left
-            out. Without such a value, it is always shown. A bool says whether it is needed.
-        steady: the memory of the page.
-    """
-    cells = list(rows)
-
-    def is_needed(position: int, usual: str | bool) -> bool:
-        if isinstance(usual, bool):
-            return usual
-        return not usual or any(str(row[position]) != usual for row in cells)
-
-    kept = [
-        position
-        for position, (name, usual) in enumerate(columns.items())
-        if steady.needs_column(title, name, is_needed(position, usual))
-    ]
-    names = list(columns)
-    made = table(title, *(names[position] for position in kept), note=note)
-    for row in cells:
-        made.add_row(*(row[position] for position in kept))
-    return made
+def in_ascii(text: str) -> str:
+    """Return a text of the same width that has only ASCII characters."""
+    return "".join(one if one.isascii() else "?" * cell_len(one) for one in text.translate(_ASCII))
 
 
 def bar(fraction: float | None, message: str = "") -> Text:
@@ -213,7 +183,10 @@ class Screen(Console):
         if isinstance(renderable, Text) and (safe := printable(renderable.plain)) != renderable.plain:
             renderable = renderable.copy()
             renderable.plain = safe
-        return super().render(renderable, options)
+        segments = super().render(renderable, options)
+        if self.encoding.startswith("utf"):
+            return segments
+        return (one._replace(text=one.text.translate(_ASCII)) for one in segments)
 
     def on_broken_pipe(self) -> None:
         """Raise an ordinary exception. Rich would raise SystemExit, which asyncio reports if it happens in a task."""

@@ -13,6 +13,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.client.reads.cluster_view import LEADER_S
 from raftctl.cluster.readiness import after_repairs
+from raftctl.commands.status.details import read_details
 from raftctl.commands.status.live import watch_status
 from raftd.errors import ExitCode
 
@@ -25,7 +26,7 @@ async def status(
     client: AsyncClient,
     watch: Annotated[
         bool,
-        typer.Option("--watch", "-w", help="Show changes until Ctrl-C. In a pipe, print each as a line."),
+        typer.Option("--watch", "-w", help="Show changes live, until q. In a pipe, print each as a line."),
     ] = False,
     stale: Annotated[
         bool, typer.Option("--stale", help="Do not wait for a leader; the answer may be out of date.")
@@ -48,12 +49,16 @@ async def status(
     # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
     look = partial(client.cluster_view, stale=stale, leader_timeout_s=asked.timeout_s(LEADER_S))
     view = await (after_repairs(look) if check else look())
-    name = client.heading
+    name, details = client.heading, views.status.Details()
+    if not asked.machine and not asked.quiet:
+        details = await read_details(client, view.status, details)
     output.emit(
         asked,
         views.data.status(view, name),
         [row.name for row in view.status.nodes],
-        lambda: views.status.page(view, name, now_ms(view.status.read), columns=output.width_for_lines()),
+        lambda: views.status.page(
+            view, name, now_ms(view.status.read), details, columns=output.width_for_lines()
+        ),
         brief=lambda: views.status.summary(view, name),
     )
     if check and view.degraded:

@@ -9,44 +9,39 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections import deque
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from rich.console import RenderableType
+from rich.console import Group
 from rich.text import Text
 
-from raftctl.base.durations import clock
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import stop_when_stdout_closes, task_group
+from raftctl.cli.running import alongside, stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Change, WatchBatch, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.commands.status.details import read_details
+from raftctl.commands.status.terminal import Picture
 from raftctl.views import data
 from raftctl.views import status as views
-from raftctl.views.steady import Steady
+from raftctl.views.history import History
+from raftctl.views.screen import screen
 
 LOOK_EVERY_S = 1.0
 LOOK_PAUSE_S = 0.5
 LOOK_TIMEOUT_S = 2.0
-REDRAW_S = 1.0
-LINES_BELOW = 6
 
 
 @dataclass(slots=True)
 class _Watched:
-    """The latest status and the changes since then.
+    """The latest status.
 
     Attributes:
         view: the latest status, from the time `viewed_ms`.
         led: the last known leader, also while there is no leader.
-        unseen: the changes that were not printed as JSON yet.
-        recent: the latest changes as lines. Those of the tasks of jobs are left out, because jobs have thousands.
-        news: the latest line about the leader and the latest about the voters. They are shown separately, because they
-            would scroll away among the changes.
         has_changed: set when changes arrive.
     """
 
@@ -55,43 +50,18 @@ class _Watched:
     viewed_ms: int = 0
     problem: str | None = None
     led: str | None = None
-    unseen: list[Change] = field(default_factory=list)
-    recent: deque[Text] = field(default_factory=lambda: deque(maxlen=LINES_BELOW))
-    news: dict[str, Text] = field(default_factory=dict)
     has_changed: asyncio.Event = field(default_factory=asyncio.Event)
-
-    def take_batch(self, batch: WatchBatch) -> list[Text]:
-        """Store a batch of changes. Return them as lines."""
-        lines = [views.line(change) for change in batch.changes]
-        self.recent += [
-            line
-            for line, change in zip(lines, batch.changes, strict=True)
-            if not (change.task and change.task.job_id)
-        ]
-        notes = []
-        if batch.interruption is not None:
-            notes.append(views.note(f"{batch.interruption}: connecting to another node", now_ms()))
-        if batch.gap:
-            notes.append(views.note("some changes are missing: the cluster no longer keeps them", now_ms()))
-        self.recent += notes
-        self.unseen += batch.changes
-        self.has_changed.set()
-        return lines + notes
 
     def take_view(self, view: ClusterView) -> list[Text]:
         """Store a new status. Return a line for each change of the leader, the voters and the cut connections."""
         before = self.view
         self.view, self.viewed_ms, self.problem = view, now_ms(), None
-        found = {}
+        texts = []
         if before is not None:
-            found = {"leader": self._about_leader(before, view), "voters": _about_voters(before, view)}
-        lines = (
-            [] if before is None or views.partition(before) == views.partition(view) else [_about_cuts(view)]
-        )
+            texts = [self._about_leader(before, view), _about_voters(before, view)]
+            texts += [_about_cuts(view)] * (views.partition(before) != views.partition(view))
         self.led = view.status.leader or self.led
-        texts = {subject: text for subject, text in found.items() if text}
-        self.news |= {subject: views.news(text, self.viewed_ms) for subject, text in texts.items()}
-        return [views.note(text, self.viewed_ms) for text in (*texts.values(), *lines)]
+        return [views.note(text, self.viewed_ms) for text in texts if text]
 
     def _about_leader(self, before: ClusterView, view: ClusterView) -> str:
         was, now = before.status.leader, view.status.leader
@@ -125,19 +95,21 @@ async def watch_status(asked: Invocation, client: AsyncClient, *, stale: bool) -
         if asked.machine:
             display = _Documents(watched)
         elif output.interactive():
-            display = _Picture(watched, stack.enter_context(output.Picture()))
+            display = _Picture(watched, client, stack.enter_context(Picture()))
         else:
             display = _Lines(watched)
-        async with stop_when_stdout_closes(), task_group() as group:
-            group.create_task(_follow(client, watched, display))
-            group.create_task(_poll_status(client, watched, display, stale=stale))
-            if isinstance(display, _Picture):
-                group.create_task(display.tick())
+        async with (
+            stop_when_stdout_closes(),
+            alongside(_follow(client, watched, display)),
+            alongside(_poll_status(client, watched, display, stale=stale)),
+        ):
+            await display.run()
 
 
 async def _follow(client: AsyncClient, watched: _Watched, display: _Display) -> None:
     async for batch in client.watch():
-        display.changed(watched.take_batch(batch))
+        display.changed(batch)
+        watched.has_changed.set()
 
 
 async def _poll_status(client: AsyncClient, watched: _Watched, display: _Display, *, stale: bool) -> None:
@@ -149,9 +121,9 @@ async def _poll_status(client: AsyncClient, watched: _Watched, display: _Display
             view = await client.cluster_view(timeout_s=LOOK_TIMEOUT_S, stale=stale)
         except Unavailable as error:
             watched.problem = error.message
-            display.seen([])
+            await display.seen([])
         else:
-            display.seen(watched.take_view(view))
+            await display.seen(watched.take_view(view))
         pause_s = LOOK_PAUSE_S - (loop.time() - asked_at)
         await asyncio.sleep(max(pause_s, 0))
         try:
@@ -164,10 +136,14 @@ async def _poll_status(client: AsyncClient, watched: _Watched, display: _Display
 class _Display:
     """The base class for the ways to show the status: as a picture, as lines, or as JSON."""
 
-    def changed(self, lines: list[Text]) -> None:
+    async def run(self) -> None:
+        """Return when the user has seen enough."""
+        await asyncio.Event().wait()
+
+    def changed(self, batch: WatchBatch) -> None:
         """Show changes of tasks and nodes that have just arrived."""
 
-    def seen(self, lines: list[Text]) -> None:
+    async def seen(self, lines: list[Text]) -> None:
         """Show a new status, or that there was no answer."""
 
 
@@ -180,21 +156,28 @@ class _Lines(_Display):
         self._begun = False
         self._problem: str | None = None
 
-    def changed(self, lines: list[Text]) -> None:
+    def changed(self, batch: WatchBatch) -> None:
+        self._print([views.line(change) for change in batch.changes])
+        if batch.interruption is not None:
+            self._print([views.note(f"{batch.interruption}: connecting to another node", now_ms())])
+        if batch.gap:
+            self._print([views.note("some changes are missing: the cluster no longer keeps them", now_ms())])
+
+    def _print(self, lines: list[Text]) -> None:
         for line in lines:
             self._console.print(line, soft_wrap=True)
 
-    def seen(self, lines: list[Text]) -> None:
+    async def seen(self, lines: list[Text]) -> None:
         if self._watched.view is not None and not self._begun:
             self._begun = True
-            self.changed([views.summary(self._watched.view, self._watched.cluster)])
+            self._print([views.summary(self._watched.view, self._watched.cluster)])
             if cut := views.partition(self._watched.view):
-                self.changed([views.note(cut, now_ms())])
+                self._print([views.note(cut, now_ms())])
         if self._watched.problem != self._problem:
             self._problem = self._watched.problem
             if self._problem is not None:
-                self.changed([views.note(self._problem, now_ms())])
-        self.changed(lines)
+                self._print([views.note(self._problem, now_ms())])
+        self._print(lines)
 
 
 class _Documents(_Display):
@@ -203,17 +186,21 @@ class _Documents(_Display):
     def __init__(self, watched: _Watched) -> None:
         self._watched = watched
         self._before: dict[str, Any] | None = None
+        self._unseen: list[Change] = []
 
-    def seen(self, lines: list[Text]) -> None:
+    def changed(self, batch: WatchBatch) -> None:
+        self._unseen += batch.changes
+
+    async def seen(self, lines: list[Text]) -> None:
         if self._watched.view is None or self._watched.problem is not None:
             return
         document = data.status(self._watched.view, self._watched.cluster)
         shape = _without_clocks(document)
-        if shape == self._before and not self._watched.unseen:
+        if shape == self._before and not self._unseen:
             return
         self._before = shape
-        document["changes"] = [data.change(one) for one in self._watched.unseen]
-        self._watched.unseen.clear()
+        document["changes"] = [data.change(one) for one in self._unseen]
+        self._unseen.clear()
         output.json_line(document)
 
 
@@ -230,40 +217,56 @@ def _without_clocks(document: dict[str, Any]) -> dict[str, Any]:
 class _Picture(_Display):
     """Draws the status on a terminal, always in the same place. Elapsed times also advance between two answers."""
 
-    def __init__(self, watched: _Watched, picture: output.Picture) -> None:
+    def __init__(self, watched: _Watched, client: AsyncClient, picture: Picture) -> None:
         self._watched = watched
+        self._client = client
         self._picture = picture
-        self._steady = Steady()
+        self._history = History()
+        self._details = views.Details()
+        self._size = picture.console.size
 
-    def seen(self, lines: list[Text]) -> None:
-        self._picture.show(self._drawn())
+    def changed(self, batch: WatchBatch) -> None:
+        now = now_ms()
+        if batch.gap:
+            self._history.take_gap(now)
+        for change in batch.changes:
+            self._history.take_change(change, now)
 
-    async def tick(self) -> None:
-        """Redraw regularly, so that elapsed times advance."""
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTSTP, self._picture.suspend)
+    async def seen(self, lines: list[Text]) -> None:
+        if (view := self._watched.view) is not None and self._watched.problem is None:
+            self._history.take_view(view, now_ms())
+            self._details = await read_details(self._client, view.status, self._details)
+        self._draw()
+
+    async def run(self) -> None:
+        loop, keys = asyncio.get_running_loop(), asyncio.Queue[bytes]()
+
+        def on_signal(number: int) -> None:
+            if number != signal.SIGWINCH:
+                self._picture.pass_on(number)
+            keys.put_nowait(b"")
+
+        for number in (signal.SIGWINCH, signal.SIGTSTP, signal.SIGTERM, signal.SIGQUIT):
+            loop.add_signal_handler(number, on_signal, number)
+        self._picture.on_keys = keys.put_nowait
         while True:
-            self._picture.show(self._drawn())
-            await asyncio.sleep(REDRAW_S)
+            self._draw()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1 - now_ms() % 1000 / 1000):  # the lanes move at each full second
+                    if b"q" in await keys.get():
+                        return
 
-    def _drawn(self) -> RenderableType:
-        watched = self._watched
+    def _draw(self) -> None:
+        watched, size, now = self._watched, self._picture.console.size, now_ms()
         if watched.view is None:
-            return Text(
-                watched.problem or "asking the nodes ...", style="yellow" if watched.problem else "dim"
+            self._picture.show(
+                Text(watched.problem or "asking the nodes ...", "yellow" if watched.problem else "dim")
             )
-        since_ms = max(0, now_ms() - watched.viewed_ms)
-        news = [watched.news[subject] for subject in sorted(watched.news)]
-        if watched.problem is not None:
-            since = clock(watched.viewed_ms)
-            news.insert(0, Text(f"no answer since {since}: {watched.problem}", style="bold red"))
-        return views.page(
-            watched.view,
-            watched.cluster,
-            now_ms(watched.view.status.read) + since_ms,
-            since_ms=since_ms,
-            columns=self._picture.console.width,
-            lines=self._picture.console.height,
-            news=news,
-            happened=list(watched.recent),
-            steady=self._steady,
+            return
+        if size != self._size:
+            self._size = size
+            self._history.widths.clear()
+        shown = (watched.view, self._details, self._history, watched.cluster, size, now)
+        self._picture.show(
+            Group(*screen(*shown, since_ms=max(0, now - watched.viewed_ms), problem=watched.problem))
         )

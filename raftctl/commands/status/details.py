@@ -1,0 +1,56 @@
+"""What the tables of ``raftctl status`` show besides the status: why tasks wait, and what running tasks need."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import NotFound, Unavailable
+from raftctl.client.models import Explanation, Status, now_ms
+from raftctl.views.status import Details, single_count
+
+TIMEOUT_S = 2.0
+FRESH_MS = 2_000
+"""A reason is not asked for again within this time."""
+SEARCHED_TASKS = 20
+EXPLAINED_TASKS = 3
+MAX_RUNNING = 1_000
+
+
+async def read_details(client: AsyncClient, status: Status, before: Details) -> Details:
+    """Return the details of a status, or `before` if the leader does not answer. The next status then says why."""
+    if status.read.stale:
+        return before
+
+    async def explained(job_id: str) -> tuple[Explanation, ...]:
+        known = before.waiting.get(job_id)
+        if known and 0 <= now_ms(status.read) - now_ms(known[0].read) < FRESH_MS:
+            return known
+        try:
+            return tuple([await client.explain(one) for one in await _waiting_ids(client, status, job_id)])
+        except NotFound:  # it was deleted after the status
+            return ()
+
+    job_ids = [row.job_id for row in status.jobs if not row.running and not row.paused]
+    job_ids += [""] * (single_count(status) != 0)
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            needs = {}
+            if status.needs_memory or status.needs_gpus:
+                running = client.tasks(states="running", limit=MAX_RUNNING)
+                needs = {task.task_id: task.needs async for task in running if task.needs}
+            me = before.me or (await client.whoami()).owner
+            return Details(me, {job_id: await explained(job_id) for job_id in job_ids}, needs)
+    except (TimeoutError, Unavailable):
+        return before
+
+
+async def _waiting_ids(client: AsyncClient, status: Status, job_id: str) -> list[str]:
+    """Return a waiting task of a job; without `job_id`, some waiting tasks that belong to no job."""
+    found = [task.task_id for task in status.next_pending if (task.job_id or "") == job_id]
+    for newest_first in (False, True):
+        if not found:
+            limit = 1 if job_id else SEARCHED_TASKS
+            tasks = client.tasks(states="pending", job_id=job_id, limit=limit, newest_first=newest_first)
+            found = [task.task_id async for task in tasks if job_id or not task.job_id]
+    return found[: 1 if job_id else EXPLAINED_TASKS]
