@@ -127,7 +127,7 @@ _REFUSALS = (
     (
         "CERTIFICATE_VERIFY_FAILED",
         "belongs to another cluster, or the signing key of the cluster was replaced",
-        "let an operator run: raftctl cluster update-file FILE. For a member's file, see docs/many-machines.md",
+        "let an operator run: raftctl cluster update-file FILE. For a member's file, see docs/rules/machines.md",
     ),
     ("Hostname Verification", *_NO_MEMBER),
     ("is not in peer certificate", *_NO_MEMBER),  # the text of gRPC 1.76
@@ -150,7 +150,7 @@ def explain_refusal(details: str, encryption: Encryption) -> tuple[str, str] | N
     if encryption.own and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
             "refuses the certificate of this node: it has expired, belongs to another cluster, or has an old key",
-            "check the clocks, and start this node again; after cluster renew-key, see docs/many-machines.md",
+            "check the clocks, and start this node again; after cluster renew-key, see docs/rules/machines.md",
         )
     return next(((said, try_) for part, said, try_ in _REFUSALS if part in details), None)
 

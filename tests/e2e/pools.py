@@ -1,6 +1,6 @@
 """Runs the same small programs with ``ProcessPoolExecutor`` and with ``RaftExecutor``, and compares what happens.
 
-``python -m tests.e2e.pools`` prints rows of the table in docs/sdk.md. It uses the cluster that `raftctl` would use.
+``python -m tests.e2e.pools`` prints rows of the table in docs/rules/sdk.md. It finds its cluster as `raftctl` does.
 """
 
 from __future__ import annotations

@@ -55,13 +55,22 @@ def join(hosts: dict[str, Host], command: str, new: str) -> str:
 
 
 @pytest.mark.hosts
-def test_three_empty_machines_run_a_task_and_a_fourth_joins(tmp_path: Path) -> None:
-    with network(*FOUNDERS, "m4", directory=tmp_path) as hosts:
+def test_three_empty_machines_run_a_task_and_others_join(tmp_path: Path) -> None:
+    with network(*FOUNDERS, "m4", "laptop", "w1", directory=tmp_path) as hosts:
         settings, output = follow(hosts, typed(PAGE, "Three machines"))
         assert re.search(r"^m[123]$", output, re.MULTILINE), output
 
-        (add,) = [line for _, line in typed(PAGE, "More machines") if "node add m4" in line]
+        (add,) = [line for _, line in typed(PAGE, "More members") if "node add m4" in line]
         assert "voters: m1, m2, m3, m4" in join(hosts, f"{settings}; {add}", "m4")
+
+        export = ("m1", "export RAFTCTL_JOIN_FILE=m1.join")
+        *invite, (laptop, run) = typed(PAGE, "Invitations")
+        follow(hosts, [export, *invite])
+        assert re.search(r"^m[1234]$", hosts[laptop].run(run), re.MULTILINE)
+
+        *start, show = typed(PAGE, "Workers")
+        follow(hosts, [export, *start])
+        wait_until(lambda: "w1" in follow(hosts, [export, show])[1], 120, "the worker is listed")
 
 
 @pytest.mark.hosts

@@ -26,7 +26,7 @@ from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster, plain_clust
 from tests.support import wait_until
 
 DEADLINE_S = 120
-DOCUMENT = ROOT / "docs" / "sdk.md"
+DOCUMENTS = (ROOT / "docs" / "sdk.md", ROOT / "docs" / "rules" / "sdk.md")
 EXAMPLES = ROOT / "docs" / "examples"
 _PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```output\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
@@ -63,19 +63,22 @@ def python(cluster: ProcessCluster, *arguments: str) -> str:
     return ended.stdout
 
 
-def programs() -> list[tuple[str, str]]:
-    """Return the programs in the documentation, with their expected output."""
-    return _PROGRAM.findall(DOCUMENT.read_text(encoding="utf-8"))
+def sections() -> list[str]:
+    """Return the sections of the documentation that have programs. Each begins with its heading."""
+    parts = (part for page in DOCUMENTS for part in page.read_text(encoding="utf-8").split("\n## "))
+    return [part for part in parts if "```python\n" in part]
 
 
-@pytest.mark.parametrize("number", range(len(programs())))
-def test_the_documented_programs_print_the_documented_output(shared: ProcessCluster, number: int) -> None:
-    program, output = programs()[number]
-    assert python(shared, "-c", program) == output
+@pytest.mark.parametrize("section", sections(), ids=lambda section: section.partition("\n")[0])
+def test_the_documented_programs_print_the_documented_output(shared: ProcessCluster, section: str) -> None:
+    """The programs of a section run in order, because one may pick up the work of another."""
+    for program, output in _PROGRAM.findall(section):
+        assert python(shared, "-c", program) == output
 
 
 def test_every_documented_program_has_its_output_beside_it() -> None:
-    assert len(programs()) == DOCUMENT.read_text(encoding="utf-8").count("```python\n") >= 6
+    text = "\n".join(sections())
+    assert len(_PROGRAM.findall(text)) == text.count("```python\n") >= 6
 
 
 @pytest.mark.main_path

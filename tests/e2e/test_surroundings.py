@@ -21,7 +21,7 @@ from tests.e2e import pools
 from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
 from tests.slot.test_projects import UV
 
-DOCUMENT = ROOT / "docs" / "sdk.md"
+DOCUMENT = ROOT / "docs" / "rules" / "sdk.md"
 
 
 @pytest.mark.parametrize("title", [title for title in pools.CASES if title != pools.LARGE])

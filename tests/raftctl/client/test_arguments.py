@@ -29,7 +29,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def test_the_classes_and_errors_of_the_reference_are_in_raftctl() -> None:
-    reference = "".join((ROOT / "docs" / name).read_text() for name in ("reference.md", "sdk.md"))
+    reference = "".join((ROOT / "docs" / name).read_text() for name in ("reference.md", "sdk.md", "rules/sdk.md"))
     named = set(re.findall(r"\b[A-Z]\w+", " ".join(re.findall(r"`[^`\n]+`", reference))))
     sources = [
         *ROOT.glob("raftctl/client/**/*.py"),
@@ -53,6 +53,7 @@ def test_examples_and_plugins_that_submit_work_import_only_raftctl() -> None:
     for path in [
         ROOT / "README.md",
         *pages,
+        *ROOT.glob("docs/rules/*.md"),
         *ROOT.glob("docs/examples/**/*.py"),
         *ROOT.glob("contrib/**/*.py"),
     ]:
