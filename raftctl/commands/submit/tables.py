@@ -32,8 +32,8 @@ def read_table(
     if not rows:
         raise UsageError(f"--each-row: {file} is empty")
     first = min(rows)
-    header = [name.strip() for name in rows.pop(first)]
-    names = tuple(filter(None, header))
+    header = _names([cell.strip() for cell in rows.pop(first)])
+    names = tuple(name for name in header if name is not None)
     used = {name for name, _ in used_in(texts, (*names, *others)).values() if name in names}
     unknown = unknown_in(texts, (*names, *others)) or misspelt_in(texts, (*names, *others))
     # If the command has only {1}, as in GNU parallel, a first row that begins with 1 is not a header.
@@ -56,7 +56,17 @@ def read_table(
             raise UsageError(f"{file}, line {number}: the cell of {empty[0]} is empty")
     valid = [name for name in names if name.isprintable() and len(name) <= MAX_KIND_CHARS]
     kept = used.union(valid) if len(names) <= _KEPT_COLUMNS else used
-    return {name: [cells[at] for cells in rows.values()] for at, name in enumerate(header) if name in kept}
+    places = {name: header.index(name) for name in names if name in kept}
+    return {name: [cells[at] for cells in rows.values()] for name, at in places.items()}
+
+
+def _names(header: Sequence[str]) -> list[str | None]:
+    """Return the name of each column; None for a column that is left out.
+
+    In the output of ``task list -o csv``, ``name`` is the name of the task, and ``{name}`` and ``{}`` are its values.
+    """
+    braced = {cell: cell[1:-1] for cell in header if cell.startswith("{") and cell.endswith("}")}
+    return [braced.get(cell, cell) if cell and f"{{{cell}}}" not in braced else None for cell in header]
 
 
 def _delimiter(text: str) -> str:

@@ -296,6 +296,17 @@ def test_the_separator_of_a_table_is_found(shell: Shell) -> None:
     assert "line 3" in shell("run", "--each-row", "s.csv", "echo {a}").err
 
 
+def test_a_list_of_tasks_is_a_table_with_their_values(shell: Shell) -> None:
+    Path("lines").write_text("a\n")
+    command = ("echo", "{}", "{name}", "{kind/}", "{file}")
+    values = ("--each-line", "lines", "--each", "name=b", "--each", "kind=x/c", "--each", "file=d")
+    shell("run", "-d", "--name", "conv", *values, *command)
+    Path("rest.csv").write_text(shell("task", "list", "conv", "-o", "csv").out)
+    assert shell("run", "--dry-run", "--each-row", "rest.csv", *command).out == "echo a b c d\n"
+    assert shell("run", "-d", "--name", "rest", "--each-row", "rest.csv", "echo", "{}").code == 0
+    assert "echo a," in shell("task", "list", "rest", "-o", "csv").out
+
+
 def test_a_long_command_line_names_the_setting_that_allows_it(shell: Shell) -> None:
     words = ("run", "-d", "echo", *["x" * 1000] * 229)
     assert "raftctl settings max_args_bytes=" in shell(*words).err
