@@ -22,7 +22,8 @@ _TIME = r"\d\d:\d\d:\d\d\.\d+|(?:\d+m)?\d+(?:\.\d+)? ?m?s"
 _VARYING = re.compile(
     rf"\b({_TIME}|[jnt]\d+|term \d+|request id \S+|\d+ bytes|on \d nodes?|partitioned: .*"
     r"|up to \d+|begins at \d+|[\d.]+ KiB)\b"
-    r"|^note: .*\n|; it is unknown whether the request was accepted",
+    r"|^note: .*\n|^.*; for details: raftctl task explain t\d+\n"
+    r"|; it is unknown whether the request was accepted",
     re.MULTILINE,
 )
 """What can be different in each run: times, names, and what depends on how busy the machine is."""
@@ -53,7 +54,7 @@ def steps(page: Path, heading: str = "") -> Iterator[File | Command]:
     if heading:
         text = text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
     for name, language, content in _BLOCK.findall(text):
-        if name:
+        if name and language != "console":
             yield File(name, content)
         elif language == "console":
             for typed in re.split(r"^\$ ", content, flags=re.MULTILINE)[1:]:
@@ -147,6 +148,15 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
 @pytest.mark.timeout(600)  # the test runs about thirty commands, one after the other
 def test_the_first_hour_is_as_documented(home: Path, tmp_path: Path) -> None:
     follow(steps(ROOT / "docs" / "first-hour.md"), home, tmp_path)
+
+
+@pytest.mark.nightly  # its commands need half a minute of CPU time
+@pytest.mark.timeout(900)
+def test_programs_run_as_their_guide_shows(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # the machine of the guide has no GPUs
+    follow(steps(ROOT / "docs" / "running.md"), home, tmp_path)
 
 
 @pytest.mark.timeout(600)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
-from tests.e2e.test_documents import Command, follow, recipe
+from tests.e2e.test_documents import Command, follow, recipe, steps
 from tests.support import wait_until
 
 
@@ -71,13 +71,16 @@ def test_a_mail_says_how_a_job_or_a_run_has_failed(
 
 def test_the_rest_of_a_job_runs_with_another_command(cluster: ClusterFactory, tmp_path: Path) -> None:
     one = cluster(1, "--slots", "1", name="default")
-    script = "case $1 in --safe) echo $2 >> safe;; b) exit 1;; c) touch hangs; exec sleep 600;; esac"
+    script = "case $1 in b) exit 1;; c) touch hangs; exec sleep 600;; esac"
     write_script(tmp_path / "convert.sh", script)
     job = Command("raftctl run -dq --name conv --each file=a,b,c,d ./convert.sh {file}", "j1\n")
     follow([job], one.home, tmp_path)
     wait_until((tmp_path / "hangs").exists, 60, "the third task")
-    follow(recipe("Correcting the rest of a job"), one.home, tmp_path)
-    assert sorted((tmp_path / "safe").read_text().split()) == ["b", "c", "d"]
+    for name in "abcd":
+        (tmp_path / name).touch()
+    section = steps(ROOT / "docs" / "running.md", "Correcting a job")
+    follow([Command(step.line, "...\n") for step in section if isinstance(step, Command)], one.home, tmp_path)
+    assert sorted(path.stem for path in tmp_path.glob("*.sorted")) == ["b", "c", "d"]
 
 
 def test_a_colleague_gets_one_gpu_for_each_task(
