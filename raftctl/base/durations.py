@@ -21,8 +21,8 @@ def parse_duration_ms(text: str) -> int:
 
 
 def without_fraction(ms: int) -> str:
-    """Return a duration without fractions of a second, for pages that are drawn again and again: ``4s``, ``3m05s``."""
-    return f"{ms // 1_000}s" if ms < 60_000 else format_duration(ms)
+    """Return a duration without fractions of a second, for the live screen: ``4 s``, ``3m05s``."""
+    return f"{ms // 1_000} s" if ms < 60_000 else format_duration(ms)
 
 
 @overload

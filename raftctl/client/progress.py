@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 WIDTH = 20
 
 
-def bar(fraction: float, width: int) -> Text:
+def bar(fraction: float, width: int, colour: str = "cyan") -> Text:
     """Return a bar that is `width` columns long. Its empty part is a thinner line, also visible without colours."""
     from rich.text import Text
 
     halves = round(min(max(fraction, 0.0), 1.0) * width * 2)
     filled = "━" * (halves // 2) + "╸" * (halves % 2)
-    return Text(filled, style="cyan").append("─" * (width - len(filled)), style="bright_black")
+    return Text(filled, style=colour).append("─" * (width - len(filled)), style="bright_black")
 
 
 def rough_time(seconds: float) -> str:

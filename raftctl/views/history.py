@@ -129,7 +129,13 @@ class History:
     def log(self, rows: int, now: int) -> tuple[list[LogLine], int]:
         """Return the lines for this many rows, the latest first, and how many lines came in the last second."""
         lines = [line for ranked in self._lines.values() for line in ranked]
-        lines.sort(key=lambda line: (line.rank * (now - line.at_ms < STAYS_MS), line.number), reverse=True)
+        # Tasks start right after others have ended, so the latest few lines would hardly ever show a Vacate.
+        pair = {
+            line.word: line for line in self._lines[USUAL] if line.entry and now - line.at_ms < STAYS_MS
+        }.values()
+        lines.sort(
+            key=lambda one: (one.rank * (now - one.at_ms < STAYS_MS), one in pair, one.number), reverse=True
+        )
         return sorted(lines[:rows], reverse=True), self._seconds.get(now // 1000 - 1, _Second()).line_count
 
     def lane(self, name: str, slots: int, seconds: int, now: int) -> Text:

@@ -26,15 +26,22 @@ WIDE = 110
 """From this many columns on, the tables have room for more details."""
 _FRAME_LINES = {"Nodes": 2, "Executing": 3, "Jobs": 2, "Log": 2}
 _FRAME_COLUMNS = 4
-_MIN_WIDTHS = {"STATE": len("cut off 59s"), ">TIME": len("1m00s")}
+_MIN_WIDTHS = {"STATE": len("cut off 1m00s"), ">TIME": len("1m00s")}
 _SHORTENED = ("TASK", "NOTE", "PROGRESS", "OWNER")
 
 
-def heights(lines: int, *, members: int, nodes: int, slots: int, jobs: int) -> dict[str, int]:
-    """Return the number of rows of each part, so that they fill the terminal; 0 if there is no room for a part."""
+def heights(
+    lines: int, *, members: int, nodes: int, slots: int, jobs: int, others: int = 0
+) -> dict[str, int]:
+    """Return the number of rows of each part, so that they fill the terminal; 0 if there is no room for a part.
+
+    Args:
+        others: the further rows of *Jobs*, such as the latest failure. They come and go, so they move only *Log*.
+    """
+    usual = max(jobs, 1) + (1 if lines < 32 else 3)
     wishes = (  # the most important first
         *(("Nodes", 1), ("Executing", 1), ("Nodes", min(nodes, members + 1)), ("Jobs", 1), ("Executing", 3)),
-        *(("Nodes", min(nodes, lines // 3)), ("Executing", 5), ("Jobs", jobs), ("Log", lines // 8)),
+        *(("Nodes", min(nodes, lines // 3)), ("Executing", 5), ("Jobs", usual), ("Log", lines // 8)),
         *(("Executing", min(slots, lines // 4)), ("Nodes", nodes), ("Executing", slots)),
         *(("Log", lines), ("Jobs", lines), ("Executing", lines)),
     )
@@ -44,6 +51,9 @@ def heights(lines: int, *, members: int, nodes: int, slots: int, jobs: int) -> d
         if (more := min(wanted - rows[part], left - frame)) > 0:
             rows[part] += more
             left -= more + frame
+    if rows["Log"] and (lacking := jobs + others - rows["Jobs"]) > 0:
+        rows["Jobs"] += lacking if lacking < rows["Log"] else rows["Log"] + _FRAME_LINES["Log"]
+        rows["Log"] = max(rows["Log"] - lacking, 0)
     return rows
 
 
@@ -80,14 +90,14 @@ def screen(
         members=sum(node.is_member for node in nodes),
         nodes=len(nodes),
         slots=sum(node.slots for node in nodes),
-        jobs=max(
-            len(jobs), max(len(found.jobs), 1) + (1 if lines < 32 else 3)
-        ),  # spare rows keep *Log* in place
+        jobs=len(found.jobs),
+        others=len(jobs) - len(found.jobs),
     )
     old = ", old" if OLD in words[1] else ""
 
     def table(section: Section, width: int) -> list[Text]:
         body = _grid(section, rows["Executing"], width, history)
+        body += [Text(section.if_empty, "dim")] * (not section.rows)
         note = f"{len(section.rows)}{old}"
         return _frame(section.title, note, body, width, rows["Executing"] + 1, len(section.rows) + 1)
 
@@ -180,7 +190,7 @@ def _jobs(view: ClusterView, details: Details, history: History, width: int, now
     for task in status.recent_failures(view, now)[:1]:
         title = f"{task.task_id} {short_title(task, width // 5)}  "
         body.append(Text.assemble(("Latest failure: ", "dim"), title, (brief(task.reason), "red")))
-    return body
+    return body or [Text("none", "dim")]
 
 
 def _log(history: History, rows: int, width: int, now: int) -> list[Text]:

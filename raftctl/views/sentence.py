@@ -42,8 +42,11 @@ def sentence(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str]:
     first = Text("; ".join(wrong) + "." * bool(wrong), "bold yellow")
     if not leads:
         return first, f"The nodes choose a new leader. {OLD}"
+    maybe_old = " The tables may be old." * view.stale
     if not wrong:
         count = sum(node.health == "up" and not node.is_removed for node in found.nodes)
-        first = Text(f"All {count} nodes are up." if count > 1 else f"{found.leader} is up.", "bold")
+        if count <= 1:
+            return first, f"{found.leader} is up and leads.{maybe_old}"
+        first = Text(f"All {count} nodes are up.", "bold")
     goes_on = ", and the work goes on" if wrong and found.running else ""
-    return first, f"{found.leader} leads{goes_on}.{' The tables may be old.' * view.stale}"
+    return first, f"{found.leader} leads{goes_on}.{maybe_old}"

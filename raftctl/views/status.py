@@ -199,9 +199,8 @@ def jobs(
 
     def cells(row: JobRow) -> tuple[str | Text, ...]:
         ended = row.total - row.pending - row.running
-        title, done = Text(printable(row.task)), bar(ended / row.total, bar_width)
+        title, done = Text(printable(row.task)), bar(ended / row.total, bar_width, style.WORK)
         title.truncate(title_width, overflow="ellipsis")
-        done.style = style.WORK
         why = "paused" if row.paused else "" if row.running else _why(view, details, row.job_id, now)
         left = "" if row.left_ms is None else f"{about(row.left_ms)} left"
         return (
@@ -281,14 +280,14 @@ def executing(view: ClusterView, details: Details, since_ms: int = 0, *, wide: b
 
     Args:
         since_ms: the age of the view, which is added to the run times of the tasks.
-        wide: whether there is room for progress bars. Otherwise the percentage stands before the title.
+        wide: whether there is room for progress bars. Otherwise the percentage stands after the title.
     """
     found, running = view.status, places(view).executing
     slots = Counter(row.task_id for row in running)
 
     def cells(row: ExecutingRow) -> tuple[str | Text, ...]:
         needs = details.needs.get(row.task_id, Needs())
-        percent = "" if wide or row.progress is None else f"{row.progress:>3.0%} "
+        percent = "" if wide or row.progress is None else f"  {row.progress:.0%}"
         remark = "stopping: " if row.stopping else f"attempt {row.attempt}: " * (row.attempt > 1)
         return (
             *(Text(row.node, "bold"), row.task_id, without_fraction(row.elapsed_ms + since_ms)),
@@ -296,7 +295,7 @@ def executing(view: ClusterView, details: Details, since_ms: int = 0, *, wide: b
             format_memory(needs.memory_mib) if needs.memory_mib else "-",
             format_gpus(needs.milli_gpus) if needs.milli_gpus else "-",
             style.bar(row.progress, row.message[:24]),
-            Text.assemble((percent, style.WORK), (remark, "yellow"), printable(row.task)),
+            Text.assemble((remark, "yellow"), printable(row.task), (percent, "dim")),
         )
 
     columns: dict[str, str | bool] = {

@@ -156,12 +156,7 @@ def bar(fraction: float | None, message: str = "") -> Text:
     if fraction is None:
         return Text(message or "-", style="" if message else "dim")
     fraction = min(max(fraction, 0.0), 1.0)
-    return progress.bar(fraction, _BAR_WIDTH).append(f" {fraction:>4.0%}")
-
-
-def slots(free: int, total: int) -> Text:
-    """Return ``free/total``."""
-    return Text(f"{free}/{total}", style="green" if free else "yellow")
+    return progress.bar(fraction, _BAR_WIDTH, WORK).append(f" {fraction:>4.0%}")
 
 
 class Screen(Console):

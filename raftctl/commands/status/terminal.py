@@ -48,7 +48,9 @@ class Picture:
             self._undo.callback(termios.tcsetattr, 0, termios.TCSAFLUSH, termios.tcgetattr(0))
             self._undo.callback(loop.remove_reader, 0)
             tty.setcbreak(0, termios.TCSANOW)
-            loop.add_reader(0, lambda: self.on_keys(os.read(0, 1024)))
+            loop.add_reader(
+                0, lambda: self.on_keys(os.read(0, 1024) or b"q")
+            )  # no bytes: the terminal was closed
         self._write("\x1b[?1049h\x1b[?25l")  # the alternate screen, without a cursor
         self._undo.callback(self._write, "\x1b[?25h\x1b[?1049l")
         return self
