@@ -203,7 +203,7 @@ def _log(history: History, rows: int, width: int, now: int) -> list[Text]:
 
 def _cell(text: str | Text, width: int | None = None, *, right: bool = False) -> Text:
     """Return a text without control characters, and shorten or pad it to this many columns."""
-    made = Text.assemble(text)
+    made = Text.assemble(printable(text) if isinstance(text, str) else text)
     made.plain = printable(made.plain)
     if width is not None:
         made.pad_left(max(width - made.cell_len, 0) * right)

@@ -192,15 +192,13 @@ def _starts_again(node: NodeRow, task_ids: Sequence[str], since_ms: int) -> str:
     return f"{tasks} again in {without_fraction(max(node.lease_left_ms - since_ms, 1) + 999)}"
 
 
-def jobs(
-    view: ClusterView, details: Details, now: int, *, bar_width: int = 16, title_width: int = 60
-) -> Section:
+def jobs(view: ClusterView, details: Details, now: int, *, bar_width: int, title_width: int = 0) -> Section:
     """Return the *Jobs* table: how much of each unfinished job is done, and its time left or why it does not move."""
 
     def cells(row: JobRow) -> tuple[str | Text, ...]:
         ended = row.total - row.pending - row.running
         title, done = Text(printable(row.task)), bar(ended / row.total, bar_width, style.WORK)
-        title.truncate(title_width, overflow="ellipsis")
+        title.truncate(title_width or title.cell_len, overflow="ellipsis")
         why = "paused" if row.paused else "" if row.running else _why(view, details, row.job_id, now)
         left = "" if row.left_ms is None else f"{about(row.left_ms)} left"
         return (

@@ -55,7 +55,7 @@ _ASCII = str.maketrans("╭╮╰╯│─━╸…·▁▂▃▄▅▆█", "++
 _BAR_WIDTH = 8
 _UNLIMITED = 1_000_000  # columns
 _GAP = 2  # the blanks between two columns of a table
-_LONG = ("TASK", "REASON", "DESCRIPTION", "NOTE")
+_LONG = ("TASK", "REASON", "DESCRIPTION")
 """Columns that are shortened if a table does not fit."""
 _MIN_WIDTHS = {
     **dict.fromkeys(_LONG, 8),

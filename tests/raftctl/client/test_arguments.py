@@ -29,7 +29,9 @@ ROOT = Path(__file__).parents[3]
 
 
 def test_the_classes_and_errors_of_the_reference_are_in_raftctl() -> None:
-    reference = "".join((ROOT / "docs" / name).read_text() for name in ("reference.md", "sdk.md", "rules/sdk.md"))
+    reference = "".join(
+        (ROOT / "docs" / name).read_text() for name in ("reference.md", "sdk.md", "rules/sdk.md")
+    )
     named = set(re.findall(r"\b[A-Z]\w+", " ".join(re.findall(r"`[^`\n]+`", reference))))
     sources = [
         *ROOT.glob("raftctl/client/**/*.py"),

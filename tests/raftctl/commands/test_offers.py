@@ -19,7 +19,7 @@ def test_memory_and_gpus_are_shown_only_if_tasks_ask_for_them(shell: Shell, clus
     assert "8G" not in shell("status").out
     shell("submit", "noop", "--mem", "2G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
     cluster.start("t1")
-    assert free() == ["n1", "1/2", "6G/8G", "1.5/2"]
+    assert free() == ["n1", "1", "6G/8G", "1.5/2"]
     node = shell("node", "info", "n1", "-o", "json").value
     assert node.items() >= {"memory_mib": 8192, "memory_free_mib": 6144, "gpus": 2, "gpus_free": 1.5}.items()
     lines = [line.split(None, 1) for line in shell("task", "info", "t1").out.splitlines()]
@@ -29,7 +29,7 @@ def test_memory_and_gpus_are_shown_only_if_tasks_ask_for_them(shell: Shell, clus
         page = cluster_state(client.status(), (), {}, client.whoami())
     assert page["free"] == page["nodes"][0]["free"] == [("memory", "6G/8G"), ("GPUs", "1.5/2")]
     shell("node", "label", "n1", "mem=1G", "gpus=")
-    assert free() == ["n1", "1/2", "0M/1G", "0/0"]
+    assert free() == ["n1", "1", "0M/1G", "0/0"]
 
 
 @pytest.mark.cluster(3, labels=OFFERS)

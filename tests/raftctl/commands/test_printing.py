@@ -11,9 +11,9 @@ from typing import TextIO
 import pytest
 from rich.console import Group
 
-from raftctl.cli.output import Picture
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskNotFound, Unauthenticated
+from raftctl.commands.status.terminal import Picture
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.commands.conftest import Ran, Shell
@@ -160,6 +160,7 @@ def test_an_invalid_width_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPat
 
 
 def test_a_picture_writes_only_lines_that_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftctl.commands.status.terminal._has_keyboard", lambda: False)
     with on_terminal(monkeypatch) as terminal, Picture() as picture:
         picture.show(Group("leader n1", "3 pending"))
         wait_until(lambda: "3 pending" in terminal.text(), 10, "the first picture")
@@ -167,4 +168,4 @@ def test_a_picture_writes_only_lines_that_have_changed(monkeypatch: pytest.Monke
         picture.show(Group("leader n1", "2 pending"))
         wait_until(lambda: "2 pending" in terminal.text(), 10, "the second picture")
         assert "leader" not in terminal.text()[before:]
-    assert terminal.text().endswith("leader n1\r\n2 pending\r\n"), "the last picture stays"
+    assert terminal.text().count("2 pending") == 1, "the picture is not printed again at the end"

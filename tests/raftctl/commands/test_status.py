@@ -77,8 +77,8 @@ def test_nodes_with_different_states_are_named_with_what_to_do(
     assert advice in shell("status").out
 
 
-def test_the_first_line_of_status_is_a_summary(shell: Shell) -> None:
-    first = shell("status").out.splitlines()[0]
+def test_status_has_a_summary_below_its_sentence(shell: Shell) -> None:
+    first = shell("status").out.splitlines()[1]
     for part in ("leader n1", "term 2", "quorum 1/1", "commit ", "queue 0 pending 0 running"):
         assert part in first
 
@@ -154,7 +154,7 @@ def endless(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     ran = shell("status")
-    assert (ran.code, ran.out.splitlines()[1]) == (
+    assert (ran.code, ran.out.splitlines()[2]) == (
         0,
         f"STALE: no node leads; according to n1, index {cluster.index}",
     )
@@ -190,7 +190,7 @@ def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: 
     cluster.nodes["n1"].lie("NodeInfo", cuts=cuts[:1])
     cluster.nodes["n2"].lie("NodeInfo", cuts=cuts)
     ran = shell("status")
-    assert ran.out.splitlines()[1] == "cut: n1 n3 | n2"
+    assert ran.out.splitlines()[2] == "cut: n1 n3 | n2"
     shown = shell("status", "-o", "json").value["cuts"]
     assert len(shown) == 4
     assert {"from": "n2", "to": "n3"} in shown
@@ -280,3 +280,15 @@ def test_a_lost_worker_degrades_the_cluster_unless_a_pool_has_started_it(
     shell("node", "label", "w2", "pool=cpu")
     cluster.lose("w2")
     assert shell("status", "--check").code == ExitCode.DEGRADED
+
+
+def test_status_says_why_work_does_not_move(shell: Shell) -> None:
+    shell("node", "cordon", "n1")
+    for options in ("", "--require a=b", "--delay 5h", "--after j2", ""):
+        shell("submit", "noop", "--array", "1-12", *options.split())
+    shell("pause", "j5")
+    shell("submit", "noop", "--after", "j3")
+    lines = shell("status").out.splitlines()
+    reasons = [line.split("0/12")[1].strip() for line in lines if "0/12" in line]
+    assert reasons == ["nodes are cordoned", "no node fits", "delayed for 5 h", "after j2", "paused"]
+    assert "1 single task waits: after j3" in lines

@@ -39,6 +39,7 @@ class Typed:
         *words: str,
         terminal: tuple[int, int] | None = None,
         reads: int | None = None,
+        stdin: int = subprocess.DEVNULL,
     ) -> None:
         """Start the command with pipes, or with stdout on a terminal of this size (lines and columns).
 
@@ -51,6 +52,7 @@ class Typed:
             termios.tcsetwinsize(out[1], terminal)
         self.process = subprocess.Popen(
             [sys.executable, "-m", "raftctl", "--address", addresses, *words],
+            stdin=stdin,
             stdout=out[1],
             stderr=err[1],
             env={**os.environ, "NO_COLOR": "1", "TERM": "xterm"},
@@ -96,9 +98,13 @@ class Typed:
 
 @contextmanager
 def typed(
-    cluster: ThreadedCluster, *words: str, terminal: tuple[int, int] | None = None, reads: int | None = None
+    cluster: ThreadedCluster,
+    *words: str,
+    terminal: tuple[int, int] | None = None,
+    reads: int | None = None,
+    stdin: int = subprocess.DEVNULL,
 ) -> Iterator[Typed]:
-    running = Typed(cluster, *words, terminal=terminal, reads=reads)
+    running = Typed(cluster, *words, terminal=terminal, reads=reads, stdin=stdin)
     try:
         yield running
     finally:
@@ -128,12 +134,31 @@ def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: 
 def test_a_small_terminal_shows_the_leader_above_a_long_queue(cluster: ThreadedCluster) -> None:
     cluster.submit(count=40)
     with typed(cluster, "status", "--watch", terminal=(24, 80)) as watching:
-        watching.line("leader n1")
+        watching.line("n1 leads")
         cluster.lead("n2")
+        watching.line("n2 leads")
         cluster.stop("n1")
-        assert "n2 leads after n1, term 3" in watching.line(" leads after ")
-        assert "2 of 3 voters are up" in watching.line(" voters ")
+        watching.line("n1 is ")
         assert watching.interrupt() == ExitCode.INTERRUPTED
+
+
+@pytest.mark.parametrize(("end", "code"), [("q", 0), ("SIGTERM", -signal.SIGTERM)])
+def test_the_keyboard_is_left_as_it_was(cluster: ThreadedCluster, end: str, code: int) -> None:
+    outer, inner = os.openpty()
+    before = termios.tcgetattr(inner)
+    with (
+        open(outer, "wb", buffering=0) as keys,
+        open(inner, "rb"),
+        typed(cluster, "status", "--watch", terminal=(24, 80), stdin=inner) as watching,
+    ):
+        watching.line("Free Nodes")
+        assert termios.tcgetattr(inner) != before
+        if end == "q":
+            keys.write(b"q")
+        else:
+            watching.process.terminate()
+        assert watching.end() == code
+        assert termios.tcgetattr(inner) == before
 
 
 @pytest.mark.cluster(2)

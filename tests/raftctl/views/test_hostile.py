@@ -16,8 +16,8 @@ from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.models import Explanation, NodeVerdict
 from raftctl.views import raft, status, tasks
-from raftctl.views.places import places
-from raftctl.views.steady import Steady
+from raftctl.views.history import History
+from raftctl.views.screen import screen
 from raftctl.views.style import Screen
 from tests.raftctl.test_printable import is_control
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
@@ -56,12 +56,8 @@ EXPLANATION = Explanation(
 )
 
 VIEWS: dict[str, Callable[[], RenderableType]] = {
-    "status": lambda: status.page(
-        hostile(view(stale=True)), hostile("default"), NOW, happened=[status.line(hostile(CHANGE))]
-    ),
-    "status in a terminal": lambda: status.page(
-        hostile(view()), hostile("default"), NOW, columns=80, lines=50
-    ),
+    "status": lambda: status.page(hostile(view(stale=True)), hostile("default"), NOW),
+    "live screen": lambda: Group(*screen(hostile(view()), status.Details(), History(), "", (1_000, 12), NOW)),
     "task": lambda: tasks.detail(hostile(TASK), NOW),
     "task line": lambda: tasks.line(hostile(TASK), NOW, 200),
     "jobs": lambda: tasks.jobs([hostile(JOB)], NOW),
@@ -73,10 +69,6 @@ VIEWS: dict[str, Callable[[], RenderableType]] = {
     "members": lambda: raft.members(hostile(MEMBERS), hostile("default")),
     "change": lambda: status.line(hostile(CHANGE)),
     "note": lambda: status.note(hostile("gone"), NOW),
-    "news": lambda: status.news(hostile("gone"), NOW),
-    "away": lambda: Group(
-        *status.away(places(hostile(replace(view(), absent={"n5": "down"})))).drawn(Steady(), 1)
-    ),
 }
 
 

@@ -4,43 +4,46 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from rich.text import Text
 
 from raftctl.base.durations import clock
 from raftctl.base.text import size
 from raftctl.client import models as m
 from raftctl.client import nodes
 from raftctl.client.errors import NoQuorum
-from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import failures, raft, status, tasks
-from tests.raftctl.views.samples import NOW, attempt, drawn, node_info, node_row, task, view
+from tests.raftctl.views.samples import NOW, attempt, drawn, node_info, task, view
 
 ENDED = clock(NOW - 58_000)
 PAGE = f"""\
+n5 is lost. n3 leads, and the work goes on.
 default  leader n3  term 4  quorum 4/5  queue 14 pending 2 running  commit 1204
 
-Jobs  2 of 7
-ID      PROGRESS         ENDED  FAILED  TIME LEFT     TASK
-──────────────────────────────────────────────────────────────────────
-j3      ━━━━────  52%   52/100       5  about 4 min   train
-j4      ────────   0%      0/9       0  -             shell convert {{}}
+Nodes
+NODE  STATE     BUSY
+────────────────────
+n1    follower   0/1
+n2    follower   0/1
+n3    leader     0/1
+n4    follower   0/1
+n5    lost         -
 
 Executing
-NODE  ID      ELAPSED  PROGRESS       TASK
+NODE  ID      TIME  PROGRESS       TASK
 ────────────────────────────────────────────────────────────────────────────────
-n1    t17          4s  ━━━━━───  62%  render-tile 17 --tiles 8x8 --width 400 --…
-n2    t18          4s  -              attempt 2: render-tile 18 --tiles 8x8 --w…
+n1    t17      4 s  ━━━━━───  62%  render-tile 17 --tiles 8x8 --width 400 --hei…
+n2    t18      4 s  -              attempt 2: render-tile 18 --tiles 8x8 --widt…
 
 Free Nodes
 NODE  SLOTS
 ───────────
-n3      1/1
-n4      1/2
+n3        1
+n4        1
 
-Away
-NODE  ROLE   STATE                  ADDRESS
-──────────────────────────────────────────────────
-n5    voter  lost, does not answer  127.0.0.1:4005
+Jobs  and 5 more
+ID      TASK              DONE        ENDED    FAILED  NOTE
+───────────────────────────────────────────────────────────────────────
+j3      train             ━━━━────   52/100  5 failed  about 4 min left
+j4      shell convert {{}}  ────────      0/9
 
 Failed
 ID      NODE  AT        FAILED TASK     REASON
@@ -69,16 +72,16 @@ def test_no_width_breaks_a_row(width: int) -> None:
     text = drawn(status.page(view(), "default", NOW), width)
     lines = text.splitlines()
     assert max(map(len, lines)) <= width
-    for word in ("t17", "t18", "Free Nodes", " 4s", "succeeded", "127.0.0.1:4005", "about 4 min", "boom"):
+    for word in ("t17", "t18", "Free Nodes", " 4 s", "succeeded", "lost", "52/100", "boom"):
         assert word in text
-    assert sum(line.startswith(("n1 ", "n2 ")) for line in lines) == 2
+    assert sum(line.startswith(("n1 ", "n2 ")) for line in lines) == 4
 
 
 def test_a_stale_page_shows_the_reason_and_the_index() -> None:
     stale = replace(view(stale=True), problem=NoQuorum("no quorum: 2 of 5 voters are up"))
     lines = drawn(status.page(stale, "default", NOW), 120).splitlines()
-    assert "leader none" in lines[0]
-    assert lines[1] == "STALE: no quorum: 2 of 5 voters are up; according to n3, index 1204"
+    assert "leader none" in lines[1]
+    assert lines[2] == "STALE: no quorum: 2 of 5 voters are up; according to n3, index 1204"
 
 
 def test_a_delayed_task_starts_and_a_failed_one_is_retried() -> None:
@@ -91,65 +94,12 @@ def test_a_delayed_task_starts_and_a_failed_one_is_retried() -> None:
     assert ["starts in 1m00s" in text, "retry in 1m00s" in text] == [True, True]
 
 
-def test_times_on_a_live_page_advance() -> None:
-    assert " 7s" in drawn(status.page(view(), "default", NOW, since_ms=3_000), 100)
-
-
-def busy(nodes: int, executing: int, pending: int, *, lost: int = 0) -> ClusterView:
-    """Return a cluster with this many rows in each table."""
-    seen = view()
-    found = seen.status
-    lost_rows = tuple(node_row(f"n{50 + n}", health="lost") for n in range(lost))
-    names = [f"n{number}" for number in range(1, nodes + 1)]
-    return replace(
-        seen,
-        infos={name: node_info(name) for name in names},
-        status=replace(
-            found,
-            leader="n1",
-            executing=tuple(replace(found.executing[0], node=name) for name in names[:executing]),
-            free_nodes=tuple(m.FreeNodeRow(name, "voter", 1, 1, 90) for name in names[executing:]),
-            nodes=(*map(node_row, names), *lost_rows),
-            next_pending=tuple(task(number, m.TaskState.PENDING) for number in range(pending)),
-            recent=found.recent * 5 if pending else (),
-        ),
-    )
-
-
-NEWS = (Text("12:00:00  n3 leads after n1, term 4"), Text("12:00:00  2 of 3 voters are up " + "long " * 20))
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("lines", [24, 30, 50])
-@pytest.mark.parametrize("lost", [0, 3])
-@pytest.mark.parametrize(("nodes", "executing"), [(3, 0), (3, 2), (3, 3), (5, 5), (5, 3), (30, 15)])
-def test_only_sections_that_fit_are_shown(nodes: int, executing: int, lost: int, lines: int) -> None:
-    """The latest changes and the two main tables are always shown, the other tables only if some of their rows fit."""
-    for pending in (0, 10):
-        for happened in (0, 1, 6):
-            page = status.page(
-                busy(nodes, executing, pending, lost=lost),
-                "default",
-                NOW,
-                columns=80,
-                lines=lines,
-                news=NEWS,
-                happened=[Text(f"12:00:0{number}  t{number}") for number in range(happened)],
-            )
-            shown = drawn(page).splitlines()
-            assert len(shown) <= lines
-            assert shown[1].endswith("n3 leads after n1, term 4")
-            assert shown[2].startswith("12:00:00  2 of 3 voters are up")
-            sections = [part.splitlines() for part in "\n".join(shown[4:]).split("\n\n")]
-            titles = [section[0].split("  ")[0] for section in sections]
-            assert [title for title in titles if title != "Jobs"][:2] == ["Executing", "Free Nodes"]
-            for title, *rows in sections:
-                if title in ("Executing  nothing", "Free Nodes  none"):
-                    assert not rows
-                else:
-                    assert len(rows) > (0 if title == "Changes" else 2)
-            if lines == 50 and nodes < 30:
-                assert ("Changes" in titles, "Away" in titles) == (happened > 0, lost > 0)
+def test_an_estimate_is_rough() -> None:
+    said = [status.about(seconds * 1000) for seconds in (3, 12, 44, 58, 61, 260, 7_000)]
+    assert said == [
+        *("a few seconds", "about 10 s", "about 40 s", "about 50 s"),
+        *("about 1 min", "about 4 min", "about 2 h"),
+    ]
 
 
 def test_the_first_line_fits_its_terminal() -> None:
@@ -168,7 +118,6 @@ def test_a_free_node_with_a_full_disk_is_listed_once() -> None:
     text = drawn(status.page(replace(seen, infos={**seen.infos, **full}), "default", NOW))
     (line,) = (line for line in text.splitlines() if "disk full" in line)
     assert line.startswith(free.node)
-    assert text.index("Free Nodes") < text.index("disk full")
 
 
 def test_an_empty_cluster_still_has_the_main_tables() -> None:
@@ -180,7 +129,6 @@ def test_an_empty_cluster_still_has_the_main_tables() -> None:
     text = drawn(status.page(empty, "default", NOW))
     assert "Executing  nothing" in text
     assert "Free Nodes  none" in text
-    assert "Away" not in text
 
 
 def test_a_task_with_its_attempts() -> None:
@@ -300,12 +248,9 @@ def test_unknown_times_are_dashes() -> None:
     assert "none yet" in drawn(tasks.detail(waiting, NOW))
 
 
-def test_a_node_that_the_leader_has_never_heard_has_no_last_seen_time() -> None:
-    found = view()
-    rows = tuple(replace(row, last_seen_ms=None) for row in found.status.free_nodes)
-    found = replace(found, status=replace(found.status, free_nodes=rows))
-    text = drawn(status.page(found, "default", NOW))
-    assert [line.split()[-1] for line in text.splitlines() if line.startswith(("n3", "n4"))] == ["-", "-"]
+def test_only_an_unusual_silence_of_a_node_is_shown() -> None:
+    rows = [node_row("n1", last_seen_ms=ms) for ms in (None, 100, 10**10)]
+    assert ["last seen" in row[-1] for row in status.nodes(view(), rows).rows] == [False, False, True]
     assert "ago" not in text
 
 

@@ -1,4 +1,4 @@
-"""A node with a problem is in exactly one table of the status."""
+"""A node with a problem is named in *Nodes*, and is neither executing nor free."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def in_trouble(trouble: str, work: str) -> ClusterView:
 
 
 @pytest.mark.parametrize(("trouble", "work"), list(product(TROUBLE, WORK)))
-def test_each_node_is_in_one_table(trouble: str, work: str) -> None:
+def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: str) -> None:
     seen = in_trouble(trouble, work)
     page = drawn(status.page(seen, "default", NOW), 120)
-    assert len([line for line in page.splitlines() if line.startswith("n2")]) == 1, page
     found = places(seen)
     away = [row.node.name for row in found.away]
     gone = trouble in ("lost", "silent", "down", "cut off")
     assert ("n2" in away) == (gone or work == "neither")
+    assert sum(line.startswith("n2  ") for line in page.splitlines()) == (1 if "n2" in away else 2), page
     said = data.status(seen, "default")
     assert [row["node"] for row in said["away"]] == away
     assert [row["node"] for row in said["free_nodes"]] == [row.node for row in found.free]
@@ -63,15 +63,15 @@ def test_each_node_is_in_one_table(trouble: str, work: str) -> None:
 
 def test_a_silent_node_is_shown_with_its_tasks_and_when_they_are_placed_again() -> None:
     seen = in_trouble("cut off", "executing")
-    text = drawn(status.page(seen, "default", NOW, since_ms=1_000), 80)
-    assert "n2    voter  cut off from the leader  t9, placed again in 3.0s  127.0.0.1:4002" in text
+    text = drawn(status.nodes(seen, seen.status.nodes, since_ms=1_000), 80)
+    assert "n2    cut off     -  t9 starts again in 3 s" in text
     assert "down" in drawn(status.page(in_trouble("down", "free"), "default", NOW))
 
 
 def test_limits_of_a_working_node_are_shown() -> None:
-    assert "n2, cordoned" in drawn(status.page(in_trouble("cordoned", "executing"), "default", NOW), 120)
+    assert "0/1  cordoned" in drawn(status.page(in_trouble("cordoned", "executing"), "default", NOW), 120)
     free = drawn(status.page(in_trouble("disk full", "free"), "default", NOW))
-    assert free.index("Free Nodes") < free.index("disk full")
+    assert "0/1  disk full" in free
 
 
 @pytest.mark.parametrize(
@@ -87,4 +87,4 @@ def test_a_partition_is_at_the_top(cuts: list[tuple[str, str]], said: str | None
     one_way = cuts == [("n1", "n2")]
     both = tuple(cuts) if one_way else (*cuts, *((b, a) for a, b in cuts))
     lines = drawn(status.page(replace(view(), cuts=both), "default", NOW)).splitlines()
-    assert lines[1] == (said or "")
+    assert lines[2] == (said or "")

@@ -1,0 +1,156 @@
+"""The live screen of ``status --watch``, drawn from invented statuses and changes."""
+
+from __future__ import annotations
+
+from itertools import permutations, product
+
+import pytest
+from msgspec.structs import replace
+from rich.cells import cell_len
+
+from raftctl.client import models as m
+from raftctl.client.errors import NoLeader
+from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.views.history import STAYS_MS, History
+from raftctl.views.screen import MIN_LINES, heights, screen
+from raftctl.views.sentence import sentence
+from raftctl.views.status import Details
+from raftctl.views.style import in_ascii
+from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, task, view
+
+MINE = Details(me="me")
+
+
+def lines_of(
+    seen: ClusterView,
+    size: tuple[int, int] = (80, 24),
+    details: Details = MINE,
+    history: History | None = None,
+) -> list[str]:
+    return [line.plain for line in screen(seen, details, history or History(), "default", size, NOW)]
+
+
+def changed(**changes: object) -> ClusterView:
+    return replace(view(), status=replace(view().status, **changes))
+
+
+def change(index: int, what: str, reason: str = "") -> m.Change:
+    one = task(index, m.TaskState(what), attempt(outcome=m.AttemptOutcome(what), reason=reason))
+    return m.Change(index, NOW, what, one, "n2", reason)
+
+
+def test_the_parts_fill_the_terminal_and_further_rows_move_only_the_log() -> None:
+    for lines, nodes, jobs in product(range(MIN_LINES, 60), (1, 5, 65), (0, 2, 10)):
+        plain, more = (
+            heights(lines, members=min(nodes, 5), nodes=nodes, slots=2 * nodes, jobs=jobs, others=others)
+            for others in (0, 3)
+        )
+        for rows in (plain, more):
+            assert 2 + sum(count + 2 for count in rows.values() if count) == lines
+        assert plain["Nodes"] == more["Nodes"] > 0
+        assert plain["Executing"] == more["Executing"] > 0
+
+
+@pytest.mark.parametrize("size", [(1, 1), (20, 2), (50, 8), (50, 14), (80, 24), (120, 40), (200, 50)])
+def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
+    odd, found, history = "漢字\x1b[2J\n\t" * 20, view().status, History()
+    history.take_change(change(1, "failed", odd), NOW)
+    seen = changed(
+        executing=(replace(found.executing[0], task=odd, owner=odd, message=odd, progress=None),),
+        jobs=(replace(found.jobs[0], task=odd, owner=odd),),
+        nodes=(*found.nodes, replace(node_row("w1"), name="w" * 63)),
+        needs_gpus=True,
+        needs_memory=True,
+    )
+    lines = lines_of(seen, size, history=history)
+    assert (
+        [cell_len(line) for line in lines] == [len(in_ascii(line)) for line in lines] == [size[0]] * size[1]
+    )
+    assert all(line.isprintable() and in_ascii(line).isascii() for line in lines)
+    assert size[0] < 80 or any("n5" in line and "lost" in line for line in lines[1:])
+
+
+@pytest.mark.parametrize(
+    ("lost", "counted"), [(1, "and 58 more: 58 idle"), (9, "and 58 more: 7 lost, 51 idle")]
+)
+def test_members_and_nodes_in_trouble_come_first(lost: int, counted: str) -> None:
+    workers = [
+        node_row(f"a{at}", role="worker", health="up" if at < 60 - lost else "lost") for at in range(60)
+    ]
+    seen = changed(nodes=(*workers, *view().status.nodes))
+    seen = replace(seen, infos={**seen.infos, **{one.name: node_info(one.name) for one in workers}})
+    lines = lines_of(seen)
+    names = [line.split()[1] for line in lines[2:9]]
+    assert names[:5] == ["n1", "n2", "n3", "n4", "n5"]
+    assert f"a{60 - lost}" in names
+    assert counted in lines[9]
+
+
+def test_rows_and_parts_that_do_not_fit_are_mentioned() -> None:
+    running = tuple(replace(view().status.executing[0], task_id=f"t{at}") for at in range(17))
+    text = "".join(lines_of(changed(executing=running)))
+    assert "and 12 more" in text
+    assert "and 5 more" in text, "the status has only two of seven jobs"
+    assert "no room for Log" in lines_of(view(), (80, 18))[-1]
+    assert "no room for Jobs and Log" in lines_of(view(), (80, 10))[1]
+
+
+def test_the_only_owner_is_shown_to_others_and_the_columns_stay() -> None:
+    seen, history = (
+        changed(executing=(replace(view().status.executing[0], owner="ada"),), needs_gpus=True),
+        History(),
+    )
+    lines = lines_of(seen, details=Details("me", needs={"t17": m.Needs(milli_gpus=2_000)}), history=history)
+    assert lines[10].split()[1:7] == ["n1", "t17", "4", "s", "ada", "2"]
+    assert lines_of(changed(executing=()), history=history)[9] == lines[9]
+    assert "OWNER" not in lines_of(seen, details=Details("ada"))[9]
+
+
+def test_the_sentence_names_the_trouble() -> None:
+    assert lines_of(replace(view(), absent={"n5": "down"}))[0].startswith(
+        "n5 is down. n3 leads, and the work goes on."
+    )
+    side = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
+    old = replace(view(stale=True), infos={name: node_info(name) for name in side}, problem=NoLeader("none"))
+    old = replace(old, status=replace(old.status, nodes=tuple(map(node_row, side))))
+    assert sentence(old)[1] == "The nodes choose a new leader. The tables are old."
+    assert "none gets a majority" in sentence(old, leaderless_ms=60_000)[0]
+    cut = replace(old, cuts=tuple((a, b) for a, b in permutations(side, 2) if side[a] != side[b]))
+    assert (
+        lines_of(cut)[0].strip()
+        == "No majority: n1 n2 | n3 n4 | n5 cannot reach each other. The tables are old."
+    )
+    assert lines_of(cut, (50, 24))[0].endswith("The tables are old.")
+
+
+def test_times_advance_only_while_the_cluster_answers() -> None:
+    for problem, time in ((None, " 7 s "), ("no node answers", " 4 s ")):
+        lines = screen(view(), MINE, History(), "", (80, 24), NOW, since_ms=3_000, problem=problem)
+        assert time in lines[10]
+        assert ("has not answered for 3 s" in lines[0]) == bool(problem)
+
+
+def test_a_lane_shows_work_failures_and_trouble() -> None:
+    history = History()
+    history.take_view(view(), NOW)
+    history.take_change(change(1, "succeeded"), NOW + 1_000)  # it ran between two statuses
+    history.take_change(change(2, "failed"), NOW + 2_000)
+    history.take_view(changed(nodes=(node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
+    history.take_view(replace(view(), infos={}), NOW + 4_000)
+    assert history.lane("n2", 2, 10, NOW + 8_000).plain == " ▁▄█▆···· "
+
+
+def test_failures_and_elections_stay_in_the_log_for_a_while() -> None:
+    history = History()
+    history.take_view(changed(term=3), NOW)
+    history.take_view(view(), NOW)
+    history.take_change(change(1, "failed", "boom"), NOW)
+    for index in range(2, 500):
+        history.take_change(change(index, "succeeded" if index < 490 else "running"), NOW)
+    assert [(line.entry, line.word, line.text) for line in history.log(4, NOW + 1_000)[0]] == [
+        ("499", "Occupy", "t499 on n2"),
+        ("489", "Vacate", "t489 on n2: succeeded"),
+        ("1", "Vacate", "t1 on n2: failed: boom"),
+        ("", "term 4", "n3 leads, with the votes of n1, n2 and n4"),
+    ]
+    assert [line.entry for line in history.log(2, NOW + STAYS_MS)[0]] == ["499", "498"]
