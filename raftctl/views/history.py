@@ -105,7 +105,7 @@ class History:
             )
         elif what in ("succeeded", "failed", "cancelled", "retrying"):
             second = self._seconds[now // 1000]
-            failed = last.outcome not in ("succeeded", "cancelled", "withdrawn")
+            failed = last.outcome not in ("succeeded", "cancelled", "withdrawn", "not_started")
             if failed:
                 second.failed.add(node)
             if last.started_at_ms and last.ended_at_ms:

@@ -109,6 +109,9 @@ def screen(
     free = table(status.free_nodes(view, wide=columns >= WIDE), right)
 
     seconds = min(max(columns - 56 - name_width, 5), KEPT_S)
+    if problem is not None:  # all nodes are silent, and no leader will start their tasks again
+        silent = tuple(replace(node, lease_left_ms=None) for node in nodes)
+        view = replace(view, infos={}, status=replace(found, nodes=silent))
     body = _nodes(view, history, rows["Nodes"], columns, seconds, now, since_ms)
     voters = f"{found.quorum.up} of {count_of(found.quorum.voters, 'voter')}"
     note = f"{'old' if problem else 'no leader' if old else voters}; last {seconds} s"

@@ -27,6 +27,8 @@ def sentence(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str]:
     """
     found = view.status
     gone = {name: word for name, word in troubles(view).items() if word != "stopped"}
+    if not found.leader:  # the old state can call a node lost although it answers
+        gone = {name: word for name, word in gone.items() if name not in view.infos}
     groups = {word: [name for name in gone if gone[name] == word] for word in gone.values()}
     wrong = [f"{listed(names)} {'are' if names[1:] else 'is'} {word}" for word, names in groups.items()]
     voters = [node.name for node in found.nodes if node.role == "voter"]

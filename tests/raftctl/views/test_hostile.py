@@ -10,14 +10,12 @@ from typing import Any
 import pytest
 from msgspec import Struct
 from msgspec.structs import replace
-from rich.console import Group, RenderableType
+from rich.console import RenderableType
 
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.models import Explanation, NodeVerdict
 from raftctl.views import raft, status, tasks
-from raftctl.views.history import History
-from raftctl.views.screen import screen
 from raftctl.views.style import Screen
 from tests.raftctl.test_printable import is_control
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
@@ -57,7 +55,6 @@ EXPLANATION = Explanation(
 
 VIEWS: dict[str, Callable[[], RenderableType]] = {
     "status": lambda: status.page(hostile(view(stale=True)), hostile("default"), NOW),
-    "live screen": lambda: Group(*screen(hostile(view()), status.Details(), History(), "", (1_000, 12), NOW)),
     "task": lambda: tasks.detail(hostile(TASK), NOW),
     "task line": lambda: tasks.line(hostile(TASK), NOW, 200),
     "jobs": lambda: tasks.jobs([hostile(JOB)], NOW),

@@ -11,7 +11,7 @@ from raftctl.client import models as m
 from raftctl.client import nodes
 from raftctl.client.errors import NoQuorum
 from raftctl.views import failures, raft, status, tasks
-from tests.raftctl.views.samples import NOW, attempt, drawn, node_info, task, view
+from tests.raftctl.views.samples import NOW, attempt, drawn, node_info, node_row, task, view
 
 ENDED = clock(NOW - 58_000)
 PAGE = f"""\
@@ -251,7 +251,6 @@ def test_unknown_times_are_dashes() -> None:
 def test_only_an_unusual_silence_of_a_node_is_shown() -> None:
     rows = [node_row("n1", last_seen_ms=ms) for ms in (None, 100, 10**10)]
     assert ["last seen" in row[-1] for row in status.nodes(view(), rows).rows] == [False, False, True]
-    assert "ago" not in text
 
 
 def test_a_short_title_keeps_the_value() -> None:
