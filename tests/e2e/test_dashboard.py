@@ -264,6 +264,58 @@ def test_a_retry_says_how_many_tasks_have_come_back(three: ProcessCluster, page:
     page.run("location.hash = ''")
 
 
+def test_old_jobs_and_reasons_are_behind_a_button(three: ProcessCluster, page: Page) -> None:
+    waiting = three.run(
+        "submit", "-q", "noop", "--array", "1-2", "--require", "never=yes", "--name", "present"
+    )
+    for status in range(11, 15):
+        three.run(
+            "submit", "--array", "1-1", "--name", f"old-{status}", "shell", "--", "sh", "-c", f"exit {status}"
+        )
+    for rows, button, text in (
+        ("#reason-rows", "#more-reasons", "status "),
+        ("#job-rows", "#more-jobs", "old-"),
+    ):
+        wait_for_text(page, button, " more ")
+        page.press(button)
+        for status in range(11, 15):
+            wait_for_text(page, rows, f"{text}{status}")
+        page.press(button)
+        page.wait(f"document.querySelector('{rows}').children.length === 3", TIMEOUT_S)
+    wait_for_text(page, "#job-rows", "present")
+    three.run("cancel", waiting.stdout.strip())
+
+
+def test_the_list_shows_the_end_of_a_task_while_its_request_hangs(
+    three: ProcessCluster, page: Page, tmp_path: Path
+) -> None:
+    task = three.submit("shell", "--", "sh", "-c", f"until [ -e {tmp_path}/go ]; do sleep 0.1; done")
+    row = f"#task-rows [data-key='{task[1:]}']"
+    wait_for_text(page, row, "running")
+    page.run("""{
+        const real = fetch
+        const held = new Promise(resolve => { window.release = () => { window.fetch = real; resolve() } })
+        window.fetch = (...request) => held.then(() => real(...request))
+    }""")
+    try:
+        (tmp_path / "go").touch()
+        wait_for_text(page, row, "succeeded")
+    finally:
+        page.run("release()")
+
+
+def test_the_end_of_the_output_is_in_the_window(three: ProcessCluster, page: Page) -> None:
+    task = three.submit("shell", "--", "seq", "500")
+    three.run("wait", task)
+    page.run(f"location.hash = '{task}'")
+    wait_for_text(page, "#chosen pre", "500")
+    assert page.run(
+        "(one => one.getBoundingClientRect().bottom <= innerHeight + 1 && one.scrollTop > 400 * 16)"
+        "(document.querySelector('#chosen pre'))"
+    )
+    page.run("location.hash = ''")
+
+
 def test_no_earlier_timer_hides_an_error(page: Page) -> None:
     shown = page.run("""import('/page/actions.js').then(async ({ attempt }) => {
         const [real, timers] = [{ setTimeout, clearTimeout }, new Set()]
@@ -307,7 +359,9 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
         with page_of(cluster) as page:
             page.wait(f"{NUMBERS} === '0 waiting, 0 running, 19,997 succeeded, 3 failed'", 5 * TIMEOUT_S)
             assert not page.run("document.querySelector('#logs').checkVisibility()"), "Raft is folded"
-            wait_for_text(page, "#reason-rows", "2 \N{MULTIPLICATION SIGN}\tbad header in sample …")
+            assert not page.run("document.querySelector('#faults').checkVisibility()")
+            wait_for_text(page, "#reason-rows", "2 \N{MULTIPLICATION SIGN}")
+            wait_for_text(page, "#reason-rows", "e.g. bad header in sample 9")
             fill_in(page, "#words", "Checksum")
             assert page.run("document.querySelectorAll('#task-rows tr').length") == 1
             page.press("#task-rows tr")

@@ -164,14 +164,21 @@ export class Chosen {
   async #showOutput(place, id, signal) {
     const output = create('pre', { textContent: 'no output', tabIndex: 0, ariaLabel: 'Output' })
     place.replaceChildren(output)
+    let isFirst = true
     for (;;) {
       let text = ''
       try {
         for await (const more of texts(`/tasks/${id}/output`, signal)) {
+          // Follow the end, unless the user has scrolled away from it.
+          const isAtEnd = !text || output.scrollHeight - output.scrollTop - output.clientHeight < 2
+          const { bottom } = output.getBoundingClientRect()
+          const isInWindow = isFirst || (bottom > 0 && bottom <= innerHeight + 1)
+          isFirst = false
           text += more
           if (text.length > LONGEST_OUTPUT) text = `[all of it: raftctl logs ${id}]\n…${text.slice(-LONGEST_OUTPUT)}`
           write(output, text)
-          output.scrollTop = output.scrollHeight
+          if (isAtEnd) output.scrollTop = output.scrollHeight
+          if (isInWindow && output.getBoundingClientRect().bottom > innerHeight) output.scrollIntoView({ block: 'end' })
         }
         return
       } catch (error) {

@@ -127,6 +127,27 @@ export class Cluster {
     }
   }
 
+  /**
+   * Return a row of the list of tasks with what messages have told since the list was requested, at the time `asked`.
+   * Its duration is counted `until` a time at which the task is known to have run.
+   */
+  upToDate(task, asked) {
+    const { attempts } = this
+    const row = attempts.latest.get(task.number)
+    const firstOpen = (task.attempt ?? 0) + (task.ended ? 1 : 0)
+    if (!['running', 'pending'].includes(task.state) || row === undefined || attempts.attempt[row] < firstOpen) {
+      return { ...task, until: task.ended || asked }
+    }
+    const outcome = attempts.outcomes[attempts.outcome[row]]
+    const reason = this.reasons.get(task.number)?.trim().split('\n')[0].replace(/^exit status 1: /, '')
+    // After other outcomes, the task runs again unless it has failed for good.
+    const state = ['running', 'succeeded', 'cancelled'].includes(outcome) ? outcome : reason === undefined ? 'pending' : 'failed'
+    return {
+      ...task, ...(state !== task.state && { state, reason, note: '', paused: false }), attempt: attempts.attempt[row],
+      node: attempts.nodeOf(row), started: attempts.started[row], until: attempts.endOf(row, this.now()),
+    }
+  }
+
   /** Return when something last happened: an attempt or a Raft event. */
   lastChange() { return Math.max(this.attempts.lastEnd(), this.events.at(-1)?.at_ms ?? 0) }
 }

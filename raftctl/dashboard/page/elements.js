@@ -41,6 +41,13 @@ export function showList(parent, items, key, make, fill) {
   for (const child of known.values()) child.remove()
 }
 
+/** Show the button below a list that leaves out this many rows, unless `showsAll`. `noun` is what one row shows. */
+export function showMoreButton(button, number, noun, showsAll) {
+  button.hidden = number <= 0
+  button.ariaExpanded = showsAll
+  write(button, showsAll ? `Show fewer ${noun}s` : `Show ${number} more ${noun}${number === 1 ? '' : 's'}`)
+}
+
 /** Return a link to a task or job, such as t17. */
 export const link = id => create('a', { href: `#${id}`, textContent: id })
 

@@ -3,10 +3,11 @@
 import { attempt, cancel, confirmed, retry, setPaused } from './actions.js'
 import { jobColour } from './attempts.js'
 import { get, isLive } from './connection.js'
-import { clickableRow, create, find, go, showList, write } from './elements.js'
+import { clickableRow, create, find, go, showList, showMoreButton, write } from './elements.js'
 import { count, duration, tasks } from './words.js'
 
-const SHOWN = 8
+const FEW = 3 // jobs that have ended only fill the list up to this length
+const MOST_UNFINISHED = 6
 
 const endedOf = job => job.succeeded + job.failed + job.cancelled
 
@@ -15,6 +16,11 @@ export class Jobs {
     this.cluster = cluster
     this.chosen = 0
     this.older = null // the chosen job, if it is not among the latest ones
+    this.showsAll = false
+    find('more-jobs').onclick = () => {
+      this.showsAll = !this.showsAll
+      this.show()
+    }
   }
 
   /** Mark the job with this number, or with 0 none. Return it. */
@@ -30,7 +36,12 @@ export class Jobs {
 
   show() {
     const latest = this.cluster.state.jobs
-    const jobs = latest.filter((job, position) => position < SHOWN || job.id === this.chosen)
+    const unfinished = latest.filter(job => endedOf(job) < job.total).slice(-MOST_UNFINISHED) // the oldest run first
+    const ended = latest.filter(job => endedOf(job) >= job.total).sort((one, other) => other.finished - one.finished)
+    const first = [...unfinished, ...ended].slice(0, Math.max(FEW, unfinished.length))
+    const few = latest.filter(job => first.includes(job) || job.id === this.chosen)
+    showMoreButton(find('more-jobs'), latest.length - few.length, 'job', this.showsAll)
+    const jobs = this.showsAll ? [...latest] : few
     if (this.older?.id === this.chosen && !jobs.some(job => job.id === this.chosen)) jobs.push(this.older)
     showList(find('job-rows'), jobs, job => job.id, job => this.#row(job), (row, job) => this.#fill(row, job))
     find('no-jobs').hidden = jobs.length > 0

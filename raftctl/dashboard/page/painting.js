@@ -13,6 +13,13 @@ const TICKS_MS = [
   1, 2, 5, 10, 20, 50, 100, 200, 500, 1e3, 2e3, 5e3, 1e4, 3e4, 6e4, 3e5, 6e5, 18e5, 36e5, 108e5, 216e5, 864e5,
 ]
 
+/** Return the values of a task, then without their names and directories, then the end, where they differ. */
+function shortForms(label) {
+  const bare = label.replace(/\S*[=/](?=\S)/g, '')
+  const stem = bare.replace(/(\.[a-z]\w*)+$/, '')
+  return [label, label.replace(/\S+?=/g, ''), bare, stem, ...label.includes('=') ? [] : [12, 8, 5].map(length => `…${stem.slice(-length)}`)]
+}
+
 /** Return the colours of the style sheet, for the canvas. */
 export function readColours() {
   const style = getComputedStyle(document.documentElement)
@@ -235,9 +242,9 @@ export class Painting {
     const task = attempts.task[row]
     if (!attempts.titles.has(task)) this.unnamed.add(task)
     const label = attempts.labels.get(task)
-    // Values without their names are shorter. A number alone would be taken for a value, so an index is in brackets.
+    // A number alone would be taken for a value, so an index is in brackets.
     const index = attempts.index[row] < 0 ? [] : [`[${attempts.index[row]}]`]
-    const texts = label ? [label, label.replace(/\S+?=/g, '')] : [attempts.title(row), ...index]
+    const texts = label ? shortForms(label) : [attempts.title(row), ...index]
     const text = texts.find(one => this.context.measureText(one).width <= width - 10)
     if (!text) return
     this.context.textAlign = 'left'

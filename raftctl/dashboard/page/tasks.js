@@ -2,13 +2,12 @@
 
 import { attempt, cancel, confirmed, retry } from './actions.js'
 import { findTasks, get, isLive } from './connection.js'
-import { clickableRow, find, go, showList, write } from './elements.js'
+import { clickableRow, create, find, go, showList, showMoreButton, write } from './elements.js'
 import { Refresher } from './refresher.js'
 import { count, duration, list, tasks } from './words.js'
 
 const FIRST_ROWS = 25
-const FEW_REASONS = 3 // unless only failed tasks are listed
-const MANY_REASONS = 10
+const FEW_REASONS = 3
 const SHORT_TITLE = 24 // characters
 const TYPING_MS = 200
 const MARKS = { failed: '✕', running: '▸', waiting: '·', scheduled: '◷', succeeded: '✓', cancelled: '–' }
@@ -18,6 +17,16 @@ export class Tasks {
   constructor(cluster) {
     Object.assign(this, { cluster, job: 0, limit: FIRST_ROWS, found: null, failures: null, problem: '' })
     this.refresher = new Refresher(signal => this.#load(signal), error => this.#take(null, error.message))
+    // Grouping failures can take seconds on a busy cluster. The list must not wait for that.
+    this.reasonsRefresher = new Refresher(signal => this.#loadReasons(signal), error => {
+      this.failures = { problem: ` The reasons of failures are missing: ${error.message}` }
+      this.show()
+    })
+    this.showsAllReasons = false
+    find('more-reasons').onclick = () => {
+      this.showsAllReasons = !this.showsAllReasons
+      this.show()
+    }
     let typing = 0
     for (const id of ['state', 'owner', 'words']) {
       find(id).addEventListener('input', () => {
@@ -39,12 +48,16 @@ export class Tasks {
   }
 
   /** Note that the cluster has changed. See `Refresher.expire`. */
-  expire(isUrgent) { if (this.cluster.state) this.refresher.expire(isUrgent) }
+  expire(isUrgent) {
+    if (!this.cluster.state) return
+    this.refresher.expire(isUrgent)
+    this.reasonsRefresher.expire(isUrgent)
+  }
 
   #search(limit = FIRST_ROWS) {
     this.limit = limit
     find('tasks').ariaBusy = true
-    if (this.cluster.state) this.refresher.restart()
+    this.expire(true)
   }
 
   #filter() {
@@ -61,12 +74,18 @@ export class Tasks {
 
   async #load(signal) {
     const filter = this.#filter()
+    const asked = this.cluster.now()
     const found = await findTasks(this.cluster, { ...filter, limit: this.limit }, signal)
+    this.#take({ ...found, filter, asked }, '')
+  }
+
+  async #loadReasons(signal) {
+    const filter = this.#filter()
     const { failed } = this.cluster.state
     const key = JSON.stringify([filter, failed]) // the groups change only with these
     if (!isLive || !failed || !['', 'failed'].includes(filter.state)) this.failures = null
-    else if (this.failures?.key !== key) this.failures = { key, ...await get('/failures', filter, signal) }
-    this.#take({ ...found, filter }, '')
+    else if (this.failures?.key !== key) this.failures = { key, filter: JSON.stringify(filter), ...await get('/failures', filter, signal) }
+    this.show()
   }
 
   #take(found, problem) {
@@ -76,13 +95,14 @@ export class Tasks {
   }
 
   show() {
-    const { tasks: rows = [], more = false, filter = {} } = this.found ?? {}
+    const { tasks: rows = [], more = false, filter = {}, asked } = this.found ?? {}
     const hasOwners = new Set(rows.map(task => task.owner)).size > 1
     showList(find('task-rows'), rows, task => task.number,
-      ({ number }) => clickableRow(5, () => go(`t${number}`)), (row, task) => this.#fill(row, task, hasOwners))
+      ({ number }) => clickableRow(5, () => go(`t${number}`)), (row, task) => this.#fill(row, this.cluster.upToDate(task, asked), hasOwners))
     this.#showReasons(filter, rows.length)
     const none = Object.values(filter).some(Boolean) ? 'No task matches.' : 'No tasks yet.'
-    write(find('list-note'), !this.found ? this.problem || 'Loading…' : rows.length ? `${more ? 'The first ' : ''}${tasks(rows.length)}.` : none)
+    const note = !this.found ? this.problem || 'Loading…' : rows.length ? `${more ? 'The first ' : ''}${tasks(rows.length)}.` : none
+    write(find('list-note'), note + (this.failures?.problem ?? ''))
     find('more').hidden = !more
     find('job-filter').hidden = !this.job
     write(find('job-filter'), `j${this.job} ✕`)
@@ -91,17 +111,18 @@ export class Tasks {
   }
 
   #showReasons(filter, rowCount) {
-    const { groups = [], more } = rowCount > 1 && this.failures || {}
-    const shown = groups.slice(0, filter.state ? MANY_REASONS : FEW_REASONS)
-    const rest = groups.slice(shown.length).reduce((sum, group) => sum + group.count, 0)
-    if (rest) shown.push({ reason: null, count: rest })
-    showList(find('reason-rows'), shown, group => JSON.stringify(group.reason), ({ reason }) => clickableRow(2, () => {
+    const { groups = [], more } = rowCount > 1 && this.failures?.filter === JSON.stringify(filter) ? this.failures : {}
+    const shown = this.showsAllReasons ? groups : groups.slice(0, FEW_REASONS)
+    showMoreButton(find('more-reasons'), groups.length - FEW_REASONS, 'reason', this.showsAllReasons)
+    find('reason-rows').classList.toggle('few', !this.showsAllReasons)
+    showList(find('reason-rows'), shown, group => group.reason, ({ reason }) => clickableRow(2, () => {
       find('state').value = 'failed'
       if (reason) find('words').value = reason.replaceAll('…', '*')
       this.#search()
     }), ({ cells: [number, text] }, group) => {
       write(number, `${count(group.count)}${more ? '+' : ''} ×`)
-      write(text, group.reason === null ? 'failed for other reasons' : group.reason || 'no reason is shown')
+      text.title = group.example || 'no reason is shown'
+      write(text.firstChild ?? text.appendChild(create('p')), text.title)
       number.className = text.className = 'bad'
     })
   }
@@ -116,10 +137,11 @@ export class Tasks {
     const texts = [
       `t${task.number}`,
       // A long command line is cut off, so its values come first.
-      task.label && task.title.length > SHORT_TITLE ? `${task.label} · ${task.title.replace(` ${task.label}`, '')}` : task.title,
+      task.label && task.title.length > SHORT_TITLE && !task.title.startsWith(`${task.label}: `)
+        ? `${task.label} · ${task.title.replace(` ${task.label}`, '')}` : task.title,
       `${word}${task.attempt > 1 ? `, attempt ${task.attempt}` : ''}${task.retried ? ` (retried as ${task.retried})` : ''}`,
       [hasOwners && task.owner, task.node].filter(Boolean).join(', '),
-      task.started ? duration((task.ended || now) - task.started) : '',
+      task.started ? duration(task.until - task.started) : '',
     ]
     texts.forEach((text, column) => {
       const cell = row.cells[column]
