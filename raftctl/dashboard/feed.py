@@ -27,7 +27,7 @@ from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, elections
 from raftctl.dashboard.logs import LogEnd, read_logs
 from raftctl.dashboard.state import cluster_state
-from raftctl.views.reasons import values_of
+from raftd.scheduler.state.values import label_of
 
 POLL_S = 0.7
 COLLECT_S = 0.2
@@ -209,6 +209,9 @@ class Feed:
         while True:
             status = await self.reads.status(recent_count=WAITING_TASKS_SHOWN)
             jobs = await self.reads.newest_jobs(JOBS_SHOWN)
+            if len(jobs) == JOBS_SHOWN:  # a long job must not vanish because many short ones came after it
+                unfinished = await self.reads.newest_jobs(JOBS_SHOWN, unfinished=True)
+                jobs = tuple({job.job_id: job for job in jobs + unfinished}.values())
             self._report("state")
             state = cluster_state(status, jobs, self.reads.absent(), me)
             if state != self._state:
@@ -236,7 +239,7 @@ class Feed:
         number = number_of(task.task_id)
         _keep(self._titles, number, task.title, TITLES_KEPT)
         if task.values:
-            _keep(self._labels, number, values_of(task), TITLES_KEPT)
+            _keep(self._labels, number, label_of(task.values), TITLES_KEPT)
         if task.state is TaskState.FAILED:
             _keep(self._reasons, number, task.reason, FAILED_TASKS_KEPT)
 

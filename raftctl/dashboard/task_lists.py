@@ -15,6 +15,7 @@ from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Task, TaskState
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.views import reasons
+from raftd.scheduler.state.values import label_of
 
 FAILURES_GROUPED = 1_000
 
@@ -84,7 +85,7 @@ class TaskLists:
         return {
             "number": number_of(task.task_id),
             "title": task.title,
-            "label": reasons.values_of(task),
+            "label": label_of(task.values),
             "state": task.state,
             "reason": reasons.brief(task.reason or (last.reason if last else "")),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),
@@ -98,9 +99,10 @@ class TaskLists:
         }
 
     async def failures(self, wanted: Filter) -> Data:
-        """Return the latest failed tasks in groups with the same reason, and whether there may be earlier ones."""
+        """Return the latest failed tasks grouped by reason, newest first, and whether there may be earlier ones."""
         failed = [task async for task in self._find(wanted, [TaskState.FAILED], FAILURES_GROUPED)]
-        groups = [{"reason": one.reason, "count": len(one.tasks)} for one in reasons.group(failed)]
+        found = sorted(reasons.group(failed), key=lambda one: -number_of(one.tasks[0].task_id))
+        groups = [{"reason": one.reason, "example": one.example, "count": len(one.tasks)} for one in found]
         return {"groups": groups, "more": len(failed) == FAILURES_GROUPED}
 
     async def selection(self, wanted: Filter) -> Data:

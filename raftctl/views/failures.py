@@ -9,7 +9,8 @@ from rich.text import Text
 
 from raftctl.base.text import printable
 from raftctl.client.models import Task
-from raftctl.views.reasons import Failures, brief, values_of
+from raftctl.views.reasons import Failures, brief
+from raftd.scheduler.state.values import label_of
 
 MAX_GROUPS = 10
 """How many groups are shown at most."""
@@ -46,6 +47,8 @@ def short_title(task: Task, width: int) -> str:
     if cell_len(title) <= width:
         return title
     value = "" if task.array_index is None else f" {_value(task)}"
+    if title.startswith(f"{value[1:]}: "):
+        value = ""
     room = max(width - cell_len(value) - 1, 0)
     return set_cell_size(f"{set_cell_size(title, room)}…{value}", width)
 
@@ -53,7 +56,8 @@ def short_title(task: Task, width: int) -> str:
 def groups(found: Sequence[Failures]) -> list[str]:
     """Return a line for each group, such as ``5 x ValueError: negative price (97, 194, 291, ...)``."""
     lines = [
-        f"{len(one.tasks)} x {printable(one.reason) or 'no reason is shown'} ({_names(one)})" for one in found
+        f"{len(one.tasks)} x {printable(one.example) or 'no reason is shown'} ({_names(one)})"
+        for one in found
     ]
     if len(lines) > MAX_GROUPS:
         return [*lines[:MAX_GROUPS], f"and {len(lines) - MAX_GROUPS} more reasons"]
@@ -68,5 +72,5 @@ def _names(found: Failures) -> str:
 def _value(task: Task) -> str:
     """Return what distinguishes a task from the others of its job: its values, its index or its id."""
     if task.values:
-        return printable(values_of(task))
+        return printable(label_of(task.values))
     return task.task_id if task.array_index is None else str(task.array_index)

@@ -31,6 +31,12 @@ class Failures(Record):
     reason: str
     tasks: tuple[Task, ...]
 
+    @property
+    def example(self) -> str:
+        """The reason of the first task, in `brief`. It begins with ``e.g.`` if the others differ from it."""
+        first = brief(self.tasks[0].reason)
+        return first if first == self.reason else f"e.g. {first}"
+
 
 def brief(reason: str) -> str:
     """Return what a list shows of a reason: its first line, which names the exception.
@@ -45,11 +51,6 @@ def more_memory(tasks: Iterable[Task]) -> str:
     advice = r"(?a)may need more; try --mem (\d{1,4}(?:\.\d\d?)?[MGT])"
     sizes = [size for task in tasks for size in re.findall(advice, task.reason)]
     return f" --mem {max(sizes, key=parse_memory_mib)}" if sizes else ""
-
-
-def values_of(task: Task) -> str:
-    """Return the values that distinguish a task from the others of its job: ``lr=0.1 depth=3``."""
-    return " ".join(f"{value.name}={value.text}" if value.name else value.text for value in task.values)
 
 
 def group(tasks: Iterable[Task]) -> list[Failures]:

@@ -45,13 +45,15 @@ class FollowerReads:
         self._router.nodes.learn_from(status)
         return status
 
-    async def newest_jobs(self, count: int) -> tuple[Job, ...]:
-        """Return the latest jobs, newest first.
+    async def newest_jobs(self, count: int, *, unfinished: bool = False) -> tuple[Job, ...]:
+        """Return the latest jobs, or the latest unfinished ones, newest first.
 
         Raises:
             NodeUnreachable: no node answers.
         """
-        request = pb.ListJobsRequest(newest_first=True, page_size=count, options=pb.ReadOptions(stale=True))
+        request = pb.ListJobsRequest(
+            unfinished=unfinished, newest_first=True, page_size=count, options=pb.ReadOptions(stale=True)
+        )
         answer = await self.ask(lambda stubs: stubs.scheduler.ListJobs, request)
         return tuple(wire.job(message, answer.read) for message in answer.jobs)
 

@@ -125,7 +125,7 @@ class Comparison:
         """Return what an earlier task must have, too. A further value or row changes the indexes of the others."""
         if self._submission.array is None or not self._submission.array.parameters:
             return index
-        return frozenset(value for value in values if value.name in self._used)
+        return frozenset((value.name, value.text) for value in values if value.name in self._used)
 
     def _compare(self, task: Task, index: int | None) -> str:
         """Return how an earlier task differs from the new one with this index; empty if it does not."""

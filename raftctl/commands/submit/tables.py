@@ -5,6 +5,7 @@ import io
 import re
 from collections.abc import Sequence
 
+from raftctl import views
 from raftctl.base.text import count_of
 from raftctl.cli.options import Invocation
 from raftctl.client.placeholders import MAX_KIND_CHARS, misspelt_in, unknown_in, used_in
@@ -12,7 +13,7 @@ from raftctl.commands.submit.option_values import content
 from raftctl.errors import UsageError
 
 _KEPT_COLUMNS = 16
-"""Tasks keep all cells of their row, for lists. Of a wider table, they keep only those that the command uses."""
+"""Tasks keep all cells of their row, for lists. Of a wider table, only the first and those that the command uses."""
 
 
 def read_table(
@@ -55,7 +56,10 @@ def read_table(
         if empty := [name for name, cell in zip(header, cells, strict=True) if name in used and not cell]:
             raise UsageError(f"{file}, line {number}: the cell of {empty[0]} is empty")
     valid = [name for name in names if name.isprintable() and len(name) <= MAX_KIND_CHARS]
-    kept = used.union(valid) if len(names) <= _KEPT_COLUMNS else used
+    # The first column names the task. In the output of `task list -o csv`, that is the first of the values.
+    listed = views.data.COLUMNS
+    own = header[len(listed) :] if header[:3] == list(listed[:3]) else header
+    kept = used.union(valid if len(names) <= _KEPT_COLUMNS else [name for name in valid if name in own][:1])
     places = {name: header.index(name) for name in names if name in kept}
     return {name: [cells[at] for cells in rows.values()] for name, at in places.items()}
 

@@ -364,13 +364,14 @@ class Parameter(Record):
 
 
 class Value(Record):
-    """The value that one task of an array has for a parameter. ``name`` is that of the ``Parameter``.
+    """The value that one task of an array has for a parameter. ``name`` and ``zipped`` are those of the ``Parameter``.
 
     ``files.to_utf8`` says how ``text`` represents the names of files that are not UTF-8.
     """
 
     name: str
     text: str
+    zipped: bool = False
 
 
 MAX_REUSED = 10_000
@@ -474,7 +475,7 @@ class ArraySpec(Record):
         found = []
         for parameter in reversed(self.parameters):
             rest, place = divmod(index, len(parameter.values))
-            found.append(Value(parameter.name, parameter.values[place]))
+            found.append(Value(parameter.name, parameter.values[place], parameter.zipped))
             index = index if parameter.zipped else rest
         return tuple(reversed(found))
 

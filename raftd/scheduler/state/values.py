@@ -92,11 +92,22 @@ def task_args(task: Task) -> tuple[str, ...]:
     return fill_all(task.spec.args, task)
 
 
+def label_of(values: Sequence[Value]) -> str:
+    """Return what distinguishes a task from the others of its array: ``lr=0.1 depth=3``, or the first cell of a row."""
+    words = []
+    for position, value in enumerate(values, 1):
+        if not value.zipped:
+            names_row = value.text and position < len(values) and values[position].zipped
+            words.append(value.text if names_row or not value.name else f"{value.name}={value.text}")
+    return " ".join(words)
+
+
 def task_title(task: Task) -> str:
     """Return how a task is shown to people: its name, or its program and arguments, in at most ``MAX_TITLE_CHARS``.
 
     If this text would be the same for all tasks of an array, the index or the values follow: ``encode[7]``,
-    ``convert a.png``, ``train lr=0.1 depth=3``.
+    ``convert a.png``, ``train lr=0.1 depth=3``. The command for a row of a table is often cut off in lists, so the
+    first cell comes before it: ``liver: bwa mem ref.fa l7.fq``.
     """
     spec = task.spec
     words = _words(spec)
@@ -104,10 +115,11 @@ def task_title(task: Task) -> str:
     title = " ".join(filled)
     if task.array_index is not None and filled == words:
         if task.values:
-            shown = [f"{value.name}={value.text}" if value.name else value.text for value in task.values]
-            title = " ".join((title, *shown))
+            title += f" {label_of(task.values)}"
         else:
             title += f"[{task.array_index}]" if spec.name else f" [{task.array_index}]"
+    elif task.values and not spec.name and any(value.zipped for value in task.values):
+        title = f"{label_of(task.values)}: {title}"
     return _shorten(title)
 
 

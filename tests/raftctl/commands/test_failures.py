@@ -40,7 +40,7 @@ def test_failed_tasks_are_listed_with_their_reasons(shell: Shell, monkeypatch: p
 @pytest.mark.usefixtures("prices")
 def test_a_job_groups_its_failures(shell: Shell) -> None:
     said = shell("job", "info", "last").out
-    assert "2 x ValueError: price … (0, 3)" in said
+    assert "2 x e.g. ValueError: price -1 (0, 3)" in said
     assert "1 x exit status 3 (1)" in said
     first, _ = shell("job", "info", "last", "-o", "json").value["failures"]
     assert first == {

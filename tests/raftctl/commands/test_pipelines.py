@@ -105,6 +105,23 @@ def test_each_row_is_a_task_and_its_cells_are_not_code(shell: Shell, cluster: Th
     assert shell("run", "--dry-run", "--each", "f=*rf", "rm", "{f}").out == "rm ./-rf\n"
 
 
+@pytest.mark.parametrize("unused_count", [0, 20])
+def test_the_first_column_names_the_task_of_a_row(
+    shell: Shell, cluster: ThreadedCluster, unused_count: int
+) -> None:
+    unused = "".join(f",c{number}" for number in range(unused_count))
+    Path("s.csv").write_text(f"Sample ID,reads{unused}\nliver,l7.fq{unused}\n")
+    for options in (("--name", "map"), ("--name", "map", "--each", "k=3"), ()):
+        shell("run", "-d", *options, "--each-row", "s.csv", "echo", "{reads}", *["{k}"] * ("k=3" in options))
+    titles = [task["title"] for task in shell("task", "list", "-o", "json").value]
+    assert titles == ["map liver", "map liver k=3", "liver: echo l7.fq"]
+    cluster.end("t1", pb.TASK_STATE_FAILED, reason="no l7.fq")
+    assert "1 x no l7.fq (liver)" in shell("job", "info", "j1").out
+    Path("rest.csv").write_text(shell("task", "list", "j1", "-o", "csv").out)
+    shell("run", "-d", "--name", "rest", "--each-row", "rest.csv", "cat", "{reads}")
+    assert shell("task", "list", "j4", "-o", "json").value[0]["title"] == "rest liver"
+
+
 def test_a_table_of_a_spreadsheet_comes_back_as_csv(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("s.csv").write_bytes(b'x;gr\xf6\xdfe;%s\n"1\n\t2\x1b";3;4\n\xe9;5;6\n' % (b"long" * 20))
     assert shell("run", "-d", "--each-row", "s.csv", "--stdout", "~/{}.log", "echo", "{x}").code == 0

@@ -97,7 +97,7 @@ def test_explain(shell: Shell, failed: list[str]) -> None:
     waiting, *others = shell("task", "explain", "j1").out.splitlines()
     assert waiting.startswith(f"{6 - len(failed)} x waits for a node that can run it")
     assert "cordoned" in waiting
-    assert others == ["2 x has failed: no file … (1, 4)"] * bool(failed)
+    assert others == ["2 x e.g. has failed: no file t1.png (1, 4)"] * bool(failed)
 
 
 def test_explain_gives_a_pause_once(shell: Shell, cluster: ThreadedCluster) -> None:

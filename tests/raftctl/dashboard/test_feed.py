@@ -15,6 +15,7 @@ from raftctl.dashboard import feed as feeds
 from raftctl.dashboard.feed import Feed
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
+from raftd.scheduler.state.model import ArraySpec
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import eventually
@@ -116,6 +117,17 @@ async def feed_of(cluster: ThreadedCluster) -> AsyncIterator[tuple[Feed, Callabl
             return Page(messages)
 
         yield feed, open_page
+
+
+async def test_later_jobs_do_not_hide_an_unfinished_one(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feeds, "JOBS_SHOWN", 1)
+    cluster.submit(2, ArraySpec(0, 0))
+    cluster.end("t2")
+    async with feed_of(cluster) as (_, open_page):
+        page = open_page()
+        await page.read_until(lambda: page.state is not None and len(page.state["jobs"]) == 2, "both jobs")
 
 
 async def test_the_connection_of_an_idle_page_is_not_silent(

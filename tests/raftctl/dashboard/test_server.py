@@ -174,7 +174,9 @@ async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Threade
         ):
             found = (await browser.get(f"/tasks?{query}")).value
             assert ([row["number"] for row in found["tasks"]], found["more"]) == (expected, more), query
-        assert (await browser.get("/failures")).value["groups"] == [{"reason": "cannot read …", "count": 2}]
+        assert (await browser.get("/failures")).value["groups"] == [
+            {"reason": "cannot read …", "example": "e.g. cannot read t3.csv", "count": 2}
+        ]
 
 
 async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(
