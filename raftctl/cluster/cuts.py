@@ -63,7 +63,7 @@ def write(
 def sides(cuts: Iterable[Pair], names: Sequence[str]) -> list[list[str]] | None:
     """Return the groups that ``partition`` would need to make exactly these cuts; None if it cannot make them."""
     found = set(cuts)
-    groups = _groups(found, names)
+    groups = separated_groups(found, names)
     return groups if _between(groups) == found else None
 
 
@@ -74,7 +74,7 @@ def in_words(cuts: Iterable[Pair], names: Sequence[str]) -> str:
     are dropped.
     """
     found = set(cuts)
-    groups = _groups(found, names)
+    groups = separated_groups(found, names)
     words = [" | ".join(" ".join(group) for group in groups)] if len(groups) > 1 else []
     for sender, receiver in sorted(found - _between(groups)):
         if (receiver, sender) not in found:
@@ -84,7 +84,7 @@ def in_words(cuts: Iterable[Pair], names: Sequence[str]) -> str:
     return ", ".join(words)
 
 
-def _groups(cuts: set[Pair], names: Sequence[str]) -> list[list[str]]:
+def separated_groups(cuts: set[Pair], names: Sequence[str]) -> list[list[str]]:
     """Return the groups of nodes between which the cuts drop all messages."""
     left, groups = list(names), []
     while left:

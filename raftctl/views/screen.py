@@ -10,6 +10,7 @@ from rich.text import Text
 
 from raftctl.base.durations import without_fraction
 from raftctl.base.text import count_of, printable
+from raftctl.client.errors import Unavailable
 from raftctl.client.models import NodeRow, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import status, style
@@ -80,6 +81,7 @@ def screen(
     words = sentence(view, now - history.led_at_ms)
     if problem is not None:
         words = Text(f"The cluster has not answered for {without_fraction(since_ms)}.", "bold red"), OLD
+        view = replace(view, problem=Unavailable(problem))
     head = _head(*words, f"{cluster}  term {found.term}  commit {found.commit_index}", columns)
     if columns < MIN_COLUMNS or lines < MIN_LINES:
         return [head, _cell(f"The tables need {MIN_COLUMNS}x{MIN_LINES}.", columns)][:lines]
@@ -109,10 +111,8 @@ def screen(
     free = table(status.free_nodes(view, wide=columns >= WIDE), right)
 
     seconds = min(max(columns - 56 - name_width, 5), KEPT_S)
-    if problem is not None:  # all nodes are silent, and no leader will start their tasks again
-        silent = tuple(replace(node, lease_left_ms=None) for node in nodes)
-        view = replace(view, infos={}, status=replace(found, nodes=silent))
-    body = _nodes(view, history, rows["Nodes"], columns, seconds, now, since_ms)
+    answering = replace(view, infos={}) if problem else view
+    body = _nodes(answering, history, rows["Nodes"], columns, seconds, now, since_ms)
     voters = f"{found.quorum.up} of {count_of(found.quorum.voters, 'voter')}"
     note = f"{'old' if problem else 'no leader' if old else voters}; last {seconds} s"
     drawn = [head, *_frame("Nodes", note, body, columns, rows["Nodes"])]

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from rich.text import Text
 
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.cluster.cuts import in_words
+from raftctl.cluster.cuts import Pair, separated_groups
 from raftctl.views.places import troubles
 
 OLD = "The tables are old."
@@ -17,6 +17,14 @@ def listed(names: Sequence[str], most: int = 3) -> str:
     """Return ``n1, n2 and n3``, or ``n1, n2 and 7 more`` if there are more than `most` names."""
     *first, last = names if len(names) <= most else [*names[: most - 1], f"{len(names) - most + 1} more"]
     return f"{', '.join(first)} and {last}" if first else last
+
+
+def _unreachable(cuts: set[Pair], names: Sequence[str]) -> list[str]:
+    """Return clauses that say which of these nodes cannot reach which others."""
+    if len(groups := separated_groups(cuts, names)) > 1:
+        return [f"{listed(['+'.join(group) for group in groups], 5)} cannot reach each other"]
+    missed = {one: [other for other in names if (one, other) in cuts] for one in names}
+    return [f"{one} cannot reach {listed(others)}" for one, others in missed.items() if others]
 
 
 def sentence(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str]:
@@ -36,8 +44,7 @@ def sentence(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str]:
     reached = max((sum(not cuts & {(one, other), (other, one)} for other in up) for one in up), default=0)
     leads = found.leader and found.quorum.ok and view.problem is None
     if not leads and reached <= len(voters) // 2:
-        if apart := in_words([cut for cut in cuts if set(cut) <= set(up)], up):
-            wrong.insert(0, f"{apart} cannot reach each other")
+        wrong = _unreachable(cuts, up) + wrong
         return Text(f"No majority: {'; '.join(wrong)}.", "bold red"), OLD
     if not leads and leaderless_ms > ELECTION_MS:
         return Text(f"{listed(up, 5)} answer, but none gets a majority.", "bold red"), OLD

@@ -167,7 +167,8 @@ def nodes(
         notes = list(limits(view, node))
         if node.name in gone:
             time = f" {without_fraction(gone_ms[node.name])}" if gone_ms and node.name in gone_ms else ""
-            notes = [_starts_again(node, ran[node.name], since_ms), *notes] if ran[node.name] else notes
+            left_ms = None if view.problem else node.lease_left_ms  # only a leader starts tasks
+            notes = [_starts_again(left_ms, ran[node.name], since_ms), *notes] if ran[node.name] else notes
             colour = "dim" if gone[node.name] == "stopped" else "red"
             return Text(gone[node.name] + time, colour), Text("-", "dim"), Text(", ".join(notes), "red")
         if (node.last_seen_ms or 0) >= USUAL_SILENCE_MS:
@@ -184,12 +185,12 @@ def nodes(
     return Section("Nodes", dict.fromkeys(("NODE", "STATE", ">BUSY", "NOTE"), ""), rows)
 
 
-def _starts_again(node: NodeRow, task_ids: Sequence[str], since_ms: int) -> str:
+def _starts_again(lease_left_ms: int | None, task_ids: Sequence[str], since_ms: int) -> str:
     """Return when the tasks of a lost node start again. They may still run there until its lease has ended."""
     tasks = f"{len(task_ids)} tasks start" if task_ids[1:] else f"{task_ids[0]} starts"
-    if node.lease_left_ms is None:
+    if lease_left_ms is None:
         return f"{tasks} again later"
-    return f"{tasks} again in {without_fraction(max(node.lease_left_ms - since_ms, 1) + 999)}"
+    return f"{tasks} again in {without_fraction(max(lease_left_ms - since_ms, 1) + 999)}"
 
 
 def jobs(view: ClusterView, details: Details, now: int, *, bar_width: int, title_width: int = 0) -> Section:
@@ -200,7 +201,7 @@ def jobs(view: ClusterView, details: Details, now: int, *, bar_width: int, title
         title, done = Text(printable(row.task)), bar(ended / row.total, bar_width, style.WORK)
         title.truncate(title_width or title.cell_len, overflow="ellipsis")
         why = "paused" if row.paused else "" if row.running else _why(view, details, row.job_id, now)
-        left = "" if row.left_ms is None else f"{about(row.left_ms)} left"
+        left = "" if row.left_ms is None or view.problem else f"{about(row.left_ms)} left"
         return (
             *(row.job_id, row.owner or "-", title, done, f"{ended:>{len(str(row.total))}}/{row.total}"),
             Text(f"{row.failed} failed" if row.failed else "", "red"),
@@ -285,13 +286,14 @@ def executing(view: ClusterView, details: Details, since_ms: int = 0, *, wide: b
 
     def cells(row: ExecutingRow) -> tuple[str | Text, ...]:
         needs = details.needs.get(row.task_id, Needs())
+        absent = "?" if view.stale and row.task_id not in details.needs else "-"
         percent = "" if wide or row.progress is None else f"  {row.progress:.0%}"
         remark = "stopping: " if row.stopping else f"attempt {row.attempt}: " * (row.attempt > 1)
         return (
             *(Text(row.node, "bold"), row.task_id, without_fraction(row.elapsed_ms + since_ms)),
             *(row.owner or "-", str(slots[row.task_id])),
-            format_memory(needs.memory_mib) if needs.memory_mib else "-",
-            format_gpus(needs.milli_gpus) if needs.milli_gpus else "-",
+            format_memory(needs.memory_mib) if needs.memory_mib else absent,
+            format_gpus(needs.milli_gpus) if needs.milli_gpus else absent,
             style.bar(row.progress, row.message[:24]),
             Text.assemble((remark, "yellow"), printable(row.task), (percent, "dim")),
         )

@@ -118,9 +118,20 @@ def test_the_sentence_names_the_trouble() -> None:
     cut = replace(old, cuts=tuple((a, b) for a, b in permutations(side, 2) if side[a] != side[b]))
     assert (
         lines_of(cut)[0].strip()
-        == "No majority: n1 n2 | n3 n4 | n5 cannot reach each other. The tables are old."
+        == "No majority: n1+n2, n3+n4 and n5 cannot reach each other. The tables are old."
     )
     assert lines_of(cut, (50, 24))[0].endswith("The tables are old.")
+    three = {name: node_info(name) for name in ("n1", "n2", "n3")}
+    one_way = replace(old, infos=three, cuts=(("n1", "n2"), ("n1", "n3")))
+    assert sentence(one_way)[0].plain == "No majority: n1 cannot reach n2 and n3; n4 and n5 are silent."
+
+
+def test_old_tables_name_no_leader_and_no_time_left() -> None:
+    assert " left" in "".join(lines_of(view()))
+    assert " left" not in "".join(lines_of(replace(view(stale=True), problem=NoLeader("none"))))
+    lines = screen(view(), MINE, History(), "", (80, 24), NOW, problem="no node answers")
+    assert [line.plain.split()[2] for line in lines[2:7]] == ["silent"] * 4 + ["lost"]
+    assert not any(" left" in line or " again in " in line for line in lines)
 
 
 def test_times_advance_only_while_the_cluster_answers() -> None:
