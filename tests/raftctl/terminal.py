@@ -22,10 +22,10 @@ _SEQUENCE = re.compile(r"\x1b\[\??(?P<number>\d*)(?:;\d+)*(?P<letter>[A-Za-z])")
 class Terminal:
     """The two ends of a pseudo-terminal, and everything that was written to it."""
 
-    def __init__(self, columns: int) -> None:
+    def __init__(self, columns: int, rows: int = 50) -> None:
         self._columns = columns
         self._read_end, self.device = os.openpty()
-        fcntl.ioctl(self.device, termios.TIOCSWINSZ, struct.pack("HHHH", 50, columns, 0, 0))
+        fcntl.ioctl(self.device, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
         self._written = b""
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
@@ -42,6 +42,10 @@ class Terminal:
         os.close(self.device)
         self._reader.join()
         os.close(self._read_end)
+
+    def press(self, keys: str) -> None:
+        """Type on the keyboard."""
+        os.write(self._read_end, keys.encode())
 
     def text(self) -> str:
         """Return everything that was written so far."""

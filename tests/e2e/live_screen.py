@@ -1,0 +1,81 @@
+"""Runs ``raftctl status --watch`` on a pseudo-terminal, for tests and for the animation of the README."""
+
+import re
+import subprocess
+import sys
+import termios
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from itertools import dropwhile
+
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster
+from tests.raftctl.terminal import Terminal
+from tests.support import wait_until
+
+_HOME = "\x1b[H"
+_ERASE_LINE = "\x1b[K"
+_RESTORE = "\x1b[?25h\x1b[?1049l"
+
+
+@dataclass(frozen=True)
+class LiveScreen:
+    """A terminal that shows the live screen."""
+
+    terminal: Terminal
+    columns: int
+    rows: int
+
+    def frames(self) -> list[list[str]]:
+        """Return the lines of all frames so far, with their colours, and even if they are too long for the terminal.
+
+        The command begins each frame at the top, and skips the lines that have not changed.
+        """
+        written, has_ended, _ = self.terminal.text().partition(_RESTORE)
+        updates = [update.replace("\r", "").split("\n") for update in written.split(_HOME)[1:]]
+        if updates and not has_ended and not self._is_complete(updates[-1]):
+            updates.pop()
+        frames = [[""] * self.rows]
+        for update in updates:
+            pairs = zip(update, frames[-1], strict=True)
+            frames.append([new.removeprefix(_ERASE_LINE) if new else old for new, old in pairs])
+        return list(
+            dropwhile(lambda frame: not frame[-1], frames)
+        )  # until the first status, there is only a message
+
+    def _is_complete(self, update: list[str]) -> bool:
+        return len(update) >= self.rows and (not update[-1] or len(plain(update[-1:])) >= self.columns)
+
+
+def plain(frame: list[str]) -> str:
+    """Return the text of a frame without its colours."""
+    return re.sub(r"\x1b\[[\d;]*m", "", "\n".join(frame))
+
+
+@contextmanager
+def watching(cluster: ProcessCluster, columns: int, rows: int, **variables: str) -> Iterator[LiveScreen]:
+    """Show the live screen until the block ends. Then press ``q``, and check that the terminal is as it was."""
+    environment = cluster.environment
+    for name in ("NO_COLOR", "COLORTERM", "COLUMNS", "LINES"):
+        environment.pop(name, None)
+    environment |= {"TERM": "xterm-256color", "LC_ALL": "C.UTF-8", **variables}
+    with closing(Terminal(columns, rows)) as terminal:
+        screen, modes = LiveScreen(terminal, columns, rows), termios.tcgetattr(terminal.device)
+        with subprocess.Popen(
+            [sys.executable, "-m", "raftctl", "status", "--watch"],
+            stdin=terminal.device,
+            stdout=terminal.device,
+            stderr=terminal.device,
+            cwd=cluster.home,
+            env=environment,
+        ) as process:
+            try:
+                wait_until(lambda: screen.frames() or process.poll() is not None, 60, "the first frame")
+                assert process.poll() is None, terminal.text()
+                yield screen
+                terminal.press("q")
+                assert process.wait(COMMAND_TIMEOUT_S) == 0, terminal.text()[-2000:]
+            finally:
+                process.kill()
+        assert termios.tcgetattr(terminal.device) == modes
+    assert _RESTORE in terminal.text().rpartition(_HOME)[2]

@@ -1,0 +1,128 @@
+"""Each frame of ``raftctl status --watch``, on terminals of three sizes, while the nodes of a real cluster fail."""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+import pytest
+from rich.cells import cell_len
+
+from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
+from tests.e2e.live_screen import LiveScreen, plain, watching
+from tests.support import wait_until
+
+pytestmark = pytest.mark.e2e
+
+SIZES = ((80, 24), (120, 40), (200, 50))
+MEMBERS = ["n1", "n2", "n3", "n4", "n5"]
+TROUBLE = "down|cut off|unreachable|lost|silent"
+
+Condition = Callable[[str], object]
+
+
+def node_rows(frame: str) -> dict[str, str]:
+    """Return the rows of *Nodes*, by their first word. That of the row that counts the other nodes is ``and``."""
+    return dict(re.findall(r"^│ (\S+) +(.*)│$", frame.partition("╰")[0], re.MULTILINE))
+
+
+def count_nodes(frame: str, states: str) -> int:
+    """Return how many nodes with one of these states a frame names or counts."""
+    rows = node_rows(frame)
+    counted = re.findall(rf"(\d+) (?:{states})", rows.pop("and", ""))
+    return sum(map(int, counted)) + sum(bool(re.match(states, row)) for row in rows.values())
+
+
+def check_layout(screen: LiveScreen, nodes: int) -> None:
+    """Check what holds for every frame, whatever happens to the cluster."""
+    places = set()
+    for frame in map(plain, screen.frames()):
+        lines, rows = frame.split("\n"), node_rows(frame)
+        assert max(map(cell_len, lines)) <= screen.columns, frame
+        assert lines[-1].startswith("╰"), frame
+        assert list(rows)[:5] == MEMBERS, frame
+        assert int(rows.pop("and", "0").split()[0]) + len(rows) == nodes, frame
+        assert re.search(r"^╭─ Executing .*╭─ Free Nodes ", frame, re.MULTILINE), frame
+        assert "╭─ Jobs " in frame, frame
+        places.add(tuple(number for number, line in enumerate(lines) if line.startswith("╭")))
+    assert len(places) == 1, "the parts have moved"
+
+
+@contextmanager
+def checked_screens(cluster: ProcessCluster, nodes: int) -> Iterator[list[LiveScreen]]:
+    """Watch a cluster in all sizes, and check the layout of all frames at the end."""
+    with ExitStack() as stack:
+        screens = [stack.enter_context(watching(cluster, *size)) for size in SIZES]
+        yield screens
+    for screen in screens:
+        check_layout(screen, nodes)
+
+
+def wait_for(screens: Sequence[LiveScreen], condition: Condition) -> list[int]:
+    """Wait until the latest frame of each screen meets a condition, and return the positions of these frames."""
+
+    def frame_count(screen: LiveScreen) -> int:
+        frames = screen.frames()
+        return len(frames) if condition(plain(frames[-1])) else 0
+
+    try:
+        return [wait_until(partial(frame_count, screen), 120, "the expected frame") - 1 for screen in screens]
+    finally:
+        print(*(plain(screen.frames()[-1]) for screen in screens), sep="\n")  # for the report of a failure
+
+
+def check_since(screens: Sequence[LiveScreen], positions: Sequence[int], condition: Condition) -> None:
+    """Check that all frames from these positions on meet a condition."""
+    for screen, position in zip(screens, positions, strict=True):
+        for frame in map(plain, screen.frames()[position:]):
+            assert condition(frame), frame
+
+
+@pytest.mark.timeout(600)
+def test_each_step_of_break_it_is_visible(cluster: ClusterFactory) -> None:
+    five = cluster(5)
+    readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Break it")[2]
+
+    def step(command: str) -> None:
+        assert f"\nraftctl {command}\n" in readme
+        five.run(*command.split())
+
+    with checked_screens(five, 5) as screens:
+        step("run -d --array 1-50 sleep 2")
+        step("kill leader")
+        [dead] = [name for name, node in five.nodes().items() if node["process"] != "running"]
+        since = wait_for(screens, lambda frame: node_rows(frame)[dead].startswith("down"))
+        wait_for(screens, re.compile(rf"{dead} is down\. n\d leads").match)
+        check_since(screens, since, lambda frame: re.match(TROUBLE, node_rows(frame)[dead]))
+
+        step("cluster start")
+        wait_for(screens, lambda frame: frame.startswith("All 5 nodes are up."))
+
+        step("partition n1,n2")
+        since = wait_for(screens, lambda frame: "cut: n1 n2 | n3 n4 n5" in frame)
+        wait_for(screens, lambda frame: all(re.match(TROUBLE, node_rows(frame)[one]) for one in ("n1", "n2")))
+        step("status")
+        check_since(screens, since, re.compile("cut: |The tables (are|may be) old").search)
+
+        step("heal")
+        step("wait last")
+        wait_for(screens, lambda frame: frame.startswith("All 5 nodes are up.") and "50 succeeded" in frame)
+        ended = re.compile(r"\d+ +Vacate +t\d+ on n\d")
+        wait_until(lambda: ended.search(plain([screens[-1].terminal.text()])), 120, "a Vacate in Log")
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1200)
+def test_lost_workers_among_60_are_named_or_counted(
+    cluster: ClusterFactory, patient: tuple[str, str]
+) -> None:
+    large = cluster(5, "--workers", "60", "--timeout", "170s", *patient)
+    with checked_screens(large, 65) as screens:
+        large.submit("sleep", "1000", "--array", "1-50")
+        large.run("kill", "w60")
+        wait_for(screens, lambda frame: re.match(TROUBLE, node_rows(frame).get("w60", "")))
+
+        large.run("kill", "leader", *(f"w{number}" for number in range(30, 50)))
+        since = wait_for(screens, lambda frame: count_nodes(frame, "down") == 22)
+        wait_for(screens, lambda frame: "the work goes on" in frame and " again " not in frame)
+        check_since(screens, since, lambda frame: count_nodes(frame, TROUBLE) >= 22)
