@@ -1,0 +1,143 @@
+"""Records the animation of the README from a real cluster. ``scripts/record`` runs this module.
+
+The animation is an SVG file without scripts, so GitHub plays it. Its frames lie side by side, and CSS moves them.
+"""
+
+import re
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from html import escape
+
+from rich.console import Console
+from rich.style import Style
+from rich.terminal_theme import TerminalTheme
+from rich.text import Text
+
+from tests.e2e.conftest import ROOT, ProcessCluster, new_home
+from tests.e2e.live_screen import watching
+from tests.support import wait_until
+
+COLUMNS, ROWS = 92, 27
+FRAME_S = 0.5
+
+THEME = TerminalTheme(
+    (22, 27, 34),
+    (220, 226, 232),
+    [
+        (72, 79, 88), (255, 123, 114), (86, 200, 110), (227, 179, 65),
+        (78, 148, 235), (188, 140, 255), (57, 197, 207), (177, 186, 196),
+    ],
+)  # fmt: skip
+
+# Sizes in pixels.
+_CELL_WIDTH, _CELL_HEIGHT, _MARGIN = 9, 18, 12
+
+# Lines and blocks are drawn as shapes, because the reader's font may leave gaps between them.
+_BLOCKS = "▁▂▃▄▅▆▇█"
+_STROKES = {
+    "│": "m4.5 0v18",
+    "╭": "m4.5 18v-4q0-4.5 4.5-4.5",
+    "╮": "m4.5 18v-4q0-4.5-4.5-4.5",
+    "╰": "m4.5 0v5q0 4.5 4.5 4.5",
+    "╯": "m4.5 0v5q0 4.5-4.5 4.5",
+}
+_BARS = {"─": (9, 1), "━": (7, 5), "╸": (7, 5), "╺": (7, 5)} | {
+    block: (15 - 2 * level, 2 + 2 * level) for level, block in enumerate(_BLOCKS)
+}
+"""The top and the height of characters that are rectangles."""
+_WORD = f"[^ {''.join((*_BARS, *_STROKES))}]+"
+_PIECE = re.compile(rf"([{''.join(_BARS)}])\1*|{_WORD}(?: {_WORD})*|\S")
+
+
+def _shapes(line: Text, theme: TerminalTheme) -> Iterator[str]:
+    """Yield the SVG elements of a line whose characters are all one cell wide."""
+    column = 0
+    for segment in line.render(Console()):
+        style = segment.style or Style()
+        colour = (style.color.get_truecolor(theme) if style.color else theme.foreground_color).hex
+        classes = ' class="d"' if style.dim else ' class="b"' if style.bold else ""
+        paint = f' fill="{colour}"' * bool(style.color) + classes
+        for piece in _PIECE.finditer(segment.text):
+            text = piece[0]
+            x, width = (column + piece.start()) * _CELL_WIDTH, len(text) * _CELL_WIDTH
+            if text in _STROKES:
+                yield f'<path d="M{x} 0{_STROKES[text]}" class="f"/>'
+            elif text[0] in _BARS:
+                top, height = _BARS[text[0]]
+                yield f'<path d="M{x} {top}h{width}v{height}H{x}"{paint}/>'
+            else:
+                yield f'<text x="{x}" y="14" textLength="{width}"{paint}>{escape(text)}</text>'
+        column += segment.cell_length
+
+
+def as_svg(frames: Sequence[Sequence[Text]], theme: TerminalTheme = THEME) -> str:
+    """Return a picture that plays these frames in a loop. A line that repeats is stored once."""
+    width = max(line.cell_len for line in frames[0]) * _CELL_WIDTH + 2 * _MARGIN
+    height = len(frames[0]) * _CELL_HEIGHT + 2 * _MARGIN
+    numbers: dict[str, int] = {}
+    film = []
+    for position, frame in enumerate(frames):
+        used = [numbers.setdefault("".join(_shapes(line, theme)), len(numbers)) for line in frame]
+        uses = "".join(
+            f'<use href="#l{number}" y="{row * _CELL_HEIGHT}"/>' for row, number in enumerate(used)
+        )
+        film.append(f'<g transform="translate({position * width + _MARGIN} {_MARGIN})">{uses}</g>\n')
+    lines = "".join(f'<g id="l{number}">{shapes}</g>\n' for shapes, number in numbers.items())
+    return f"""<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">
+<style>
+text {{ font: 15px Menlo, "DejaVu Sans Mono", Consolas, monospace }}
+.b {{ font-weight: bold }}
+.f {{ fill: none; stroke: {theme.foreground_color.hex} }}
+.d, .f {{ opacity: .55 }}
+#film {{ animation: play {len(frames) * FRAME_S:g}s steps({len(frames)}) infinite }}
+@keyframes play {{ to {{ transform: translateX(-{len(frames) * width}px) }} }}
+@media (prefers-reduced-motion) {{ #film {{ animation-play-state: paused }} }}
+</style>
+<rect width="{width}" height="{height}" rx="8" fill="{theme.background_color.hex}"/>
+<defs>
+{lines}</defs>
+<g id="film" fill="{theme.foreground_color.hex}">
+{"".join(film)}</g>
+</svg>
+"""
+
+
+def _pause(seconds: float) -> None:
+    end = time.monotonic() + seconds
+    wait_until(lambda: time.monotonic() >= end, seconds + 60, "the end of the pause")
+
+
+def _kill_the_leader(cluster: ProcessCluster, typed: list[str]) -> None:
+    """Type the commands of the animation, with pauses for the viewer, and note each in `typed`."""
+    _pause(3)
+    for command, seconds in (("kill leader", 13), ("cluster start", 6)):
+        typed.append(f"raftctl {command}")
+        cluster.run(*command.split())
+        _pause(seconds)
+
+
+def record() -> list[list[Text]]:
+    """Return frames at their real speed. The last line of each is the command that was typed last."""
+    frames, typed = [], ["raftctl status --watch"]
+    with new_home() as home:
+        cluster = ProcessCluster("default", home)
+        cluster.run("cluster", "up", "-n", "5", "--slots", "2")
+        with watching(cluster, COLUMNS, ROWS) as screen, ThreadPoolExecutor() as threads:
+            # The limits leave some slots free, so that both tables have rows.
+            for job in (
+                "--name train --each lr=0.1,0.03,0.01,0.003 --each depth=3..12 --at-once 3 sleep {depth} {lr}",
+                "--name convert --array 1-90 --at-once 3 sleep 2.{}",
+            ):
+                cluster.run("run", "-d", *job.split())
+            _pause(31)  # fills the lanes
+            story = threads.submit(_kill_the_leader, cluster, typed)
+            while not wait([story], FRAME_S).done:
+                prompt = Text.assemble(("$ ", "green"), (typed[-1], "bold"))
+                frames.append([*map(Text.from_ansi, screen.frames()[-1]), prompt])
+            story.result()
+    return frames
+
+
+if __name__ == "__main__":
+    (ROOT / "docs" / "images" / "watch.svg").write_text(as_svg(record()), encoding="utf-8")
