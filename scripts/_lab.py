@@ -1,0 +1,217 @@
+"""The build and the web server of ``scripts/lab``.
+
+The folder that it builds has these files:
+
+- ``index.html``, and the other HTML, CSS and JavaScript files of ``docs/lab``
+- ``dashboard/``: the colours (``colours.css``) and the helpers of the dashboard's page
+- ``pyodide/``: Python for the browser
+- ``lab.zip``: msgspec, and the Python files and scenarios under their paths in this repository. The page unpacks it
+  into Python's working directory with ``unpackArchive``.
+- ``sizes.json``: the bytes of each large file by its path, for the progress bar. The header Content-Length cannot
+  tell them if the web server compresses files.
+- ``licences.txt``
+"""
+
+import argparse
+import hashlib
+import io
+import json
+import shutil
+import subprocess
+import sys
+import tarfile
+import zipfile
+from contextlib import suppress
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import NoReturn
+
+ROOT = Path(__file__).resolve().parent.parent
+DOWNLOADS = ROOT / "build" / "lab-downloads"
+DASHBOARD = ROOT / "raftctl" / "dashboard" / "page"
+
+# Change these together: the wheel must fit the Python and the platform of Pyodide.
+PYODIDE = "314.0.8"
+PYODIDE_SHA256 = "9a52704e0ae5b07aaacb8e4fed9f1658e8024694a078695ea45ac79dee4cefcb"
+MSGSPEC = "0.23.0"
+MSGSPEC_SHA256 = "1836f50ad87e7c56600b648a1b75c3bbcce62835cb1f489435fc5fee8d068831"
+PYTHON = "314"
+PLATFORM = "pyemscripten_2026_0_wasm32"
+
+PYODIDE_FILES = (
+    "pyodide.mjs",
+    "pyodide.asm.mjs",
+    "pyodide.asm.wasm",
+    "pyodide-lock.json",
+    "python_stdlib.zip",
+)
+DASHBOARD_FILES = ("elements.js", "words.js", "style.css")
+PYTHON_FILES = (
+    "docs/lab/**/*.py",
+    "docs/lab/**/*.txt",
+    "raftd/__init__.py",
+    "raftd/errors/*.py",
+    "raftd/raft/*.py",
+    "tests/__init__.py",
+    "tests/mutants/*.py",
+    "tests/raft/*.py",
+    "tests/raft/**/*.txt",
+)
+
+LICENCES = f"""\
+The folder pyodide/ has unchanged files of Pyodide {PYODIDE}, under the Mozilla Public License 2.0.
+    Licence: https://www.mozilla.org/MPL/2.0/
+    Source:  https://github.com/pyodide/pyodide
+They contain Python and the runtime of Emscripten, under their own licences.
+    https://docs.python.org/3/license.html
+    https://github.com/emscripten-core/emscripten/blob/main/LICENSE
+
+lab.zip contains msgspec {MSGSPEC}, under this licence:
+
+{{msgspec}}
+
+All other files belong to raft-scheduler, under this licence:
+
+{{own}}"""
+
+
+def fail(problem: str, advice: str) -> NoReturn:
+    """Exit with an error and the next step."""
+    sys.exit(f"error: {problem}\ntry: {advice}")
+
+
+def download(name: str, sha256: str, command: list[str]) -> Path:
+    """Return the path of a package. Run the command that fetches it, unless an earlier build has done so."""
+    path = DOWNLOADS / name
+
+    def is_complete() -> bool:
+        return path.exists() and hashlib.sha256(path.read_bytes()).hexdigest() == sha256
+
+    if is_complete():
+        return path
+    if not shutil.which(command[0]):
+        fail(
+            f"{command[0]} is not installed, and is needed to fetch {name}",
+            "apt-get install npm, or brew install node",
+        )
+    print(f"fetching {name} ...", file=sys.stderr)
+    DOWNLOADS.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    if subprocess.run(command, cwd=DOWNLOADS, stdout=subprocess.DEVNULL, check=False).returncode:
+        fail(
+            f"cannot fetch {name}", "check the network, which only the first build needs, and run this again"
+        )
+    if not is_complete():
+        fail(f"{path} does not have the SHA-256 {sha256}", "run this again, or use another package registry")
+    return path
+
+
+def pyodide_files() -> dict[str, bytes]:
+    """Return the files of Pyodide that a browser needs."""
+    command = ["npm", "pack", "--loglevel=error", f"pyodide@{PYODIDE}"]
+    files = {}
+    with tarfile.open(download(f"pyodide-{PYODIDE}.tgz", PYODIDE_SHA256, command)) as package:
+        for name in PYODIDE_FILES:
+            file = package.extractfile(f"package/{name}")
+            assert file is not None
+            files[f"pyodide/{name}"] = file.read()
+    return files
+
+
+def msgspec_wheel() -> Path:
+    """Return the path of msgspec's wheel for Pyodide."""
+    command = [sys.executable, "-m", "pip", "download", "-qq", "--disable-pip-version-check", "--no-deps"]
+    command += ["--only-binary=:all:", f"--python-version={PYTHON}", f"--platform={PLATFORM}"]
+    name = f"msgspec-{MSGSPEC}-cp{PYTHON}-cp{PYTHON}-{PLATFORM}.whl"
+    return download(name, MSGSPEC_SHA256, [*command, f"msgspec=={MSGSPEC}"])
+
+
+def python_archive(wheel: Path) -> bytes:
+    """Return ``lab.zip``: the wheel, which is a zip file, with the files of this repository added."""
+    content = io.BytesIO(wheel.read_bytes())
+    with zipfile.ZipFile(content, "a", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:
+        for path in sorted(path for pattern in PYTHON_FILES for path in ROOT.glob(pattern)):
+            if not path.name.startswith("test_"):
+                archive.write(path, path.relative_to(ROOT))
+    return content.getvalue()
+
+
+def page_files() -> dict[str, bytes]:
+    """Return the lab's page, and the files that it shares with the dashboard."""
+    own = (path for path in (ROOT / "docs" / "lab").glob("*") if path.suffix in (".html", ".css", ".js"))
+    files = {path.name: path.read_bytes() for path in own}
+    files |= {f"dashboard/{name}": (DASHBOARD / name).read_bytes() for name in DASHBOARD_FILES}
+    # The colours are the first paragraph of the style sheet.
+    files["dashboard/colours.css"] = (DASHBOARD / "style.css").read_bytes().partition(b"\n\n")[0]
+    return files
+
+
+def licences(wheel: Path) -> bytes:
+    """Return ``licences.txt``."""
+    with zipfile.ZipFile(wheel) as archive:
+        msgspec = archive.read(f"msgspec-{MSGSPEC}.dist-info/licenses/LICENSE").decode()
+    return LICENCES.format(msgspec=msgspec, own=(ROOT / "LICENSE").read_text()).encode()
+
+
+def build(folder: Path) -> None:
+    """Write the lab into a folder that is new, is empty, or has an earlier build."""
+    if folder.exists() and any(folder.iterdir()) and not (folder / "lab.zip").exists():
+        fail(f"{folder} has other files, which the lab could overwrite", "a new or empty directory")
+    pyodide = pyodide_files()
+    wheel = msgspec_wheel()
+    files = {"lab.zip": python_archive(wheel), **pyodide}
+    files["sizes.json"] = json.dumps({name: len(content) for name, content in files.items()}).encode()
+    files["licences.txt"] = licences(wheel)
+    for name, content in (files | page_files()).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
+
+
+class Handler(SimpleHTTPRequestHandler):
+    """A handler for static files that logs only errors."""
+
+    def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
+        pass
+
+    def end_headers(self) -> None:
+        # Otherwise a browser could mix the files of two builds.
+        self.send_header("Cache-Control", "no-cache")
+        super().end_headers()
+
+
+def serve(folder: Path, port: int) -> None:
+    """Serve a folder on the loopback address."""
+    try:
+        server = ThreadingHTTPServer(("127.0.0.1", port), partial(Handler, directory=str(folder)))
+    except (OSError, OverflowError) as error:
+        fail(f"cannot listen on port {port}: {error}", "scripts/lab --port 0, which chooses a free port")
+    with server, suppress(KeyboardInterrupt):
+        print(f"The lab is at http://127.0.0.1:{server.server_port}/ (Ctrl-C stops the server)", flush=True)
+        server.serve_forever()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="scripts/lab",
+        description="Build the Raft lab, and serve it. The first build needs npm and the network.",
+    )
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument(
+        "--port", type=int, default=8000, help="the port (default: 8000); 0 chooses a free one"
+    )
+    choice.add_argument("--build", type=Path, metavar="DIR", help="only build the lab, in this directory")
+    asked = parser.parse_args()
+    folder = asked.build or ROOT / "build" / "lab"
+    try:
+        build(folder)
+    except OSError as error:
+        fail(f"cannot build the lab in {folder}: {error}", "--build with a directory that you can write to")
+    if asked.build:
+        print(f"The lab is in {folder}. Copy this folder to any web server.")
+    else:
+        serve(folder, asked.port)
+
+
+if __name__ == "__main__":
+    main()
