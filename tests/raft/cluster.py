@@ -96,20 +96,22 @@ class CoreCluster:
 
     def settle(self) -> None:
         """Deliver messages and complete writes until nothing is left."""
-        for peer in self._up():
-            peer.work()
+        self._work()
         for _ in range(SETTLE_LIMIT):
             if self.network:
                 self.deliver(0)
             elif self.streams:
                 self.end_stream(0)
-                for peer in self._up():
-                    peer.work()
+                self._work()
             else:
                 for peer in self._up():
                     self.oracle.look(peer)
                 return
         raise AssertionError(f"the nodes never stop sending messages: {self.network[:10]}")
+
+    def _work(self) -> None:
+        for peer in self._up():
+            peer.work()
 
     def deliver(self, position: int) -> None:
         """Deliver one message, unless it is lost."""

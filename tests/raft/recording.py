@@ -88,6 +88,12 @@ class Recorded(CoreCluster):
         self._known: dict[NodeId, int] = {}
         self.broken_streams = 0
         """How many of the next snapshots fail while they are sent."""
+        self.delivers = True
+        """Whether `settle` delivers messages. If not, it leaves them in the network, and sets `is_unsettled`."""
+        self.is_unsettled = False
+        self.sent_count = 0
+        self._numbers: dict[int, int] = {}
+        """``id(message)`` -> its number. Two messages can be equal, so they cannot be the keys."""
         super().__init__(voters, **settings)
 
     def add(self, node: NodeId, log: Any = (), hard_state: HardState | None = None) -> Peer:
@@ -106,6 +112,27 @@ class Recorded(CoreCluster):
         peer.on_transition, peer.on_moved = on_transition, on_moved
         return peer
 
+    def _send(self, peer: Peer, message: Message) -> None:
+        self.sent_count += 1
+        self._numbers[id(message)] = self.sent_count
+        super()._send(peer, message)
+
+    def in_flight(self) -> dict[int, Message]:
+        """Return the messages by their numbers, in the order in which `settle` would deliver them."""
+        messages = [*self.network, *(message for message, _ in self.streams)]
+        return {self._numbers[id(message)]: message for message in messages}
+
+    def end_flight(self, number: int, *, lost: bool = False) -> None:
+        """Deliver or lose the message or the snapshot with this number."""
+        position = list(self.in_flight()).index(number)
+        if position >= len(self.network):
+            self.end_stream(position - len(self.network), breaks=lost)
+            self._work()
+        elif lost:
+            self.steps.append(Arrived(self.network.pop(position), lost=True))
+        else:
+            self.deliver(position)
+
     def deliver(self, position: int) -> None:
         message = self.network[position]
         self.steps.append(Arrived(message, self.is_unreachable(message)))
@@ -122,7 +149,11 @@ class Recorded(CoreCluster):
         super().end_stream(position, breaks=breaks)
 
     def settle(self) -> None:
-        super().settle()
+        if self.delivers:
+            super().settle()
+        else:
+            self._work()
+        self.is_unsettled = not self.delivers
         self.look_at_all()
 
     def look_at_all(self) -> None:

@@ -147,6 +147,14 @@ class Interpreter:
     def _do_cut(self, sender: str, receiver: str) -> None:
         self.cluster.cut(int(sender), int(receiver))
 
+    def _do_sever(self, one: str, other: str) -> None:
+        """Cut a link in both directions."""
+        self._do_cut(one, other)
+        self._do_cut(other, one)
+
+    def _do_mend(self, one: str, other: str) -> None:
+        self.cluster.cuts -= {(int(one), int(other)), (int(other), int(one))}
+
     def _do_lose(self, sender: str, receiver: str, *kinds: str) -> None:
         """Lose messages of these kinds in this direction; ``any`` stands for all nodes."""
         for one in self._nodes(sender):
@@ -195,6 +203,28 @@ class Interpreter:
     def _do_deliver(self, count: str = "1") -> None:
         for _ in range(int(count)):
             self.cluster.deliver(0)
+
+    def _do_manual(self) -> None:
+        """From now on, commands leave their messages in the network, for ``step``, ``arrive`` and ``drop``."""
+        self.cluster.delivers = False
+
+    def _do_step(self) -> None:
+        """Deliver the oldest message. If there is none, tick until a timer ends."""
+        cluster = self.cluster
+        if numbers := list(cluster.in_flight()):
+            cluster.end_flight(numbers[0])
+            return
+        for _ in range(2 * cluster[1].config.election_ticks):
+            cluster.tick()
+            if cluster.steps or cluster.in_flight():
+                return
+
+    def _do_arrive(self, number: str) -> None:
+        """Deliver one message. The first message that was sent has the number 1."""
+        self.cluster.end_flight(int(number))
+
+    def _do_drop(self, number: str) -> None:
+        self.cluster.end_flight(int(number), lost=True)
 
     def _do_settle(self) -> None:
         self.cluster.settle()
