@@ -58,7 +58,9 @@ class Packet(Struct):
     id: int
     sender: int
     receiver: int
-    kind: str  # "RequestVote", "PreVote", "AppendEntries", "Heartbeat", "InstallSnapshot", these + "Reply", ...
+    kind: (
+        str  # "RequestVote", "PreVote", "AppendEntries", "Heartbeat", "InstallSnapshot", these + "Reply", ...
+    )
     ok: bool | None  # whether a reply says yes; None for a request
     entries: list[LogEntry]
     fields: dict[str, str]  # under the paper's names

@@ -13,7 +13,7 @@ from itertools import product
 from raftctl.client.errors import InvalidRequest
 from raftd.scheduler.state.file_names import from_utf8
 from raftd.scheduler.state.model import MAX_KIND_CHARS, ArraySpec
-from raftd.scheduler.state.values import PARTS, any_of, fill, placeholders
+from raftd.scheduler.state.values import PARTS, any_of, fill, label_of, placeholders
 
 __all__ = [
     "MAX_KIND_CHARS",
@@ -21,6 +21,7 @@ __all__ = [
     "any_of",
     "fill",
     "from_utf8",
+    "label_of",
     "misspelt_in",
     "placeholders",
     "refuse_escape",

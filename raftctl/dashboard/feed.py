@@ -23,11 +23,11 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.nodes import RaftEvent
+from raftctl.client.placeholders import label_of
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, elections
 from raftctl.dashboard.logs import LogEnd, read_logs
 from raftctl.dashboard.state import cluster_state
-from raftd.scheduler.state.values import label_of
 
 POLL_S = 0.7
 COLLECT_S = 0.2

@@ -13,9 +13,9 @@ from raftctl.base.identifiers import number_of
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Task, TaskState
+from raftctl.client.placeholders import label_of
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.views import reasons
-from raftd.scheduler.state.values import label_of
 
 FAILURES_GROUPED = 1_000
 

@@ -9,8 +9,8 @@ from rich.text import Text
 
 from raftctl.base.text import printable
 from raftctl.client.models import Task
+from raftctl.client.placeholders import label_of
 from raftctl.views.reasons import Failures, brief
-from raftd.scheduler.state.values import label_of
 
 MAX_GROUPS = 10
 """How many groups are shown at most."""
