@@ -169,3 +169,18 @@ def test_a_retry_takes_the_pause_of_its_job(count: int, paused: bool) -> None:
     world.do(SetPaused(paused, job_id=1))
     new = retry_failed(world)
     assert world.task(new.first_task_id).spec.paused == ("raftctl resume j1" in new.note) == paused
+
+
+@pytest.mark.parametrize("is_whole_job", [False, True])
+def test_the_retry_of_a_task_that_has_succeeded_takes_the_pause_of_its_job(is_whole_job: bool) -> None:
+    world = SchedulerWorld(["n1"])
+    world.submit_array(2)
+    world.run(1)
+    world.do(SetPaused(True, job_id=1))
+    world.cancel_job(1)
+    new = world.accept(job_resubmission("again", 1)) if is_whole_job else retry(world, 1)
+    assert world.plan() == ()
+    for name in new.note.partition("raftctl resume ")[2].split():
+        number = int(name[1:])
+        world.do(SetPaused(False, job_id=number) if name.startswith("j") else SetPaused(False, number))
+    assert {world.run(task_id) for task_id in new.task_ids} == {TaskState.SUCCEEDED}

@@ -53,8 +53,8 @@ from raftd.scheduler.rules.request_ids import answer_known, record_request
 from raftd.scheduler.rules.returned_files import ReturnedFiles, sources_of, with_sources
 from raftd.scheduler.rules.reuse import reuse, whole_of
 from raftd.scheduler.rules.schedules import refuse_run_now, run_now
-from raftd.scheduler.rules.steering import pause_task
-from raftd.scheduler.state.commands import Retry
+from raftd.scheduler.rules.steering import pause_task, set_paused
+from raftd.scheduler.state.commands import Retry, SetPaused
 from raftd.scheduler.state.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import (
     INLINE_PAYLOAD_BYTES,
@@ -101,7 +101,7 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
         spec = replace(retrying.detached(tasks.spec), paused=tasks.spec.paused)
         job_id = add_array(ctx, command.request_id, spec, tasks.array, tasks.after)
         if spec.paused:
-            retrying.paused_jobs.add(job_id)
+            retrying.paused.add(f"j{job_id}")
     else:
         if job is not None:
             job_id = add_job(
@@ -129,6 +129,8 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
         if index in new
         for task_id in _replace(retrying, old_id, new[index])
     ]
+    if not isinstance(tasks, LargeArray):
+        _pause_rest(retrying, command, new_ids, job_id)
     _revive(retrying, command.request_id, dependents, state.tasks[first_task_id].spec.owner)
     revived_count = state.next_task_id - new_ids.stop
     accepted = record_request(ctx, command, first_task_id, len(new_ids), job_id, revived_count)
@@ -143,13 +145,13 @@ class _Retrying:
 
     Attributes:
         left_out: why some of them cannot, by id.
-        paused_jobs: the jobs from which new tasks have got a pause.
+        paused: the ids of the jobs and tasks that the user must resume, so that all new tasks can start.
     """
 
     def __init__(self, ctx: ApplyContext) -> None:
         self.ctx = ctx
         self.left_out: dict[int, Refused] = {}
-        self.paused_jobs: set[int] = set()
+        self.paused: set[str] = set()
         self._detached: dict[TaskSpec, TaskSpec] = {}
         self._returned: dict[tuple[bool, int], ReturnedFiles] = {}
         self._accepted: dict[tuple[tuple[Dependency, ...], tuple[str, ...]], Resolution] = {}
@@ -158,7 +160,7 @@ class _Retrying:
     def note(self) -> str:
         """The text for the user about the tasks that are paused or were left out."""
         notes = []
-        if paused := " ".join([f"j{job_id}" for job_id in sorted(self.paused_jobs)]):
+        if paused := " ".join(sorted(self.paused)):
             notes.append(f"retries of a paused job are paused, too; to start them: raftctl resume {paused}")
         if self.left_out:
             (task_id, refusal), *others = self.left_out.items()
@@ -226,10 +228,19 @@ def _replace(retrying: _Retrying, old_id: int, new_id: int) -> list[int]:
             dependents += state.indexes.dependents_of(job.id, True, revivable=True)
     new = state.tasks[new_id]
     state.amend_task(new, replace(new, counts_in=tuple([job.id for job in jobs])))
-    if paused_jobs := {job.id for job in jobs if job.paused}:
-        retrying.paused_jobs |= paused_jobs
+    if paused_jobs := {f"j{job.id}" for job in jobs if job.paused}:
+        retrying.paused |= paused_jobs
         pause_task(retrying.ctx, state.tasks[new_id], True)
     return dependents
+
+
+def _pause_rest(retrying: _Retrying, command: Retry, new_ids: range, job_id: int | None) -> None:
+    """Pass the pause of a job on to the retries of its tasks that have succeeded. They do not count in that job."""
+    state = retrying.ctx.state
+    old = state.jobs.get(command.job_id or state.tasks[command.task_id].job_id or 0)
+    if old is not None and old.paused and not all(state.tasks[one].spec.paused for one in new_ids):
+        set_paused(retrying.ctx, SetPaused(True, None if job_id else new_ids[0], job_id))
+        retrying.paused.add(f"j{job_id}" if job_id else f"t{new_ids[0]}")
 
 
 def _revive(retrying: _Retrying, request_id: str, task_ids: Sequence[int], owner: str) -> None:
@@ -425,7 +436,7 @@ def _refuse_unfinished(job: Job) -> Refused:
     return Refused(
         "rejected",
         f"j{job.id} has tasks that have not ended",
-        f"raftctl wait j{job.id}, or raftctl retry j{job.id} --failed",
+        f"raftctl {'cancel' if job.paused else 'wait'} j{job.id}, or raftctl retry j{job.id} --failed",
         retryable=True,
     )
 
