@@ -269,9 +269,8 @@ class Interpreter:
         # And if the task runs again, no thread or child of this attempt may run at the same time.
         is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last)
         if report.measured.missing_module:
-            is_final = (
-                False  # the task may run again; the next interpreter repeats the warnings of this result
-            )
+            # The task may run again. The next interpreter repeats the warnings of this result.
+            is_final = False
         can_continue = is_clean and is_final and not (kind.isolated or over or _has_left_too_much(request))
         report.ended_at_ms = kernel.boottime_ms()
         return report, can_continue

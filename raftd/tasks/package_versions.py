@@ -41,7 +41,7 @@ _compared: set[str] = set()
 def imported() -> dict[str, tuple[str, str]]:
     """Return the names and versions of the packages that this program has imported, each by one of its modules."""
     loaded, left_out = set(sys.modules), _OF_SDK.difference(_named_by_program()).union(OF_PROJECT)
-    for directory in filter(os.path.isdir, map(os.path.abspath, sys.path)):
+    for directory in filter(os.path.isdir, map(_absolute, sys.path)):
         for package, modules in _packages_in(directory, os.stat(directory).st_mtime_ns):
             module = min(modules & loaded, default="")
             is_new = module and module not in _imported and left_out.isdisjoint(modules)
@@ -77,6 +77,13 @@ def _packages_in(directory: str, _changed_ns: int) -> list[tuple[Distribution, s
     return found
 
 
+def _absolute(path: str) -> str:
+    try:
+        return os.path.abspath(path)
+    except FileNotFoundError:  # the current directory was deleted, so it has no packages
+        return ""
+
+
 def _read(package: Distribution, file: str) -> str:
     try:
         return package.read_text(file) or ""
@@ -93,9 +100,9 @@ def _field(package: Distribution, name: str) -> str:
 
 def _comes_from(module: str, package: Distribution) -> bool:
     """Return whether an import finds the module of this package, and not one that is earlier in ``sys.path``."""
-    top, directory = module.partition(".")[0], os.path.abspath(str(package.locate_file("")))
+    top, directory = module.partition(".")[0], _absolute(str(package.locate_file("")))
     first, own = PathFinder.find_spec(top), PathFinder.find_spec(top, [directory])
-    return bool(first and own and os.path.abspath(first.origin or "") == os.path.abspath(own.origin or ""))
+    return bool(first and own and _absolute(first.origin or "") == _absolute(own.origin or ""))
 
 
 def _named_by_program() -> set[str]:
