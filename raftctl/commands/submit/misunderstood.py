@@ -58,7 +58,7 @@ def refuse_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> N
 def note_not_waiting(asked: Invocation, submission: Submission, ident: str) -> None:
     """Print notes about a program that was submitted to run in the background, if the user may expect more."""
     if not asked.machine and _is_file(sys.stdout):
-        say(asked, f"note: the file gets only the id of the task; for its output: raftctl logs -f {ident}")
+        say(asked, f"note: stdout gets only the id of the task; for its output: raftctl logs -f {ident}")
     if submission.array is None:
         note_values(asked, submission.args)
 
