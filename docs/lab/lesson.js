@@ -1,0 +1,55 @@
+/** Draws the lesson's texts, the switches of the rules, and the safety properties. */
+
+import { create, find, showList, write } from './dashboard/elements.js'
+
+/** Show a text until the next click or step. */
+export function notify(text) {
+  write(find('notice'), text)
+  find('notice').togglePopover(text !== '')
+}
+
+const lessonLink = (name, ...children) => create('a', { href: `#lesson=${name}` }, ...children)
+
+export function listLessons(lessons) {
+  const course = lessons.filter(lesson => !lesson.off.length)
+  find('lesson-list').prepend(...course.map((lesson, position) =>
+    lessonLink(lesson.name, create('b', {}, `${position + 1}. ${lesson.title}`), lesson.question)))
+  find('lesson-list').onclick = () => find('lessons').close()
+  find('first-lesson').href = `#lesson=${course[0].name}`
+}
+
+/** Draw the texts of a lesson; without one, the introduction to free play. */
+export function drawLesson(view, lesson) {
+  const hasLeft = lesson && view.position > 0 && !view.narration
+  write(find('title'), lesson?.title ?? 'Free play')
+  write(find('question'), lesson?.question ?? '')
+  write(find('narration'), hasLeft ? 'You have left the lesson. Go on as you like.' : view.narration)
+  write(find('answer'), lesson?.answer ?? '')
+  write(find('continue'), view.position ? 'Continue' : 'Start')
+  find('welcome').hidden = Boolean(lesson)
+  find('continue').hidden = !lesson || hasLeft || view.finished
+  find('solved').hidden = !view.finished
+  find('solved').open &&= view.finished
+}
+
+export function drawRules(view, rules, switchOff) {
+  const onchange = () => switchOff([...find('rules').querySelectorAll('input:not(:checked)')].map(box => box.value))
+  const make = rule => create('div', {},
+    create('label', {}, create('input', { type: 'checkbox', value: rule.name, onchange }), rule.title),
+    lessonLink(rule.name, 'Solution'))
+  showList(find('rules'), rules, rule => rule.name, make, (row, rule) => {
+    row.querySelector('input').checked = !view.off.includes(rule.name)
+  })
+  const count = view.off.length
+  write(find('rules-title'), count ? `Rules that are off: ${count}` : 'Break it: switch off a rule')
+}
+
+export function drawProperties(frame) {
+  const make = ({ name, meaning }) => create('button', { title: meaning, onclick: () => notify(`${name}: ${meaning}`) })
+  showList(find('properties'), frame.properties, property => property.name, make, (button, { name, proof }) => {
+    write(button, `${proof ? '✗' : '✓'} ${name}`)
+    button.className = proof ? 'broken' : ''
+  })
+  const proofs = frame.properties.filter(({ proof }) => proof).map(({ name, proof }) => `${name}: ${proof}`)
+  write(find('proof'), [...proofs, frame.stopped].join('\n').trim())
+}

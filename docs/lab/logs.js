@@ -1,0 +1,58 @@
+/** Draws one row for each node: its log, the leader's indexes for it, and the tables that its entries give. */
+
+import { create, find } from './dashboard/elements.js'
+
+const WIDE_COLUMNS = 7 // longer logs have room only for the terms
+
+export const termColour = term => term ? `term-${(term - 1) % 5}` : ''
+export const classes = conditions => Object.keys(conditions).filter(name => conditions[name]).join(' ')
+
+/** Return the leader with the highest term. A leader that is cut off does not know that it was replaced. */
+export function newestLeader(frame) {
+  return frame.nodes.filter(node => node.role === 'leader').sort((a, b) => b.term - a.term)[0]
+}
+
+const row = (tag, texts) => create('tr', {}, ...texts.map(text => create(tag, { title: text }, text)))
+
+function entryBox(frame, node, { index, term, text }) {
+  const committed = index <= node.commit
+  const evidence = frame.properties.some(({ entries }) => entries.some(one => one[0] === index && one[1] === term))
+  const className = `entry ${termColour(term)} ${classes({ committed, evidence })}`
+  const title = `${text}: index ${index}, term ${term}${committed ? ', committed' : ''}`
+  return create('div', { className, title }, create('b', {}, term), create('span', {}, text.replace(' ', '\n')))
+}
+
+function logRow(frame, node, leader, indexes) {
+  const cells = indexes.slice(node.snapshot).map((index, position) => {
+    const entry = node.log[position]
+    const className = classes({ matched: index <= leader?.match[node.id] })
+    return create('td', { className }, entry ? entryBox(frame, node, entry) : create('div', { className: 'empty' }))
+  })
+  if (node.snapshot) {
+    const box = create('div', { className: 'entry committed' }, `snapshot up to ${node.snapshot}`)
+    cells.unshift(create('td', { colSpan: node.snapshot }, box))
+  }
+  const name = create('th', { className: termColour(node.term) }, create('div', {}, `S${node.id}`))
+  return create('tr', { className: node.role }, name, ...cells)
+}
+
+function tablesRow(node, leader) {
+  const executing = Object.entries(node.executing).map(([task, machine]) => `${task}:${machine}`)
+  const indexes = [leader?.next[node.id] ?? '', leader?.match[node.id] ?? '']
+  return row('td', [...indexes, executing.join(' ') || '–', node.free.join(' ') || '–'])
+}
+
+/** Draw the logs. The indexes are those of the chosen node if it leads, and otherwise of the newest leader. */
+export function drawLogs(frame, chosen) {
+  const leader = chosen.role === 'leader' ? chosen : newestLeader(frame)
+  const length = Math.max(WIDE_COLUMNS, ...frame.nodes.map(node => node.snapshot + node.log.length))
+  const indexes = Array.from({ length }, (_, position) => position + 1)
+  const logs = find('logs')
+  const width = logs.offsetWidth
+  logs.classList.toggle('long', length > WIDE_COLUMNS)
+  logs.style.setProperty('--columns', length)
+  logs.replaceChildren(row('th', ['index', ...indexes]), ...frame.nodes.map(node => logRow(frame, node, leader, indexes)))
+  if (logs.offsetWidth > width) find('log-window').scrollLeft = logs.offsetWidth
+  const head = row('th', ['next', 'match', 'Executing', 'Free Nodes'])
+  find('tables').replaceChildren(head, ...frame.nodes.map(node => tablesRow(node, leader)))
+}

@@ -1,0 +1,157 @@
+/** Sends the student's clicks and keys to the engine, and draws its answers (see shapes.py). */
+
+import { drawMessageActions, drawNodeActions } from './actions.js'
+import { find, write } from './dashboard/elements.js'
+import { drawLesson, drawProperties, drawRules, listLessons, notify } from './lesson.js'
+import { drawLogs, newestLeader } from './logs.js'
+import { loadLab } from './python.js'
+import { drawLinks, drawMessages, drawNodes } from './stage.js'
+
+const STEP_MS = 1200 // at the normal speed
+const ADDRESS_DELAY_MS = 300 // browsers refuse more frequent changes of the address
+
+const lab = await loadLab()
+const { lessons, rules } = JSON.parse(lab.catalogue())
+let view
+let chosen = {} // the ids of a node and of a message
+let playTimer = null
+let addressTimer = null
+
+const ask = (name, argument = '') => JSON.parse(lab.call(name, String(argument)))
+const stepMs = () => STEP_MS / 2 ** find('speed').value
+const countBroken = () => view.frame.properties.filter(property => property.proof).length
+
+function call(name, argument) {
+  view = ask(name, argument)
+  notify(view.error)
+  draw()
+  clearTimeout(addressTimer)
+  if (name === 'open') return // keep a wrong address, so that it can be corrected
+  addressTimer = setTimeout(() => history.replaceState(null, '', `#${view.address}`), ADDRESS_DELAY_MS)
+}
+
+function draw() {
+  const { frame } = view
+  const node = frame.nodes.find(({ id }) => id === chosen.node) ?? newestLeader(frame) ?? frame.nodes[0]
+  const message = [...frame.messages, frame.message].find(one => one && one.id === chosen.message)
+  const run = command => {
+    chosen = { node: message ? chosen.node : node.id }
+    call('do', command)
+  }
+  drawStep(frame)
+  drawLesson(view, lessons.find(lesson => lesson.name === view.lesson))
+  drawRules(view, rules, off => call('off', off))
+  drawProperties(frame)
+  drawLogs(frame, node)
+  drawLinks(frame)
+  drawNodes(frame, message ? null : node.id, chooseNode)
+  drawMessages(frame, chosen.message, chooseMessage, Math.min(stepMs(), STEP_MS) / 3)
+  find('node-actions').hidden = Boolean(message)
+  find('message-actions').hidden = !message
+  if (message) drawMessageActions(frame, message, run)
+  else drawNodeActions(frame, node, run)
+}
+
+function drawStep(frame) {
+  Object.assign(find('position'), { max: view.length, value: view.position })
+  write(find('count'), `Step ${view.position} of ${view.length}`)
+  write(find('sentence'), frame.sentence)
+  write(find('section'), frame.section)
+  find('show-message').disabled = !frame.message
+  find('show-code').disabled = !frame.function
+}
+
+function chooseNode(node) {
+  chosen = { node }
+  draw()
+}
+
+function chooseMessage(message) {
+  pause()
+  chosen.message = message
+  draw()
+}
+
+function showCode() {
+  const { file, line, source } = view.frame.function
+  pause()
+  write(find('code-name'), `${file}, line ${line}`)
+  write(find('source'), source)
+  find('code').showModal()
+}
+
+function pause() {
+  clearTimeout(playTimer)
+  playTimer = null
+  write(find('play'), 'Play')
+}
+
+/** Take steps until `isDone` returns true, the lesson ends, or a property breaks. */
+function play(isDone) {
+  const broken = countBroken()
+  pause()
+  call('next')
+  if (view.error || view.finished || countBroken() > broken || isDone()) return
+  playTimer = setTimeout(play, stepMs(), isDone)
+  write(find('play'), 'Pause')
+}
+
+/** Return whether the next step has another narration. */
+function endsNarration() {
+  if (view.position === view.length) return true
+  const { narration } = ask('go', view.position + 1)
+  ask('go', view.position)
+  return narration !== view.narration
+}
+
+function move(name, argument) {
+  pause()
+  call(name, argument)
+}
+
+function openAddress() {
+  chosen = {}
+  move('open', location.hash.slice(1))
+  find('break').open = !view.lesson
+}
+
+const clicks = {
+  back: () => move('go', Math.max(view.position - 1, 0)),
+  next: () => move('next'),
+  play: () => playTimer ? pause() : play(() => false),
+  continue: () => play(endsNarration),
+  'show-code': showCode,
+  'show-message': () => chooseMessage(view.frame.message.id),
+  'close-message': () => chooseNode(chosen.node),
+  'show-lessons': () => find('lessons').showModal(),
+  'show-help': () => find('help').showModal(),
+}
+const keys = {
+  ArrowLeft: clicks.back,
+  ArrowRight: clicks.next,
+  Home: () => move('go', 0),
+  End: () => move('go', view.length),
+  Escape: clicks['close-message'],
+  p: clicks.play,
+  P: clicks.play,
+}
+
+function pressKey(event) {
+  if (event.ctrlKey || event.altKey || event.metaKey || document.querySelector('dialog[open]')) return
+  if (event.target === find('speed') && event.key.length > 1) return
+  if (/^[1-9]$/.test(event.key)) chooseNode(Number(event.key))
+  if (!keys[event.key]) return
+  event.preventDefault()
+  notify('')
+  keys[event.key]()
+}
+
+for (const id in clicks) find(id).onclick = clicks[id]
+find('position').oninput = event => move('go', event.target.value)
+addEventListener('keydown', pressKey)
+addEventListener('hashchange', openAddress)
+addEventListener('error', event => notify(`The lab has failed. Reload the page. ${event.message.slice(-300)}`))
+listLessons(lessons)
+find('loading').hidden = true
+find('lab').hidden = false
+openAddress()

@@ -1,0 +1,36 @@
+/** Loads Python and the lab's engine, and shows the progress. */
+
+import { find, write } from './dashboard/elements.js'
+
+async function get(path) {
+  const response = await fetch(path)
+  if (!response.ok) throw new Error(`the server answers ${response.status} for ${path}`)
+  return response
+}
+
+/** Fetch a file into the browser's cache. Pyodide does not report its own progress. */
+async function preload(path) {
+  const progress = find('progress')
+  const reader = (await get(path)).body.getReader()
+  for (let part = await reader.read(); !part.done; part = await reader.read()) {
+    progress.value += part.value.length
+    write(find('loading-text'), `Loading Python: ${Math.round(100 * progress.position)}%`)
+  }
+}
+
+/** Return the `Lab` of engine.py. */
+export async function loadLab() {
+  const sizes = await (await get('sizes.json')).json()
+  find('progress').max = Object.values(sizes).reduce((sum, size) => sum + size)
+  // Wait for all files even if one fails: their progress would overwrite the error message.
+  const downloads = Object.keys(sizes).map(preload)
+  await Promise.allSettled(downloads)
+  await Promise.all(downloads)
+
+  find('progress').removeAttribute('value')
+  write(find('loading-text'), 'Starting Python and the Raft core…')
+  const { loadPyodide } = await import('./pyodide/pyodide.mjs')
+  const python = await loadPyodide()
+  python.unpackArchive(await (await get('lab.zip')).arrayBuffer(), 'zip')
+  return python.pyimport('docs.lab.engine').Lab()
+}

@@ -1,0 +1,107 @@
+/** Draws the nodes on a ring, their links, and the messages. Places are percentages of the stage. */
+
+import { create, find, showList, write } from './dashboard/elements.js'
+import { classes, termColour } from './logs.js'
+
+const SHORT_NAMES = { AppendEntries: 'Append', InstallSnapshot: 'Snapshot' }
+const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)')
+
+const asStyle = ({ x, y }) => ({ left: `${x}%`, top: `${y}%` })
+const between = (from, to, share) => ({ x: from.x + share * (to.x - from.x), y: from.y + share * (to.y - from.y) })
+const joins = (message, a, b) => [a, b].includes(message.sender) && [a, b].includes(message.receiver)
+
+export const isCut = (frame, a, b) => frame.cuts.some(cut => cut.includes(a) && cut.includes(b))
+export const nameOf = message => `${message.kind} S${message.sender} → S${message.receiver}`
+
+function placeOf(frame, id) {
+  const angle = 2 * Math.PI * frame.nodes.findIndex(node => node.id === id) / frame.nodes.length
+  return { x: 50 + 29 * Math.sin(angle), y: (frame.nodes.length % 2 ? 52 : 50) - 38 * Math.cos(angle) }
+}
+
+export function drawLinks(frame) {
+  const ids = frame.nodes.map(node => node.id)
+  const pairs = ids.flatMap(a => ids.filter(b => a < b).map(b => [a, b]))
+  const make = () => document.createElementNS('http://www.w3.org/2000/svg', 'line')
+  showList(find('links'), pairs, String, make, (line, [a, b]) => {
+    const from = placeOf(frame, a)
+    const to = placeOf(frame, b)
+    const ends = { x1: from.x, y1: from.y, x2: to.x, y2: to.y }
+    for (const name in ends) line.setAttribute(name, `${ends[name]}%`)
+    line.classList = classes({
+      busy: frame.messages.some(message => joins(message, a, b)),
+      used: frame.message && !frame.lost && joins(frame.message, a, b),
+      cut: isCut(frame, a, b),
+    })
+  })
+}
+
+function describeVote(node) {
+  if (node.role.endsWith('candidate')) return `${node.votes.length} of ${node.voters.length} votes`
+  if (node.role !== 'down' && !node.voters.includes(node.id)) return 'not a member'
+  return node.vote ? `voted for S${node.vote}` : 'has not voted'
+}
+
+export function drawNodes(frame, chosen, choose) {
+  const make = node => create('button', { onclick: () => choose(node.id) },
+    create('span', { className: 'disc' }, create('b', {}, `S${node.id}`), create('small')),
+    create('span', { className: 'label' }, create('b'), create('small')))
+  showList(find('nodes'), frame.nodes, node => node.id, make, (button, node) => {
+    const place = placeOf(frame, node.id)
+    const [disc, label] = button.children
+    button.className = `node ${node.role} ${termColour(node.term)} ` + classes({
+      left: place.x < 49,
+      actor: node.id === frame.actor,
+      evidence: frame.properties.some(property => property.nodes.includes(node.id)),
+    })
+    button.ariaPressed = node.id === chosen
+    Object.assign(button.style, asStyle(place))
+    button.style.setProperty('--timer', node.role === 'down' ? 0 : 1 - node.elapsed / node.timeout)
+    write(disc.lastChild, `term ${node.term}`)
+    write(label.firstChild, node.role.replace('_', '-'))
+    write(label.lastChild, describeVote(node))
+  })
+}
+
+/** Return an arrow towards the receiver, a short name, and the terms of the first entries. */
+function labelOf(message, from, to) {
+  const { width, height } = find('stage').getBoundingClientRect()
+  const arrow = create('i', { className: 'arrow' })
+  arrow.style.rotate = `${Math.atan2((to.y - from.y) * height, (to.x - from.x) * width)}rad`
+  const answer = message.ok ? 'yes' : 'no'
+  const name = message.ok === null ? SHORT_NAMES[message.kind] ?? message.kind : answer
+  const terms = message.entries.map(({ term }) => create('b', { className: termColour(term) }, term))
+  return [arrow, create('span', {}, name), ...(terms.length > 3 ? [terms[0], '…', terms.at(-1)] : terms)]
+}
+
+/** Move the message of this step to its receiver, and then the new ones onto their links. Each takes `duration` ms. */
+export function drawMessages(frame, chosen, choose, duration) {
+  const messages = [...frame.messages, frame.message].filter(Boolean).sort((a, b) => a.id - b.id)
+  const hasArrived = message => message === frame.message && !frame.lost
+  const make = message => create('button', { onclick: () => choose(message.id) })
+  showList(find('messages'), messages, message => message.id, make, (button, message) => {
+    const from = placeOf(frame, message.sender)
+    const to = placeOf(frame, message.receiver)
+    // The oldest message of each direction is the nearest to its receiver.
+    const onLink = messages.filter(other => !hasArrived(other) && joins(other, message.sender, message.receiver))
+    const newer = onLink.filter(other => other.sender === message.sender && other.id > message.id)
+    const share = hasArrived(message) ? 1 : 0.18 + 0.64 * (newer.length + 0.5) / onLink.length
+    button.className = 'message ' + classes({
+      reply: message.ok !== null,
+      refusal: message.ok === false,
+      crowded: onLink.length > 2,
+      arrived: hasArrived(message),
+      lost: message === frame.message && frame.lost,
+    })
+    button.title = button.ariaLabel = nameOf(message)
+    button.ariaPressed = message.id === chosen
+    button.replaceChildren(...labelOf(message, from, to))
+
+    const { left, top } = button.style
+    Object.assign(button.style, asStyle(between(from, to, share)))
+    if (reducedMotion.matches || (left === button.style.left && top === button.style.top)) return
+    const start = left ? { left, top } : asStyle(from)
+    const delay = left || hasArrived(message) ? 0 : duration
+    button.animate({ ...start, scale: left ? 1 : 0, visibility: 'visible', offset: 0 },
+      { duration, delay, easing: 'ease-in-out', fill: 'backwards' })
+  })
+}
