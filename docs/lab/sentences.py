@@ -12,7 +12,6 @@ from tests.raft.recording import Answered, Note, Step, Traced
 SECTIONS = {
     "membership.propose": "Thesis §4.1",
     "leader.propose": "Paper §5.3",
-    "leader.begin_transfer": "Thesis §3.10",
     "leader.become_leader": "Paper §5.2",
     "election.handle_request_vote": "Paper §5.2, §5.4.1",
     "election.handle_vote_reply": "Paper §5.2",
@@ -40,13 +39,11 @@ SECTIONS = {
 }
 FAULTS_SECTION = "Paper §5.1, §5.5"
 
-# {0} and {1} are the words after the command, and {nodes} are all of them as names.
+# {0} and {1} are the words after the command, {nodes} are all of them as names, and {rest} all but the first.
 ACTIONS = {
-    "propose": "A client asks S{0} for {1}",
-    "append": "A client asks S{0} for {1}",
+    "propose": "A client submits {1} to S{0}",
     "read": "A client asks S{0} for its tables",
     "change": "An operator asks S{0} to change the members",
-    "transfer": "An operator asks S{0} to make S{1} the leader",
     "campaign": "The election timer of S{0} ends",
     "elect": "S{0} asks for votes",
     "add": "S{0} starts with an empty log, and is not a member yet",
@@ -58,7 +55,7 @@ ACTIONS = {
     "mend": "The link between {nodes} works again",
     "cut": "From now on, messages from S{0} to S{1} are lost",
     "lose": "From now on, {2} messages from S{0} to S{1} are lost",
-    "withhold": "From now on, some messages with entry {0} are lost",
+    "withhold": "From now on, messages that would bring entry {0} to {rest} are lost",
     "heal": "The network delivers all messages again",
     "settle": "The messages arrive",
 }
@@ -112,14 +109,18 @@ def _why_lost(seen: Observed, message: Packet) -> str:
         return ", because the link is cut"
     if any(node.id == message.receiver and node.role == "down" for node in seen.after.nodes):
         return f", because S{message.receiver} is down"
-    return " in the network"
+    if seen.words[0] == "drop" or message.kind == "InstallSnapshot":
+        return " in the network"
+    return ", because the lesson blocks it until the network is healed"
 
 
 def _action(seen: Observed) -> str:
     name, *words = seen.words
     if name in ("step", "tick"):
         return "Time passes until a timer ends" if seen.after.actor else "Time passes"
-    return ACTIONS[name].format(*words, nodes=_names(words)).replace("Sany", "any node")
+    if name == "propose":
+        words[1:] = [_listed(words[1:], " and ")]
+    return ACTIONS[name].format(*words, nodes=_names(words), rest=_names(words[1:])).replace("Sany", "any node")
 
 
 def _arrival(message: Packet) -> str:
@@ -170,8 +171,18 @@ def _deeds(seen: Observed, old: Node, new: Node) -> Iterator[str]:
     for step in seen.steps:
         if isinstance(step, Answered) and step.node == new.id:
             yield "drops the read" if step.index is None else f"answers the read as of index {step.index}"
-        if isinstance(step, Note) and step.words.startswith("refused") and seen.after.actor == new.id:
-            yield "refuses because it is not the leader" if new.role != "leader" else "refuses this change"
+    if seen.after.actor == new.id:
+        yield from _refusal(seen, old, new)
+
+
+def _refusal(seen: Observed, old: Node, new: Node) -> Iterator[str]:
+    if any(isinstance(step, Note) and step.words.startswith("refused") for step in seen.steps):
+        reason = "the change does not fit its members" if new.role == "leader" else "it is not the leader"
+        yield f"refuses because {reason}"
+    elif "membership.propose" in seen.called and "membership.next_configuration" not in seen.called:
+        yield "refuses the change because earlier entries must be committed first"
+    elif seen.words[0] == "campaign" and old == new and not seen.sent(new.id):
+        yield "starts no election because it is " + ("the leader" if new.role == "leader" else "not a voter")
 
 
 def _reaction(seen: Observed, message: Packet, old: Node, new: Node) -> Iterator[str]:
@@ -187,7 +198,7 @@ def _reaction(seen: Observed, message: Packet, old: Node, new: Node) -> Iterator
         else:
             yield "refuses because it has " + (f"voted for S{new.vote}" if new.vote else "a leader")
     elif "election.handle_vote_reply" in seen.called and old.role == new.role:
-        yield f"has {len(new.votes)} of {len(new.voters)} votes" if new.votes else "no longer counts votes"
+        yield f"has {len(new.votes)} of {len(new.voters)} votes" if new.votes else "has already ended its election"
     elif "follower.refuse" in seen.called:
         yield "refuses because it has no entry {prevLogIndex} of term {prevLogTerm}".format(**message.fields)
     elif "follower.handle_append" in seen.called and old.log == new.log:
@@ -208,7 +219,8 @@ def _uncommitted(leader: Node, index: int) -> Iterator[str]:
     for entry in leader.log:
         if entry.index == index > leader.commit:
             count = sum(leader.match.get(node, index) >= index for node in leader.voters)
-            age = f"an entry of the earlier term {entry.term}" if entry.term < leader.term else "it yet"
+            is_old = entry.term < leader.term and 2 * count > len(leader.voters)
+            age = f"an entry of the earlier term {entry.term}" if is_old else f"entry {index} yet"
             yield f"counts {count} of {len(leader.voters)} copies, but does not commit {age}"
 
 

@@ -33,7 +33,7 @@ class LogEntry(Struct):
 
 
 class Node(Struct):
-    """A node. If it is down, this is the content of its disk."""
+    """A node. If it is down, this is its state at the crash."""
 
     id: int
     role: str  # "follower", "pre_candidate", "candidate", "leader" or "down"
