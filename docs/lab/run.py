@@ -45,11 +45,12 @@ class Run:
 
     def play(self, lesson: Lesson) -> Iterator[None]:
         """Run a lesson, and yield before each step. The messages that a command would deliver become steps, too."""
+        is_manual = "manual" in lesson.setup
         for command, narration in zip(lesson.commands, lesson.narrations, strict=True):
             pending = _single_commands(command)
             self._cluster.is_unsettled = command == "settle"
             while not self.frames[-1].stopped:
-                delivers = self._cluster.is_unsettled and self._cluster.in_flight()
+                delivers = not is_manual and self._cluster.is_unsettled and self._cluster.in_flight()
                 if not delivers and not pending:
                     break
                 yield

@@ -120,7 +120,9 @@ def _action(seen: Observed) -> str:
         return "Time passes until a timer ends" if seen.after.actor else "Time passes"
     if name == "propose":
         words[1:] = [_listed(words[1:], " and ")]
-    return ACTIONS[name].format(*words, nodes=_names(words), rest=_names(words[1:])).replace("Sany", "any node")
+    return (
+        ACTIONS[name].format(*words, nodes=_names(words), rest=_names(words[1:])).replace("Sany", "any node")
+    )
 
 
 def _arrival(message: Packet) -> str:
@@ -198,7 +200,11 @@ def _reaction(seen: Observed, message: Packet, old: Node, new: Node) -> Iterator
         else:
             yield "refuses because it has " + (f"voted for S{new.vote}" if new.vote else "a leader")
     elif "election.handle_vote_reply" in seen.called and old.role == new.role:
-        yield f"has {len(new.votes)} of {len(new.voters)} votes" if new.votes else "has already ended its election"
+        yield (
+            f"has {len(new.votes)} of {len(new.voters)} votes"
+            if new.votes
+            else "has already ended its election"
+        )
     elif "follower.refuse" in seen.called:
         yield "refuses because it has no entry {prevLogIndex} of term {prevLogTerm}".format(**message.fields)
     elif "follower.handle_append" in seen.called and old.log == new.log:

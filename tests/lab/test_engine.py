@@ -17,6 +17,7 @@ from docs.lab.sentences import SECTIONS
 from docs.lab.shapes import View
 from tests.raft.oracle import PROPERTIES
 from tests.raft.scenario import Interpreter
+from tests.support import EFFORT
 
 ELECTED = "steps=campaign_1,step*16"
 
@@ -152,7 +153,9 @@ def random_call(random: Random, view: View) -> tuple[str, object]:
     node, other = random.randint(1, 6), random.randint(1, 6)
     leader = random.choice(leaders or [node])
     message = random.choice([packet.id for packet in view.frame.messages] or [1])
-    commands = [f"{name} {node}" for name in ("campaign", "crash", "restart", "restart", "snapshot", "isolate")]
+    commands = [
+        f"{name} {node}" for name in ("campaign", "crash", "restart", "restart", "snapshot", "isolate")
+    ]
     commands += [f"submit {leader}", f"read {leader}", f"change {leader} {random.choice('+-')}{node}"]
     commands += [f"sever {node} {other}", f"mend {node} {other}", "heal", f"drop {message}"]
     calls: dict[tuple[str, object], int] = {
@@ -165,7 +168,7 @@ def random_call(random: Random, view: View) -> tuple[str, object]:
     return random.choices(list(calls), list(calls.values()))[0]
 
 
-@settings(max_examples=15)
+@settings(max_examples=15 * EFFORT)
 @given(st.sampled_from(["", *LESSONS]), st.integers())
 def test_random_play_is_safe_and_its_link_restores_it(lesson: str, seed: int) -> None:
     random = Random(seed)

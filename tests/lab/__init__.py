@@ -1,0 +1,1 @@
+"""Tests of the Raft lab (docs/lab)."""
