@@ -38,19 +38,19 @@ class Picture:
         self.console = output.console()
         self._lines: list[str] = []
         self._size = (0, 0)
+        self._reads_keys = False
         self._undo = contextlib.ExitStack()
         self.on_keys: Callable[[bytes], None] = lambda keys: None
 
     def __enter__(self) -> Self:
-        self._lines = []
-        if _has_keyboard():
+        self._lines, self._reads_keys = [], _has_keyboard()
+        if self._reads_keys:
             loop = asyncio.get_running_loop()
             self._undo.callback(termios.tcsetattr, 0, termios.TCSAFLUSH, termios.tcgetattr(0))
             self._undo.callback(loop.remove_reader, 0)
             tty.setcbreak(0, termios.TCSANOW)
-            loop.add_reader(
-                0, lambda: self.on_keys(os.read(0, 1024) or b"q")
-            )  # no bytes: the terminal was closed
+            # A terminal that was closed returns no bytes.
+            loop.add_reader(0, lambda: self.on_keys(os.read(0, 1024) or b"q"))
         self._write("\x1b[?1049h\x1b[?25l")  # the alternate screen, without a cursor
         self._undo.callback(self._write, "\x1b[?25h\x1b[?1049l")
         return self
@@ -61,6 +61,9 @@ class Picture:
 
     def show(self, drawn: RenderableType) -> None:
         """Replace the picture. If it does not fit, leave out its last lines."""
+        if not self._reads_keys and _has_keyboard():  # `fg` sends no signal to a job that runs
+            self.__exit__()
+            self.__enter__()
         size = (self.console.width, self.console.height)
         with self.console.capture() as capture:
             self.console.print(drawn)
