@@ -1,4 +1,4 @@
-"""Every scenario in ``scenarios/`` has the effects that are written in its file.
+"""Every scenario in ``scenarios/``, and every lesson of the lab, has the effects that are written in its file.
 
 ``UPDATE_SCENARIOS=1 scripts/test tests/raft/test_scenarios.py`` writes the current effects into the files. Review the
 difference.
@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from docs.lab import lessons
 from tests.raft.scenario import commands_of, transcript
 
-SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
+SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt")) + sorted(lessons.FOLDER.glob("*.txt"))
 UPDATE = bool(os.environ.get("UPDATE_SCENARIOS"))
 
 
