@@ -9,8 +9,16 @@ from docs.lab.run import Run
 from docs.lab.shapes import Frame, View
 
 # Raft as in the paper, without the thesis' pre-votes and checks of the quorum.
+# A message has only one entry. Otherwise old entries always arrive with the new no-op, and figure 8 cannot happen.
 FREE_PLAY = Lesson(
-    "", "", "", "", [], ["voters 5 pre_vote=no check_quorum=no heartbeat_ticks=4 seed=1"], [], []
+    "",
+    "",
+    "",
+    "",
+    [],
+    ["voters 5 pre_vote=no check_quorum=no heartbeat_ticks=4 max_message_bytes=1 seed=1"],
+    [],
+    [],
 )
 
 
