@@ -23,7 +23,7 @@ from tests.raft.scenario import Interpreter
 
 MAX_ENTRIES = 60
 MAX_MESSAGES = 60
-REQUESTS = ("submit", "propose", "campaign", "elect", "read", "snapshot", "change")
+REQUESTS = ("submit", "propose", "campaign", "read", "snapshot", "change")
 """The commands whose first word is a running node that has to act."""
 
 
@@ -117,13 +117,12 @@ class Run:
             self._run(pending)
             self.frames.append(self._known[len(self.frames)])
             return
-        words = shlex.split(pending[0].removeprefix("quietly "))
-        is_one_event = not pending[0].startswith("quietly ")
+        words = shlex.split(pending[0])
         before = self.frames[-1]
         with _calls_of_the_core() as called:
             steps, stopped = self._run(pending)
         frame = self._frame(stopped)
-        if is_one_event and steps and isinstance(steps[0], Arrived):
+        if steps and isinstance(steps[0], Arrived):
             frame.message = next(packet for packet in before.messages if packet not in frame.messages)
             frame.lost = steps[0].lost
         frame.actor = _actor(words, frame, steps)
@@ -140,7 +139,6 @@ class Run:
         try:
             with patched(self._edits):
                 while pending and not steps and self._cluster.sent_count == sent_count:
-                    self._cluster.delivers = pending[0].startswith("quietly ")
                     self._interpreter.run(pending.popleft())
                     _, steps = self._interpreter.steps[-1]
         except (InvariantViolation, AssertionError) as error:
@@ -170,8 +168,6 @@ def _single_commands(command: str) -> deque[str]:
             return deque([" ".join(["tick", "1", *nodes])] * int(count))
         case ["deliver", count]:
             return deque(["deliver"] * int(count))
-        case ["elect", _]:
-            return deque([f"quietly {command}"])
         case ["show" | "progress" | "settle", *_]:
             return deque()
         case _:

@@ -45,7 +45,6 @@ ACTIONS = {
     "read": "A client asks S{0} for its tables",
     "change": "An operator asks S{0} to change the members",
     "campaign": "The election timer of S{0} ends",
-    "elect": "S{0} asks for votes",
     "add": "S{0} starts with an empty log, and is not a member yet",
     "snapshot": "S{0} replaces its applied entries by a snapshot of its tables",
     "crash": "A crash stops {nodes}: term, vote and log stay on the disk",
@@ -57,7 +56,6 @@ ACTIONS = {
     "lose": "From now on, {2} messages from S{0} to S{1} are lost",
     "withhold": "From now on, messages that would bring entry {0} to {rest} are lost",
     "heal": "The network delivers all messages again",
-    "settle": "The messages arrive",
 }
 EVENTS = {
     Event.PRE_VOTE_STARTED: "asks whether it could win an election",
@@ -67,7 +65,6 @@ EVENTS = {
     Event.HEARD_LATER_TERM: "becomes a follower in the later term {term}",
     Event.NO_QUORUM: "steps down because no majority has answered",
     Event.NOT_A_VOTER: "steps down because it is not a member any more",
-    Event.CONFIGURATION_CHANGED: "now counts {voters} as voters",
     Event.SNAPSHOT_INSTALLED: "replaces its log and its tables by the snapshot",
 }
 
@@ -95,7 +92,7 @@ def sentence_of(seen: Observed) -> str:
     before = {node.id: node for node in seen.before.nodes}
     nodes_by_deeds: dict[str, list[int]] = {}
     for node in seen.after.nodes:
-        if deeds := _listed(_deeds(seen, before.get(node.id, node), node)):
+        if deeds := _listed(dict.fromkeys(_deeds(seen, before.get(node.id, node), node))):
             nodes_by_deeds.setdefault(deeds, []).append(node.id)
     clauses = [
         f"{'each of ' if len(nodes) > 1 else ''}{_names(nodes)} {deeds}"
@@ -151,21 +148,19 @@ def _arrival(message: Packet) -> str:
 def _deeds(seen: Observed, old: Node, new: Node) -> Iterator[str]:
     for step in seen.steps:
         if isinstance(step, Traced) and step.transition.node == new.id and step.transition.event in EVENTS:
-            yield EVENTS[step.transition.event].format(term=step.transition.term, voters=_names(new.voters))
+            yield EVENTS[step.transition.event].format(term=step.transition.term)
     if deleted := [entry.index for entry in old.log if entry.index > new.snapshot and entry not in new.log]:
         yield f"deletes its conflicting {_entries(deleted[0], deleted[-1])}"
     if added := [entry for entry in new.log if entry not in old.log]:
         is_own = new.role == "leader" and added[-1].kind in ("no-op", "members")
-        yield f"appends {_entries(added[0].index, added[-1].index)}" + (
-            f" ({added[-1].text})" if is_own else ""
-        )
+        content = f" ({added[-1].text})" if is_own else ""
+        yield f"appends {_entries(added[0].index, added[-1].index)}{content}"
     if new.commit > max(old.commit, new.snapshot):
-        verb = (
-            "commits"
-            if "leader" in (old.role, new.role) and old.term == new.term
-            else "applies the committed"
-        )
+        has_counted = "leader.maybe_commit" in seen.called and "election.learn_commit" not in seen.called
+        verb = "commits" if has_counted else "applies the committed"
         yield f"{verb} {_entries(old.commit + 1, new.commit)}"
+    if new.voters != old.voters:
+        yield f"now counts {_names(new.voters)} as voters"
     if seen.after.message and seen.after.actor == new.id and not seen.after.stopped:
         yield from _reaction(seen, seen.after.message, old, new)
     elif any(packet.kind == "Heartbeat" for packet in seen.sent(new.id)):
@@ -198,7 +193,8 @@ def _reaction(seen: Observed, message: Packet, old: Node, new: Node) -> Iterator
         elif "log.is_up_to_date" in seen.called:
             yield "refuses because its own log is more up-to-date"
         else:
-            yield "refuses because it has " + (f"voted for S{new.vote}" if new.vote else "a leader")
+            chosen = "itself" if new.vote == new.id else f"S{new.vote}"
+            yield "refuses because it has " + (f"voted for {chosen}" if new.vote else "a leader")
     elif "election.handle_vote_reply" in seen.called and old.role == new.role:
         yield (
             f"has {len(new.votes)} of {len(new.voters)} votes"

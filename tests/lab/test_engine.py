@@ -56,6 +56,12 @@ def test_a_rule_can_be_switched_on_and_off_again(name: str) -> None:
     assert call(lab, "off", name).frame == view.frame
 
 
+@pytest.mark.parametrize("name", LESSONS)
+def test_a_lesson_plays_without_any_one_rule(name: str) -> None:
+    for rule in RULES:
+        assert at_end(f"lesson={name}&off={rule}")[1].finished
+
+
 def test_the_function_of_a_step_is_shown_with_its_patch() -> None:
     lab, view = at_end("steps=campaign_1,step")
     real, patched = view.frame.function, call(lab, "off", "compare-logs").frame.function
@@ -110,6 +116,13 @@ def test_a_student_can_go_back_after_the_core_has_stopped() -> None:
     assert "Go back" in call(lab, "next").error
     call(lab, "go", view.length - 1)
     assert not call(lab, "do", "crash 1").error
+
+
+def test_a_leader_may_learn_of_a_commit_from_the_late_request_of_a_rival() -> None:
+    arrivals = ",".join(f"arrive_{number}" for number in (28, 30, 29, 31, 34, 36, 23))
+    _, view = at_end(f"{ELECTED},step*2,campaign_2,campaign_3,{arrivals}")
+    assert (view.frame.nodes[2].role, view.frame.nodes[2].commit) == ("leader", 1)
+    assert not view.frame.stopped
 
 
 def test_long_play_has_a_short_address_and_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -282,7 +282,9 @@ class Peer:
         self.visible.write(ready.entries)
         for message in ready.messages_after_persist:
             self.on_message(self, message)
-        can_wait = not self.raw.awaits_disk() and not self.raw.has_ready()
+        # A host need not report a write that has only a commit index, so ``awaits_disk`` promises nothing about it.
+        is_reported = ready.must_sync or bool(ready.messages_after_persist)
+        can_wait = is_reported and not self.raw.awaits_disk() and not self.raw.has_ready()
         self.raw.persisted(ready.number)
         invariants.check(self.raw)
         assert not (can_wait and self.raw.has_ready()), (
