@@ -1,0 +1,122 @@
+"""The Raft lab in Chromium, from a plain web server. ``scripts/record lab`` runs this module to take its picture."""
+
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from threading import Thread
+from urllib.parse import quote
+
+from tests.browser import Page, browser, find_chromium
+
+ROOT = Path(__file__).parent.parent.parent
+PICTURE = ROOT / "docs" / "images" / "lab.png"
+PICTURE_ADDRESS = "lesson=cut-off&at=20"
+PATH = "a course/week 3"
+PROJECTOR = (1280, 720)
+TIMEOUT_S = 120.0
+KEY_CODES = {"Tab": 9, "Enter": 13, "Escape": 27}
+
+
+@dataclass(frozen=True, slots=True)
+class LabPage:
+    """A browser, and the address and the files of the lab."""
+
+    page: Page
+    url: str
+    folder: Path
+
+    def start_loading(self, url: str) -> None:
+        """Open an address in a new document."""
+        self.page.open("about:blank")
+        self.page.wait("location.href == 'about:blank'", TIMEOUT_S)
+        self.page.open(url)
+
+    def load(self, address: str = "") -> None:
+        """Load the lab and Python anew. The address is the part after "#"."""
+        self.start_loading(f"{self.url}#{address}")
+        self.page.wait("document.querySelector('#lab')?.hidden === false", TIMEOUT_S)
+
+    def open(self, address: str = "") -> None:
+        """Go to an address in the loaded lab, also if it is the current one."""
+        self.page.run(
+            f"history.replaceState(null, '', {json.dumps('#' + address)}); dispatchEvent(new Event('hashchange'))"
+        )
+
+    def text(self, selector: str) -> str:
+        """Return the text of the visible elements that match."""
+        visible = (
+            f"[...document.querySelectorAll({json.dumps(selector)})].filter(one => one.checkVisibility())"
+        )
+        return "\n".join(self.page.run(f"{visible}.map(one => one.innerText)"))
+
+    def click(self, selector: str) -> None:
+        """Click an element with the mouse. Fail if it is hidden or covered."""
+        place = self.page.run(f"""{{
+            const element = document.querySelector({json.dumps(selector)})
+            element.scrollIntoView({{ block: 'nearest' }})
+            const box = element.getBoundingClientRect()
+            const x = box.x + box.width / 2, y = box.y + box.height / 2
+            element.contains(document.elementFromPoint(x, y)) && {{ x, y }}
+        }}""")
+        assert place, f"the mouse cannot reach {selector}"
+        for kind in ("mousePressed", "mouseReleased"):
+            self.page.send("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **place)
+
+    def press(self, key: str) -> None:
+        """Press a key."""
+        event = {"key": key, "windowsVirtualKeyCode": KEY_CODES.get(key, 0)}
+        self.page.send("Input.dispatchKeyEvent", type="keyDown", text="\r" if key == "Enter" else "", **event)
+        self.page.send("Input.dispatchKeyEvent", type="keyUp", **event)
+
+    def set_preferences(self, *, dark: bool = False, motion: bool = False) -> None:
+        """Change the settings of the user's system."""
+        features = [
+            {"name": "prefers-color-scheme", "value": "dark" if dark else "light"},
+            {"name": "prefers-reduced-motion", "value": "no-preference" if motion else "reduce"},
+        ]
+        self.page.send("Emulation.setEmulatedMedia", features=features)
+
+
+class QuietHandler(SimpleHTTPRequestHandler):
+    def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
+        pass
+
+
+@contextmanager
+def served_lab() -> Iterator[LabPage]:
+    """Build the lab, serve it under a path, and load it in a browser."""
+    program = find_chromium()
+    assert program, "this needs the browser Chromium (package chromium)"
+    with tempfile.TemporaryDirectory() as site:
+        subprocess.run([sys.executable, ROOT / "scripts" / "_lab.py", "--build", PATH], cwd=site, check=True)
+        handler = partial(QuietHandler, directory=site)
+        with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server, browser(program) as page:
+            Thread(target=server.serve_forever).start()
+            try:
+                lab = LabPage(page, f"http://127.0.0.1:{server.server_port}/{quote(PATH)}/", Path(site, PATH))
+                page.resize(*PROJECTOR)
+                lab.set_preferences()
+                lab.load()
+                yield lab
+            finally:
+                server.shutdown()
+
+
+def take_picture() -> None:
+    """Write the picture of docs/learn-raft.md."""
+    with served_lab() as lab:
+        lab.open(PICTURE_ADDRESS)
+        assert not lab.text("#notice"), "choose another PICTURE_ADDRESS"
+        lab.page.picture(PICTURE, *PROJECTOR, scale=1.5)
+    print(f"wrote {PICTURE}")
+
+
+if __name__ == "__main__":
+    take_picture()
