@@ -65,7 +65,7 @@ def test_figure_8_ends_differently_if_the_last_lost_message_arrives() -> None:
     assert [node.log[1].term for node in end_of("lesson=figure-8").nodes] == [3] * 5
     last = LESSONS["figure-8"].commands.index("sever 1 3")
     assert f"at step {last}," in LESSONS["figure-8"].answer
-    frame = end_of(f"lesson=figure-8&from={last}&steps=step,crash_1,restart_1,campaign_5,step*9")
+    frame = end_of(f"lesson=figure-8&from={last}&steps=step,campaign_5,step*11")
     assert frame.nodes[4].role == "follower"
     assert [node.log[1].term for node in frame.nodes[:3]] == [2] * 3
 
