@@ -21,11 +21,13 @@ export function listLessons(lessons) {
 /** Draw the texts of a lesson; without one, the introduction to free play. */
 export function drawLesson(view, lesson) {
   const hasLeft = lesson && view.position > 0 && !view.narration
+  const parts = [...new Set(lesson?.narrations)]
+  const part = `part ${parts.indexOf(view.narration) + 1} of ${parts.length}`
   write(find('title'), lesson?.title ?? 'Free play')
   write(find('question'), lesson?.question ?? '')
   write(find('narration'), hasLeft ? 'You have left the lesson. Go on as you like.' : view.narration)
   write(find('answer'), lesson?.answer ?? '')
-  write(find('continue'), view.position ? 'Continue' : 'Start')
+  write(find('continue'), view.position ? `Continue (at ${part})` : 'Start')
   find('welcome').hidden = Boolean(lesson)
   find('continue').hidden = !lesson || hasLeft || view.finished
   find('solved').hidden = !view.finished

@@ -18,7 +18,7 @@ function entryBox(frame, node, { index, term, text }) {
   const committed = index <= node.commit
   const evidence = frame.properties.some(({ entries }) => entries.some(one => one[0] === index && one[1] === term))
   const className = `entry ${termColour(term)} ${classes({ committed, evidence })}`
-  const title = `${text}: index ${index}, term ${term}${committed ? ', committed' : ''}`
+  const title = `${text} on S${node.id}: index ${index}, term ${term}${committed ? ', committed' : ''}`
   return create('div', { className, title }, create('b', {}, term), create('span', {}, text.replace(' ', '\n')))
 }
 
@@ -49,9 +49,11 @@ export function drawLogs(frame, chosen) {
   const indexes = Array.from({ length }, (_, position) => position + 1)
   const logs = find('logs')
   const width = logs.offsetWidth
+  const known = new Set([...logs.querySelectorAll('.entry')].map(box => box.title))
   logs.classList.toggle('long', length > WIDE_COLUMNS)
   logs.style.setProperty('--columns', length)
   logs.replaceChildren(row('th', ['index', ...indexes]), ...frame.nodes.map(node => logRow(frame, node, leader, indexes)))
+  for (const box of logs.querySelectorAll('.entry')) box.classList.toggle('changed', !known.has(box.title))
   if (logs.offsetWidth > width) find('log-window').scrollLeft = logs.offsetWidth
   const head = row('th', ['next', 'match', 'Executing', 'Free Nodes'])
   find('tables').replaceChildren(head, ...frame.nodes.map(node => tablesRow(node, leader)))

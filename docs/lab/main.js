@@ -72,12 +72,16 @@ function chooseMessage(message) {
   draw()
 }
 
+function showDialog(id) {
+  pause()
+  find(id).showModal()
+}
+
 function showCode() {
   const { file, line, source } = view.frame.function
-  pause()
   write(find('code-name'), `${file}, line ${line}`)
   write(find('source'), source)
-  find('code').showModal()
+  showDialog('code')
 }
 
 function pause() {
@@ -123,8 +127,8 @@ const clicks = {
   'show-code': showCode,
   'show-message': () => chooseMessage(view.frame.message.id),
   'close-message': () => chooseNode(chosen.node),
-  'show-lessons': () => find('lessons').showModal(),
-  'show-help': () => find('help').showModal(),
+  'show-lessons': () => showDialog('lessons'),
+  'show-help': () => showDialog('help'),
 }
 const keys = {
   ArrowLeft: clicks.back,

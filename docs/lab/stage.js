@@ -3,7 +3,7 @@
 import { create, find, showList, write } from './dashboard/elements.js'
 import { classes, termColour } from './logs.js'
 
-const SHORT_NAMES = { AppendEntries: 'Append', InstallSnapshot: 'Snapshot' }
+const SHORT_NAMES = { RequestVote: 'Vote?', AppendEntries: 'Append', InstallSnapshot: 'Snapshot' }
 const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)')
 
 const asStyle = ({ x, y }) => ({ left: `${x}%`, top: `${y}%` })
@@ -15,7 +15,7 @@ export const nameOf = message => `${message.kind} S${message.sender} → S${mess
 
 function placeOf(frame, id) {
   const angle = 2 * Math.PI * frame.nodes.findIndex(node => node.id === id) / frame.nodes.length
-  return { x: 50 + 29 * Math.sin(angle), y: (frame.nodes.length % 2 ? 52 : 50) - 38 * Math.cos(angle) }
+  return { x: 50 + 29 * Math.sin(angle), y: (frame.nodes.length % 2 ? 53 : 50) - 38 * Math.cos(angle) }
 }
 
 export function drawLinks(frame) {
@@ -88,7 +88,7 @@ export function drawMessages(frame, chosen, choose, duration) {
     button.className = 'message ' + classes({
       reply: message.ok !== null,
       refusal: message.ok === false,
-      crowded: onLink.length > 2,
+      crowded: onLink.length > 2 || (frame.nodes.length > 5 && message.entries.length > 0),
       arrived: hasArrived(message),
       lost: message === frame.message && frame.lost,
     })
