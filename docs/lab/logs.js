@@ -2,6 +2,7 @@
 
 import { create, find } from './dashboard/elements.js'
 
+const MIN_COLUMNS = 4
 const WIDE_COLUMNS = 7 // longer logs have room only for the terms
 
 export const termColour = term => term ? `term-${(term - 1) % 5}` : ''
@@ -25,11 +26,11 @@ function entryBox(frame, node, { index, term, text }) {
 function logRow(frame, node, leader, indexes) {
   const cells = indexes.slice(node.snapshot).map((index, position) => {
     const entry = node.log[position]
-    const className = classes({ matched: index <= leader?.match[node.id] })
+    const className = classes({ matched: index === leader?.match[node.id] })
     return create('td', { className }, entry ? entryBox(frame, node, entry) : create('div', { className: 'empty' }))
   })
   if (node.snapshot) {
-    const box = create('div', { className: 'entry committed' }, `snapshot up to ${node.snapshot}`)
+    const box = create('div', { className: 'entry committed' }, 'snapshot')
     cells.unshift(create('td', { colSpan: node.snapshot }, box))
   }
   const name = create('th', { className: termColour(node.term) }, create('div', {}, `S${node.id}`))
@@ -45,14 +46,15 @@ function tablesRow(node, leader) {
 /** Draw the logs. The indexes are those of the chosen node if it leads, and otherwise of the newest leader. */
 export function drawLogs(frame, chosen) {
   const leader = chosen.role === 'leader' ? chosen : newestLeader(frame)
-  const length = Math.max(WIDE_COLUMNS, ...frame.nodes.map(node => node.snapshot + node.log.length))
+  const length = Math.max(MIN_COLUMNS, ...frame.nodes.map(node => node.snapshot + node.log.length))
   const indexes = Array.from({ length }, (_, position) => position + 1)
   const logs = find('logs')
   const width = logs.offsetWidth
   const known = new Set([...logs.querySelectorAll('.entry')].map(box => box.title))
-  logs.classList.toggle('long', length > WIDE_COLUMNS)
+  logs.className = classes({ short: length === MIN_COLUMNS, long: length > WIDE_COLUMNS })
   logs.style.setProperty('--columns', length)
-  logs.replaceChildren(row('th', ['index', ...indexes]), ...frame.nodes.map(node => logRow(frame, node, leader, indexes)))
+  const rows = frame.nodes.map(node => logRow(frame, node, leader, indexes))
+  logs.replaceChildren(row('th', ['entry', ...indexes.map(index => `#${index}`)]), ...rows)
   for (const box of logs.querySelectorAll('.entry')) box.classList.toggle('changed', !known.has(box.title))
   if (logs.offsetWidth > width) find('log-window').scrollLeft = logs.offsetWidth
   const head = row('th', ['next', 'match', 'Executing', 'Free Nodes'])

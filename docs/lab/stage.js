@@ -62,15 +62,19 @@ export function drawNodes(frame, chosen, choose) {
   })
 }
 
-/** Return an arrow towards the receiver, a short name, and the terms of the first entries. */
+/** Return an arrow towards the receiver, a short name, and the indexes of the entries. */
 function labelOf(message, from, to) {
   const { width, height } = find('stage').getBoundingClientRect()
   const arrow = create('i', { className: 'arrow' })
   arrow.style.rotate = `${Math.atan2((to.y - from.y) * height, (to.x - from.x) * width)}rad`
   const answer = message.ok ? 'yes' : 'no'
   const name = message.ok === null ? SHORT_NAMES[message.kind] ?? message.kind : answer
-  const terms = message.entries.map(({ term }) => create('b', { className: termColour(term) }, term))
-  return [arrow, create('span', {}, name), ...(terms.length > 3 ? [terms[0], '…', terms.at(-1)] : terms)]
+  const label = [arrow, create('span', {}, name)]
+  const first = message.entries[0]
+  const last = message.entries.at(-1)
+  if (!first) return label
+  const indexes = first === last ? `#${first.index}` : `#${first.index}–${last.index}`
+  return [...label, create('b', { className: termColour(last.term) }, indexes)]
 }
 
 /** Move the message of this step to its receiver, and then the new ones onto their links. Each takes `duration` ms. */
@@ -84,11 +88,11 @@ export function drawMessages(frame, chosen, choose, duration) {
     // The oldest message of each direction is the nearest to its receiver.
     const onLink = messages.filter(other => !hasArrived(other) && joins(other, message.sender, message.receiver))
     const newer = onLink.filter(other => other.sender === message.sender && other.id > message.id)
-    const share = hasArrived(message) ? 1 : 0.18 + 0.64 * (newer.length + 0.5) / onLink.length
+    const share = hasArrived(message) ? 1 : 0.22 + 0.56 * (newer.length + 0.5) / onLink.length
     button.className = 'message ' + classes({
       reply: message.ok !== null,
       refusal: message.ok === false,
-      crowded: onLink.length > 2 || (frame.nodes.length > 5 && message.entries.length > 0),
+      crowded: onLink.length + message.entries.length > 2 || (frame.nodes.length > 5 && message.entries.length > 0),
       arrived: hasArrived(message),
       lost: message === frame.message && frame.lost,
     })
