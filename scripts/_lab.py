@@ -46,7 +46,6 @@ PYODIDE_FILES = (
     "pyodide-lock.json",
     "python_stdlib.zip",
 )
-DASHBOARD_FILES = ("elements.js", "words.js", "style.css")
 PYTHON_FILES = (
     "docs/lab/**/*.py",
     "docs/lab/**/*.txt",
@@ -56,7 +55,6 @@ PYTHON_FILES = (
     "tests/__init__.py",
     "tests/mutants/*.py",
     "tests/raft/*.py",
-    "tests/raft/**/*.txt",
 )
 
 LICENCES = f"""\
@@ -141,7 +139,7 @@ def page_files() -> dict[str, bytes]:
     """Return the lab's page, and the files that it shares with the dashboard."""
     own = (path for path in (ROOT / "docs" / "lab").glob("*") if path.suffix in (".html", ".css", ".js"))
     files = {path.name: path.read_bytes() for path in own}
-    files |= {f"dashboard/{name}": (DASHBOARD / name).read_bytes() for name in DASHBOARD_FILES}
+    files["dashboard/elements.js"] = (DASHBOARD / "elements.js").read_bytes()
     # The colours are the first paragraph of the style sheet.
     files["dashboard/colours.css"] = (DASHBOARD / "style.css").read_bytes().partition(b"\n\n")[0]
     return files

@@ -14,6 +14,7 @@ from tests.e2e.lab_page import ROOT, TIMEOUT_S, LabPage, served_lab
 pytestmark = [pytest.mark.browser, pytest.mark.nightly]
 
 BROKEN = "#properties .broken"
+ON_THEIR_WAY = ".message:not(.arrived, .lost)"
 BREAKS = {
     "compare-logs": "Leader Completeness",
     "vote-once": "Election Safety",
@@ -64,7 +65,7 @@ def node(number: int) -> str:
 
 def settle(lab: LabPage) -> None:
     """Take steps until no message is on its way."""
-    while lab.text(".message:not(.arrived, .lost)"):
+    while lab.text(ON_THEIR_WAY):
         lab.press("ArrowRight")
         assert not lab.text("#notice")
 
@@ -87,7 +88,7 @@ def tab_to(lab: LabPage, selector: str) -> None:
 @pytest.mark.parametrize("name", LESSONS)
 def test_a_lesson_plays_to_its_end(lab: LabPage, name: str) -> None:
     lesson = LESSONS[name]
-    lab.set_preferences(motion=True)
+    lab.set_preferences(motion=name == "election")  # without a graphics card, animations are slow
     if name not in RULES:
         lab.click("#show-lessons")
     lab.click(f"{'#rules' if name in RULES else '#lessons'} a[href='#lesson={name}']")
@@ -140,7 +141,7 @@ def test_a_link_restores_the_state_after_going_on_differently(lab: LabPage, star
     lab.open(start)
     for selector in ("#back", "#back", node(4), "#crash", "#next", "#next", "#next", "#next", "#back"):
         lab.click(selector)
-    # Both ends: the address follows with a delay, and the same position was shown two clicks ago.
+    # The page changes its address after a delay.
     lab.page.wait(f"location.hash.endsWith('crash_4,step*4&at={slider(lab)}')", TIMEOUT_S)
     before = state(lab), lab.text("#count, #rules-title")
     lab.load(lab.page.run("location.hash.slice(1)"))
@@ -163,10 +164,12 @@ def test_the_actions_on_nodes(lab: LabPage) -> None:
     assert "S6" in lab.text("#nodes")
 
 
-def test_a_read(lab: LabPage) -> None:
+def test_a_read_is_answered(lab: LabPage) -> None:
     elect(lab, 1)
     lab.click("#read")
-    assert "read" in lab.text("#sentence")
+    while "answers the read" not in lab.text("#sentence"):
+        assert lab.text(ON_THEIR_WAY)
+        lab.press("ArrowRight")
 
 
 def test_cutting_a_link_and_a_group(lab: LabPage) -> None:
@@ -240,7 +243,7 @@ def test_the_page_follows_the_dark_mode(lab: LabPage) -> None:
 )
 def test_a_wrong_address_gets_a_message_and_the_lab_goes_on(lab: LabPage, address: str) -> None:
     lab.open(address)
-    assert "address" in lab.text("#notice")
+    assert "cannot be opened" in lab.text("#notice")
     assert len(lab.text("#notice")) < 300
     assert not lab.page.run("document.images.length")
     lab.press("ArrowRight")

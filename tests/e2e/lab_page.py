@@ -17,7 +17,7 @@ from tests.browser import Page, browser, find_chromium
 
 ROOT = Path(__file__).parent.parent.parent
 PICTURE = ROOT / "docs" / "images" / "lab.png"
-PICTURE_ADDRESS = "lesson=cut-off&at=20"
+PICTURE_ADDRESS = "lesson=cut-off&at=22"
 PATH = "a course/week 3"
 PROJECTOR = (1280, 720)
 TIMEOUT_S = 120.0
