@@ -83,16 +83,19 @@ class Lab:
     def _off(self, rules: str) -> None:
         address = replace(self._address, off=words_of(rules), commands=())
         run = _replay(address, [])
-        for command in self._address.commands:
-            try:
+        problem = ""
+        try:
+            for command in self._address.commands:
                 run.do(command)
-            except Refused:
-                break  # for example, the message to lose is not sent under these rules; the history ends here
+        except Refused as refusal:  # for example, the message to lose is not sent under these rules
+            problem = str(refusal)
         last = len(run.frames) - 1
         was_at_end = 0 < address.position == len(self._run.frames) - 1
         position = last if was_at_end else min(address.position, last)
         commands = self._address.commands[: len(run.frames) - len(run.narrations)]
         self._show(replace(address, commands=commands, position=position), run)
+        if problem:
+            raise Refused(f"With these rules, your steps end at step {last}. {problem}")
 
     def _show(self, address: Address, run: Run) -> None:
         if address.position >= len(run.frames):

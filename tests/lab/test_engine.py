@@ -62,6 +62,14 @@ def test_a_lesson_plays_without_any_one_rule(name: str) -> None:
         assert at_end(f"lesson={name}&off={rule}")[1].finished
 
 
+def test_the_lab_says_if_steps_do_not_fit_other_rules() -> None:
+    lab, view = at_end("off=vote-once&steps=campaign_1,campaign_2,step*16")
+    view = call(lab, "do", f"drop {view.frame.messages[-1].id}")  # only a second leader sends it
+    changed = call(lab, "off", "")
+    assert (changed.off, changed.length) == ([], view.length - 1)
+    assert f"step {changed.length}" in changed.error
+
+
 def test_the_function_of_a_step_is_shown_with_its_patch() -> None:
     lab, view = at_end("steps=campaign_1,step")
     real, patched = view.frame.function, call(lab, "off", "compare-logs").frame.function
