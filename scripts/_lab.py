@@ -113,7 +113,8 @@ def pyodide_files() -> dict[str, bytes]:
         for name in PYODIDE_FILES:
             file = package.extractfile(f"package/{name}")
             assert file is not None
-            files[f"pyodide/{name}"] = file.read()
+            # Some web servers do not know that .mjs is JavaScript, and then browsers refuse the file.
+            files[f"pyodide/{name}".replace(".mjs", ".js")] = file.read()
     return files
 
 

@@ -18,6 +18,20 @@ async function preload(path) {
   }
 }
 
+async function startPython() {
+  const { loadPyodide } = await import('./pyodide/pyodide.js')
+  const { default: createPyodideModule } = await import('./pyodide/pyodide.asm.js')
+  return new Promise((resolve, reject) => {
+    // The browser's own function fails if the server does not know the type of .wasm files. And after any failure of
+    // this function, Pyodide would wait forever.
+    WebAssembly.instantiateStreaming = (response, imports) => response
+      .then(file => file.arrayBuffer())
+      .then(bytes => WebAssembly.instantiate(bytes, imports))
+      .catch(reject)
+    loadPyodide({ createPyodideModule }).then(resolve, reject)
+  })
+}
+
 /** Return the `Lab` of engine.py. */
 export async function loadLab() {
   const sizes = await (await get('sizes.json')).json()
@@ -29,8 +43,7 @@ export async function loadLab() {
 
   find('progress').removeAttribute('value')
   write(find('loading-text'), 'Starting Python and the Raft core…')
-  const { loadPyodide } = await import('./pyodide/pyodide.mjs')
-  const python = await loadPyodide()
+  const python = await startPython()
   python.unpackArchive(await (await get('lab.zip')).arrayBuffer(), 'zip')
   return python.pyimport('docs.lab.engine').Lab()
 }

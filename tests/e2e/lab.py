@@ -49,7 +49,8 @@ def state(lab: LabPage) -> list[str]:
     timers = "[...document.querySelectorAll('.node')].map(node => node.style.getPropertyValue('--timer'))"
     return [
         lab.text("#nodes, #messages, #sentence, #narration, #tables, #proof, #properties"),
-        lab.page.run("document.querySelector('#logs').innerHTML"),
+        # The class "changed" depends on the step that was shown before.
+        lab.page.run("document.querySelector('#logs').innerHTML").replace(" changed", "").replace(' "', '"'),
         *lab.page.run(timers),
     ]
 
@@ -228,7 +229,7 @@ def test_the_page_follows_the_dark_mode(lab: LabPage) -> None:
         "%ff%00=%",
         "lesson=../../../etc/passwd",
         "lesson=<img src=x>",
-        "lesson=election&from=9999",
+        "lesson=election&from=ten",
         "off=everything",
         "at=-1",
         "at=7",
@@ -268,15 +269,22 @@ def test_loading_shows_its_progress(lab: LabPage) -> None:
     assert percents[0] < percents[-1] == 100
 
 
-@pytest.mark.parametrize("name", ["pyodide/pyodide.asm.wasm", "stage.js"])
-def test_a_missing_file_gets_a_message(lab: LabPage, name: str) -> None:
-    moved = (lab.folder / name).rename(lab.folder / "moved")
-    try:
+def test_a_missing_or_damaged_file_gets_a_message(lab: LabPage) -> None:
+    def expect(problem: str) -> None:
         lab.page.send("Network.clearBrowserCache")
         lab.start_loading(lab.url)
-        lab.page.wait(f"/could not start/.test({LOADING_TEXT})", TIMEOUT_S)
+        lab.page.wait(f"/could not start.*{problem}/.test({LOADING_TEXT})", TIMEOUT_S)
+
+    path = lab.folder / "pyodide" / "pyodide.asm.wasm"
+    content = path.read_bytes()
+    try:
+        path.unlink()
+        expect("404")
+        path.write_bytes(content[:1000])
+        expect("WebAssembly")
     finally:
-        moved.rename(lab.folder / name)
+        path.write_bytes(content)
+        lab.page.send("Network.clearBrowserCache")
         lab.load()
         lab.page.errors.clear()
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from os import PathLike
 from pathlib import Path
 from threading import Thread
 from urllib.parse import quote
@@ -84,7 +85,13 @@ class LabPage:
         self.page.send("Emulation.setEmulatedMedia", features=features)
 
 
-class QuietHandler(SimpleHTTPRequestHandler):
+class PlainHandler(SimpleHTTPRequestHandler):
+    """A web server that knows only the oldest types of files."""
+
+    def guess_type(self, path: str | PathLike[str]) -> str:
+        is_known = Path(path).suffix in (".html", ".css", ".js")
+        return super().guess_type(path) if is_known else "application/octet-stream"
+
     def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
         pass
 
@@ -96,7 +103,7 @@ def served_lab() -> Iterator[LabPage]:
     assert program, "this needs the browser Chromium (package chromium)"
     with tempfile.TemporaryDirectory() as site:
         subprocess.run([sys.executable, ROOT / "scripts" / "_lab.py", "--build", PATH], cwd=site, check=True)
-        handler = partial(QuietHandler, directory=site)
+        handler = partial(PlainHandler, directory=site)
         with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server, browser(program) as page:
             Thread(target=server.serve_forever).start()
             try:
@@ -114,6 +121,8 @@ def take_picture() -> None:
     with served_lab() as lab:
         lab.open(PICTURE_ADDRESS)
         assert not lab.text("#notice"), "choose another PICTURE_ADDRESS"
+        lab.set_preferences(motion=True)  # otherwise taking the picture would start the animations
+        lab.page.run("Promise.all(document.getAnimations().map(animation => animation.finished))")
         lab.page.picture(PICTURE, *PROJECTOR, scale=1.5)
     print(f"wrote {PICTURE}")
 
