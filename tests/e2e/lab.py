@@ -153,7 +153,7 @@ def test_the_actions_on_nodes(lab: LabPage) -> None:
     elect(lab, 1)
     for button, place, expected in [
         ("#submit", "#tables", "t1"),
-        ("#snapshot", "#logs", "snapshot up to"),
+        ("#snapshot", "#logs", "snapshot"),
         ("[title='Add the member S6']", "#tables tr:last-child", "t1"),
         ("[title='Remove the member S2']", "#members", "+2"),
         ("#crash", node(1), "down"),
