@@ -21,7 +21,7 @@ PICTURE = ROOT / "docs" / "images" / "lab.png"
 PICTURE_ADDRESS = "lesson=cut-off&at=22"
 PATH = "a course/week 3"
 PROJECTOR = (1280, 720)
-TIMEOUT_S = 120.0
+TIMEOUT_S = 300.0  # on a busy machine, loading Python takes more than a minute
 KEY_CODES = {"Tab": 9, "Enter": 13, "Escape": 27}
 
 
@@ -119,10 +119,10 @@ def served_lab() -> Iterator[LabPage]:
 def take_picture() -> None:
     """Write the picture of docs/learn-raft.md."""
     with served_lab() as lab:
+        lab.page.resize(*PROJECTOR, scale=1.5)  # this also switches animations on
         lab.open(PICTURE_ADDRESS)
         assert not lab.text("#notice"), "choose another PICTURE_ADDRESS"
-        lab.set_preferences(motion=True)  # otherwise taking the picture would start the animations
-        lab.page.run("Promise.all(document.getAnimations().map(animation => animation.finished))")
+        lab.page.wait("!document.getAnimations().length", TIMEOUT_S)
         lab.page.picture(PICTURE, *PROJECTOR, scale=1.5)
     print(f"wrote {PICTURE}")
 
