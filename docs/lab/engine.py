@@ -56,7 +56,10 @@ class Lab:
 
     def _open(self, text: str) -> None:
         address = parse_address(text)
-        self._show(address, _replay(address, []))
+        run = _replay(address, [])
+        if (address.lesson_steps or 0) >= len(run.narrations):
+            raise Refused(f"Its lesson has no step {address.lesson_steps}.")
+        self._show(address, run)
 
     def _go(self, position: str) -> None:
         self._show(replace(self._address, position=number_of(position)), self._run)
@@ -83,6 +86,8 @@ class Lab:
     def _off(self, rules: str) -> None:
         address = replace(self._address, off=words_of(rules), commands=())
         run = _replay(address, [])
+        if address.lesson_steps is not None:  # the lesson can be shorter under these rules
+            address = replace(address, lesson_steps=len(run.narrations) - 1)
         problem = ""
         try:
             for command in self._address.commands:

@@ -229,7 +229,7 @@ def test_the_page_follows_the_dark_mode(lab: LabPage) -> None:
         "%ff%00=%",
         "lesson=../../../etc/passwd",
         "lesson=<img src=x>",
-        "lesson=election&from=ten",
+        "lesson=election&from=9999",
         "off=everything",
         "at=-1",
         "at=7",

@@ -144,6 +144,7 @@ def test_long_play_has_a_short_address_and_a_limit(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     "address",
     [
+        "lesson=election&from=9999",
         *("x", "lesson", "at=0&at=0", "at=1", "at=-1", "at=²", "from=x", "lesson=../x", "off=x", "%ff=%00"),
         *("steps=voters_999", "steps=tick_99999", "steps=__init__", "steps=step%0A", "steps=crash_'"),
         *("steps=step*2001", "steps=step*", "steps=drop_1", "steps=crash_9", "steps=crash_1*2"),
