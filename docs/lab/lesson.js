@@ -25,7 +25,9 @@ export function drawLesson(view, lesson) {
   const part = `part ${parts.indexOf(view.narration) + 1} of ${parts.length}`
   write(find('title'), lesson?.title ?? 'Free play')
   write(find('question'), lesson?.question ?? '')
-  write(find('narration'), hasLeft ? 'You have left the lesson. Go on as you like.' : view.narration)
+  const hasOtherRules = view.narration && view.off.some(rule => !lesson.off.includes(rule))
+  const narration = hasOtherRules ? `With all rules on, this would happen: ${view.narration}` : view.narration
+  write(find('narration'), hasLeft ? 'You have left the lesson. Go on as you like.' : narration)
   write(find('answer'), lesson?.answer ?? '')
   write(find('continue'), view.position ? `Continue (at ${part})` : 'Start')
   find('welcome').hidden = Boolean(lesson)

@@ -142,7 +142,7 @@ class Run:
                     self._interpreter.run(pending.popleft())
                     _, steps = self._interpreter.steps[-1]
         except (InvariantViolation, AssertionError) as error:
-            return self._cluster.steps, f"A node has stopped in a state that Raft does not allow: {error}"
+            return self._cluster.steps, f"The lab stops here, because a node has noticed the damage: {error}"
         return steps, ""
 
     def _frame(self, stopped: str = "") -> Frame:
