@@ -15,9 +15,10 @@ from typing import TypeVar
 
 from tests.e2e.conftest import ProcessCluster, show_logs, take_down
 from tests.e2e.workload.job import JobReport, Sizes, run_job
+from tests.e2e.workload.mixed import CONFIG, MixedReport, MixedRun
 from tests.e2e.workload.run import PLUGIN, Plan, Report, again, run
 
-R = TypeVar("R", Report, JobReport)
+R = TypeVar("R", Report, JobReport, MixedReport)
 
 
 def main(words: list[str]) -> int:
@@ -46,29 +47,52 @@ def main(words: list[str]) -> int:
         action="store_true",
         help="run a large job and a graph instead, and check progress and explanations",
     )
+    parser.add_argument(
+        "--mixed",
+        action="store_true",
+        help="run mixed work instead, and also replace members and delete disks",
+    )
+    parser.add_argument(
+        "--retention-s",
+        metavar="S",
+        type=int,
+        default=300,
+        help="with --mixed: keep tasks, blobs and request ids this long (default: 300, at least 60)",
+    )
     options = parser.parse_args(words)
     if options.job:
         directory = (options.keep or Path(tempfile.mkdtemp(prefix="workload-"))).resolve()
-        report: Report | JobReport = _on_a_new_cluster(lambda cluster: run_job(Sizes(), cluster, directory))
+        report: Report | JobReport | MixedReport = _on_a_new_cluster(
+            lambda cluster: run_job(Sizes(), cluster, directory)
+        )
     elif options.audit is not None:
         report = again(options.audit)
     else:
         seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
         directory = options.keep or Path(tempfile.mkdtemp(prefix="workload-"))
         print(f"seed {seed}; history and ledger: {directory}", flush=True)
-        plan = Plan(seed, options.for_s, options.clients, with_map=True)
-        report = _on_a_new_cluster(lambda cluster: run(plan, cluster, directory.resolve()))
+        if options.mixed:
+            choices = (directory.resolve(), seed, options.for_s, options.retention_s)
+            report = _on_a_new_cluster(
+                lambda cluster: MixedRun(cluster, *choices).run(), "--workers", "1", config=CONFIG
+            )
+        else:
+            plan = Plan(seed, options.for_s, options.clients, with_map=True)
+            report = _on_a_new_cluster(lambda cluster: run(plan, cluster, directory.resolve()))
     print(report)
     return 1 if report.failures else 0
 
 
-def _on_a_new_cluster(work: Callable[[ProcessCluster], R]) -> R:
+def _on_a_new_cluster(work: Callable[[ProcessCluster], R], *options: str, config: str = "") -> R:
     with tempfile.TemporaryDirectory(prefix="wl-") as scratch:
         home = Path(scratch)
         cluster = ProcessCluster("workload", home, (PLUGIN,))
         held = False
+        if config:
+            (home / "nodes.toml").write_text(config)
+            options += ("--config", str(home / "nodes.toml"))
         try:
-            cluster.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s")
+            cluster.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s", *options)
             cluster.run(
                 "settings", "tasks_kept=1000000"
             )  # the calls of `map` would displace the audited tasks
