@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import subprocess
 import threading
 import time
 import traceback
@@ -27,7 +28,7 @@ from tests.e2e.conftest import ProcessCluster
 from tests.e2e.workload import ledger
 from tests.e2e.workload.checker import Checker, Sample
 from tests.e2e.workload.history import FAULT, MAP, READ, RESULT, SUBMIT, WATCH, History, TaskView
-from tests.e2e.workload.nemesis import SPARED, MixedNemesis
+from tests.e2e.workload.nemesis import SPARED, WORKER, MixedNemesis
 from tests.e2e.workload.observer import Observer
 
 CONFIG = "snapshot_entries = 2000\nkept_entries = 500\nsegment_bytes = 1048576\n"
@@ -166,11 +167,12 @@ class MixedRun:
         """Start a named map with one client, close it, and get the results with another one."""
         owner, name = OWNERS[number % len(OWNERS)], f"map-{number}"
         numbers = range(number, number + MAP_COUNT)
+        commands = [f"sleep 0.2; echo {one}" for one in numbers]
         with self._client(owner) as client:
-            client.with_options(name=name).map(_slow_hex(), numbers)[0].result(PATIENCE_S)
+            client.with_options(name=name).map(subprocess.getoutput, commands)[0].result(PATIENCE_S)
         with self._client(owner) as client:
             results = client.gather(client.futures(name), timeout_s=PATIENCE_S)
-        assert results == list(map(hex, numbers)), f"wrong results of {name}: {results}"
+        assert results == list(map(str, numbers)), f"wrong results of {name}: {results}"
         self._note(MAP, name)
         self._checker.count("named maps")
 
@@ -283,7 +285,10 @@ class MixedRun:
         enforced = self._for_s >= least_s
         lines = [f"seed {self._seed}, {self._for_s:g} s, retention {self._retention_s} s", self._figures()]
         spared = [one for one in self._samples if one.node == SPARED]
-        for what, samples in ((f"{SPARED} (never restarted)", spared), ("the average node", self._samples)):
+        worker = [one for one in self._samples if one.node == WORKER]
+        members = [one for one in self._samples if one.node != WORKER]
+        groups = {f"{SPARED} (never restarted)": spared, "the average member": members, "the worker": worker}
+        for what, samples in groups.items():
             lines += self._checker.growth(what, samples, self._for_s, enforced=enforced)
         if not enforced:
             lines.append(f"growth is not checked in a run of less than {least_s} s")
@@ -293,13 +298,3 @@ class MixedRun:
             for name, one in sorted(last.items())
         ]
         return MixedReport(tuple(lines), tuple(self._failures))
-
-
-def _slow_hex() -> Callable[[int], str]:
-    """Return a local function. It is sent by value, so that slots do not import the tests."""
-
-    def slow_hex(number: int) -> str:
-        time.sleep(0.2)
-        return hex(number)
-
-    return slow_hex
