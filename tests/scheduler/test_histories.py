@@ -199,7 +199,7 @@ def test_histories_reach_every_case_of_a_reservation() -> None:
         "cancelled, lost",
     }
     # The first seeds reach all cases. If a change of the histories makes them miss one, the others are tried.
-    for seed in (37, 20, 7, 32, 118, 127, 136, 151, *range(2_000)):
+    for seed in (1, 37, 49, 118, 122, 136, 265, 803, *range(2_000)):
         machine, historian = founded(), Historian(seed)
         state = machine.state
         for index in range(2, 100):
