@@ -90,7 +90,7 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(
 
     start("n3")
     wait_until_ready(farm, "n1.join")
-    assert farm.run(*status).stdout.split()[0] == "farm"
+    assert farm.run(*status).stdout.splitlines()[1].split()[0] == "farm"
     assert stores().keys() == {"n1", "n2", "n3"}
     # The members allow all kinds of tasks.
     farm.run("--join-file", "n1.join", "submit", "shell", "--wait", "--", "true")
