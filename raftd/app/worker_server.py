@@ -18,6 +18,7 @@ from raftd.base.durations import format_duration
 from raftd.base.pauses import until_next_multiple_s
 from raftd.blobs.cluster import Blobs
 from raftd.errors import RaftdError
+from raftd.node.blob_cleanup import WorkerCleanup
 from raftd.node.blob_directory import RemoteDirectory
 from raftd.security.certificates import is_later
 from raftd.security.join_file import read, read_again
@@ -100,6 +101,7 @@ class WorkerServer:
                 self.members.run(),
                 keep_renewed(parts.local.encryption, self._renew_certificate),
                 self._follow_file(),
+                WorkerCleanup(parts.blobs, self.executor.slots.tokens).run(),
             )
             self._copier = await parts.serve(self._host, self.executor, self.members.members)
             await parts.execute(self.executor, self._leave)

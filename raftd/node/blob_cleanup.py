@@ -1,6 +1,6 @@
 """Delete blobs that nothing refers to, and replace copies that are damaged or missing.
 
-Every member cleans its own disk. The leader also removes unused blobs from the blob directory, the replicated list of
+Every node cleans its own disk. The leader also removes unused blobs from the blob directory, the replicated list of
 all blobs. Then the nodes delete their copies. A node that is down deletes them after its next start.
 
 A new blob is on the disks before the log lists its holders, and must not be deleted in between:
@@ -19,13 +19,13 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
 from raftd.base.pauses import until_next_multiple_s
-from raftd.blobs.local import Copy, in_groups
+from raftd.blobs.local import Copy, LocalBlobs, in_groups
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
 from raftd.node.member import Member
 from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
 from raftd.scheduler.state.commands import ForgetBlobs
-from raftd.scheduler.state.model import BlobRecord
+from raftd.scheduler.state.model import BlobRecord, FencingToken
 
 log = logging.getLogger(__name__)
 
@@ -167,3 +167,35 @@ class Cleanup:
             log.warning("%d blobs are damaged or missing on this node; copying them again", len(missing))
             for group in in_groups(missing):
                 await self._member.blobs.hold(group)
+
+
+class WorkerCleanup:
+    """The cleanup of a worker. Its files are only cached copies, and it does not learn which blobs were removed.
+
+    Args:
+        running: returns the tokens of the attempts that run on this worker.
+    """
+
+    def __init__(self, local: LocalBlobs, running: Callable[[], frozenset[FencingToken]]) -> None:
+        self._local = local
+        self._running = running
+        self._idle: list[Copy] = []
+        self._readers: frozenset[FencingToken] = frozenset()
+        """The attempts that may have the paths of the idle files."""
+
+    async def run(self) -> None:
+        """Clean up until cancelled."""
+        while True:
+            await asyncio.sleep(until_next_multiple_s(INTERVAL_S))
+            try:
+                await self.clean()
+            except RaftdError as error:
+                log.warning("cannot delete unused copies of files: %s", error.message)
+
+    async def clean(self) -> None:
+        """Delete the files that were idle at the last check, if the attempts of that time have ended."""
+        running = self._running()
+        if running.isdisjoint(self._readers):
+            old, self._idle, self._readers = self._idle, list(self._local.disk.idle(IDLE_MS)), running
+            if old:
+                await self._local.delete(old)

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
-from raftd.node.blob_cleanup import IDLE_MS, INTERVAL_S, Cleanup
+from raftd.node.blob_cleanup import IDLE_MS, INTERVAL_S, Cleanup, WorkerCleanup
 from raftd.scheduler.reads.copies import Shortage, shortage
+from raftd.scheduler.state.model import FencingToken
 from raftd.scheduler.state.replicated import State
-from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
+from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, local_blobs
 
 NAMES = ("n1", "n2")
 LARGE = b"some bytes" + bytes(SMALL_BYTES)
@@ -192,3 +193,18 @@ async def test_members_that_cannot_get_a_copy_back_leave_the_record_and_go_on(
     assert shortage(scene.directory.world.state, 0) == Shortage(too_few_count=1, lost_count=0)
     await scene.clean("n2", 1)
     assert shortage(scene.directory.world.state, 0) == Shortage(too_few_count=0, lost_count=1)
+
+
+async def test_a_worker_deletes_idle_copies_when_no_task_can_have_their_paths(tmp_path: Path) -> None:
+    now_ms, running = 0, frozenset({FencingToken(1, 1)})
+    local = local_blobs(tmp_path, clock_ms=lambda: now_ms)
+    cleanup = WorkerCleanup(local, lambda: running)
+    idle, used = (local.disk.put(data, pinned=False) for data in (LARGE, b"other"))
+    now_ms += IDLE_MS
+    for _ in range(3):
+        await cleanup.clean()
+    assert local.stat(idle.digest) is not None
+    running = frozenset({FencingToken(1, 2)})
+    await local.path(used.digest)
+    await cleanup.clean()
+    assert [one.ref for one in local.disk.list()] == [used]
