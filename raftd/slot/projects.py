@@ -146,10 +146,15 @@ def _digest(project: Path) -> str:
     return digest.hexdigest()[:32]
 
 
-def _base_path() -> str:
-    """Return PATH with the directory of raftd's interpreter first, so that uv chooses the same version of Python."""
+def _python_choice(project: Path) -> dict[str, str]:
+    """Return the variables with which uv takes the Python of raftd, unless the project may need another one."""
     interpreter: str = getattr(sys, "_base_executable", sys.executable)
-    return os.pathsep.join((os.path.dirname(interpreter), os.environ.get("PATH", os.defpath)))
+    choice = {"PATH": os.pathsep.join((os.path.dirname(interpreter), os.environ.get("PATH", os.defpath)))}
+    declared = _read_toml(project, "uv.lock") or _read_toml(project, "pyproject.toml").get("project", {})
+    least = re.fullmatch(r">= *3\.(\d+)", str(declared.get("requires-python", ">=3.0")))
+    if least and int(least[1]) <= sys.version_info.minor and not (project / ".python-version").exists():
+        choice["UV_PYTHON"] = interpreter  # on the PATH, uv finds /usr/bin/python3 before /usr/bin/python3.12
+    return choice
 
 
 def _build(directory: Path, project: Path, uv: str, run: Run) -> None:
@@ -186,13 +191,13 @@ def _install_locked(directory: Path, project: Path, uv: str, run: Run) -> list[s
     }
     left_out = (f"--no-install-package={name}" for name in (_SDK, *local))
     sync = ("sync", "--quiet", "--frozen", "--no-dev", "--no-install-project", *left_out)
-    run((uv, *sync), _UV | {"UV_PROJECT_ENVIRONMENT": str(directory), "PATH": _base_path()})
+    run((uv, *sync), _UV | {"UV_PROJECT_ENVIRONMENT": str(directory)} | _python_choice(project))
     return list(local.values())
 
 
 def _install_requirements(directory: Path, project: Path, uv: str, run: Run, needs_sdk: bool) -> list[str]:
     """Install the packages of ``requirements.txt``, except the local ones. Return the paths of these."""
-    run((uv, "venv", "--quiet", str(directory)), _UV | {"PATH": _base_path()})
+    run((uv, "venv", "--quiet", str(directory)), _UV | _python_choice(project))
     options, wanted = ("--quiet", "--python", str(directory)), ["-r", "requirements.txt"]
     if needs_sdk:
         from importlib.metadata import requires  # not at the top, because it loads slowly

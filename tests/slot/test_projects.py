@@ -283,3 +283,28 @@ async def test_the_packages_of_a_project_come_before_the_pythonpath_of_the_node(
         end = await rig.run(await sent(rig, tmp_path / "project", call))
         assert isinstance(end.result, bytes)
         assert pickle.loads(end.result) is True
+
+
+@pytest.mark.parametrize(
+    ("files", "is_own"),
+    [
+        ({}, True),
+        ({"uv.lock": 'requires-python = ">=3.9"'}, True),
+        ({"uv.lock": 'requires-python = ">=3.99"'}, False),
+        ({"pyproject.toml": 'project.requires-python = "==3.9.*"'}, False),
+        ({".python-version": "3.9"}, False),
+    ],
+)
+def test_a_project_gets_the_python_of_the_node_unless_it_chooses_one(
+    tmp_path: Path, files: dict[str, str], is_own: bool
+) -> None:
+    chosen = []
+
+    def run(argv: Sequence[str], variables: dict[str, str]) -> None:
+        if argv[1] != "pip":
+            Path(variables.get("UV_PROJECT_ENVIRONMENT", argv[-1])).mkdir()
+            chosen.append(variables.get("UV_PYTHON"))
+
+    write(tmp_path / "app", {"requirements.txt": "", **files})
+    with projects.environment(tmp_path / "cache", tmp_path / "app", "uv", run):
+        assert chosen == [vars(sys)["_base_executable"] if is_own else None]
