@@ -35,7 +35,7 @@ async def start(asked: Invocation, client: AsyncClient, nodes: Nodes, moved: Mov
 async def stop(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
     """Stop nodes with SIGTERM; `node start` starts them again.
 
-    Running tasks get their --grace. A second `node stop` ends the wait.
+    Running tasks get their --grace. To end the wait, press Ctrl-C and repeat the command.
 
     Examples:
       raftctl node stop n2
