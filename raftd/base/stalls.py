@@ -21,13 +21,31 @@ T = TypeVar("T")
 REPORT_S = 0.25
 """How often a node tells a caller about progress."""
 
-_current: ContextVar[Watched[Any] | None] = ContextVar("watched", default=None)
+_current: ContextVar[_Progress | None] = ContextVar("progress", default=None)
 
 
 def note_progress() -> None:
     """Note that the current work has moved on. Any thread may call this."""
-    if (watched := _current.get()) is not None:
-        watched.note()
+    if (progress := _current.get()) is not None:
+        progress.note()
+
+
+class _Progress:
+    """When some work has last moved on, and which other work waits for it.
+
+    It is in the context of the work's task, so it must not refer to the task. That cycle would keep the result, such as
+    each frame of a download, until the next garbage collection. The collector counts objects, and not their bytes.
+    """
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self.moved_at_s = now_s()
+        self.waiting: list[_Progress] = []
+
+    def note(self) -> None:
+        self.moved_at_s = self._now_s()
+        for waiting in self.waiting:
+            waiting.note()
 
 
 class Watched(Generic[T]):
@@ -35,23 +53,21 @@ class Watched(Generic[T]):
 
     def __init__(self, work: Coroutine[Any, Any, T]) -> None:
         self._loop = asyncio.get_running_loop()
-        self.moved_at_s = self._loop.time()
-        self._waiting: list[Watched[Any]] = []
+        self._progress = _Progress(self._loop.time)
         self.share()
         context = copy_context()
-        context.run(_current.set, self)
+        context.run(_current.set, self._progress)
         self.task = self._loop.create_task(work, context=context)
 
     def share(self) -> None:
         """Let the progress of this work count for the current work, too."""
         if (waiting := _current.get()) is not None:
-            self._waiting.append(waiting)
+            self._progress.waiting.append(waiting)
 
-    def note(self) -> None:
-        """Note progress."""
-        self.moved_at_s = self._loop.time()
-        for waiting in self._waiting:
-            waiting.note()
+    @property
+    def moved_at_s(self) -> float:
+        """The event loop's time of the last progress, or of the start."""
+        return self._progress.moved_at_s
 
     @property
     def idle_s(self) -> float:
@@ -76,7 +92,7 @@ class SharedProgress:
     """
 
     def __init__(self) -> None:
-        self._waiting: list[Watched[Any] | None] = []
+        self._waiting: list[_Progress | None] = []
 
     @contextmanager
     def joined(self) -> Iterator[Callable[[], None]]:

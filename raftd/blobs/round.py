@@ -102,6 +102,8 @@ class Round:
         finally:
             # If a further node has received the blobs anyway, its copy does no harm.
             await asyncio.gather(*(transfer.stop() for transfer in self._transfers.values()))
+            # The traceback of a cancelled transfer refers to this round. That cycle would keep small blobs in memory.
+            self._transfers.clear()
 
     def _holders(self) -> set[str]:
         """Note the transfers that have failed, and return the nodes whose copies count now."""

@@ -130,6 +130,9 @@ class BlobsService(MemberService, BlobsServicer):
         """Store a group of blobs for another node; see blobs.proto."""
         requests = aiter(request_iterator)
         first = await anext(requests, pb.Copies())
+        if not first.has_more:
+            # Read the end of the stream. Otherwise gRPC keeps the message in memory until a garbage collection.
+            await anext(requests, None)
         answers = self._put_copies(decode_piece(first), requests if first.has_more else None)
         async with aclosing(
             with_reports(answers, pb.PutCopiesResponse()) if first.has_more else answers

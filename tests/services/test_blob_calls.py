@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -18,7 +19,7 @@ from raftd import errors
 from raftd.base.digests import digest_of
 from raftd.base.pace import MAX_FRAME_BYTES
 from raftd.blobs.cluster import Blobs
-from raftd.blobs.local import LocalBlobs, Piece
+from raftd.blobs.local import Blob, LocalBlobs, Piece
 from raftd.blobs.ref import FRAME_BYTES, ref_of
 from raftd.blobs.round import Limits
 from raftd.pb import blobs_pb2 as pb
@@ -487,3 +488,23 @@ async def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) 
         with pytest.raises(asyncio.CancelledError):
             await push
         await eventually(lambda: not n2.files(), 10, "no file is left")
+
+
+@pytest.mark.parametrize("data", [DATA, b"small"], ids=["large", "small"])
+async def test_transfers_free_their_bytes_without_the_garbage_collector(
+    tmp_path: Path, request: pytest.FixtureRequest, data: bytes
+) -> None:
+    """The collector counts objects, so a node can move gigabytes between two collections."""
+
+    def kept() -> set[int]:
+        kinds = (Blob, pb.Copies, pb.GetBlobResponse, pb.PutRequest)
+        return {id(one) for one in gc.get_referents(*gc.get_objects()) if type(one) in kinds}
+
+    async with three(tmp_path) as nodes:
+        gc.disable()
+        request.addfinalizer(gc.enable)
+        before = kept()
+        await nodes[0].cluster.put(data, 1)
+        for node in nodes:  # one of them must fetch it first
+            assert await get(node, digest_of(data)) == (len(data), data)
+        await eventually(lambda: kept() <= before, 10, "all frames and small blobs are freed")
