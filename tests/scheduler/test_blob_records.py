@@ -181,3 +181,11 @@ def test_a_further_copy_does_not_keep_a_payload_after_its_task() -> None:
     world.do(RecordBlob(ref, ("n2",), is_copy=True))
     assert world.state.blob(DIGEST) is None
     assert not world.state.indexes.inputs.digests
+
+
+def test_a_further_copy_does_not_prolong_the_life_of_an_unused_blob() -> None:
+    world, ref = SchedulerWorld(["n1", "n2"]), BlobRef(DIGEST, 7)
+    world.do(RecordBlob(ref, ("n1",)))
+    world.later(RETENTION_MS)
+    world.do(RecordBlob(ref, ("n2",), is_copy=True))
+    assert world.do(ForgetBlobs((DIGEST,))) == Affected(1, None)

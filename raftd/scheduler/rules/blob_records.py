@@ -61,8 +61,12 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
         return Recorded(ref.digest, ()) if command.is_copy or command.task_id else _unknown(ref.digest)
     if not (command.holders or command.task_id) and is_lost(state, ref.digest):
         return _lost(ref.digest)
-    # A copy must not change `BlobRecord.is_payload`. `record_holders` keeps the old value if it gets True.
-    return Recorded(ref.digest, record_holders(state, ref, command.holders, is_payload=command.is_copy))
+    if known is not None and command.is_copy:
+        # A repair is not a use. Otherwise each replacement of a member would start the retention time again.
+        holders = _lasting(state, {*known.holders, *command.holders})
+        state.put_blob(replace(known, holders=holders))
+        return Recorded(ref.digest, holders)
+    return Recorded(ref.digest, record_holders(state, ref, command.holders))
 
 
 def record_holders(
@@ -78,18 +82,22 @@ def record_holders(
     """
     known = state.blob(ref.digest)
     ref = known.ref if known else ref
-    names = {*(known.holders if known else ()), *holders}
-    members = {member.name for member in state.members}
-    others = filter(None, map(state.nodes.get, names - members))
-    lasting = {
-        node.name for node in others if not node.temporary and node.store_id not in state.removed_stores
-    }
-    kept = tuple(sorted(lasting | (names & members)))
+    kept = _lasting(state, {*(known.holders if known else ()), *holders})
     is_payload = is_payload and (known is None or known.is_payload)
     state.put_blob(
         BlobRecord(ref, kept, state.cluster_time_ms, is_payload, known.last_removed if known else "")
     )
     return kept
+
+
+def _lasting(state: State, names: set[str]) -> tuple[str, ...]:
+    """Return those of these nodes that can be holders, sorted."""
+    members = {member.name for member in state.members}
+    others = filter(None, map(state.nodes.get, names - members))
+    lasting = {
+        node.name for node in others if not node.temporary and node.store_id not in state.removed_stores
+    }
+    return tuple(sorted(lasting | (names & members)))
 
 
 def drop_copies(ctx: ApplyContext, command: DropCopies) -> Reply:
