@@ -585,9 +585,11 @@ class DiskBlobs:
                 except RaftdError:
                     continue
                 status = file.stat()
-                found.append(
-                    (status.st_mtime_ns, digest, _Held(status.st_size, pinned, now_ms - EVICTION_GRACE_MS))
-                )
+                # Without this, a worker that restarts often would never find an idle copy. The time of a pinned file
+                # does not show its last use.
+                age_ms = 0 if pinned else (time.time_ns() - status.st_mtime_ns) // 1_000_000
+                used_ms = now_ms - max(age_ms, EVICTION_GRACE_MS)
+                found.append((status.st_mtime_ns, digest, _Held(status.st_size, pinned, used_ms)))
         self._latest_ns = max((one[0] for one in found), default=0)
         for _, digest, held in sorted(found, key=lambda one: (one[2].pinned, one[0], one[1])):
             if held.pinned and digest in self._held:

@@ -381,3 +381,12 @@ def test_a_store_whose_path_is_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "blobs").write_bytes(b"x")
     with pytest.raises(StorageError):
         store(tmp_path)
+
+
+def test_a_cached_copy_keeps_its_age_through_a_restart(tmp_path: Path) -> None:
+    blobs = store(tmp_path)
+    old, _ = blobs.put(b"old", pinned=False), blobs.put(b"new", pinned=False)
+    earlier_s = time.time() - 7_200
+    for ref in (old, blobs.put(b"pinned")):
+        os.utime(blobs.path(ref.digest), (earlier_s, earlier_s))
+    assert [digest for digest, _ in store(tmp_path).idle(3_600_000)] == [old.digest]
