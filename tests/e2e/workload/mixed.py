@@ -37,6 +37,8 @@ OWNERS = ("ada", "bob")
 SIZES_BYTES = (100, 20_000, 3_000, 200_000, 3_000_000, 0, 60_000)
 LANES = 3
 """How many pairs of programs each owner has at most at the same time."""
+WORKER_LANES = 2
+"""This many lanes always use the worker. With only its random share, its disk would vary by a tenth without a leak."""
 MAP_COUNT = 50
 PAUSE_S = 15.0
 PATIENCE_S = 180.0
@@ -80,6 +82,7 @@ class MixedRun:
         os.environ["XDG_STATE_HOME"] = str(self._cluster.home)  # new clients find the current members there
         settings = ("tasks_kept_ms", "blob_retention_ms", "request_retention_ms")
         self._cluster.run("settings", *(f"{name}={self._retention_s * 1000}" for name in settings))
+        self._cluster.run("node", "label", WORKER, "lanes=yes")
         with contextlib.closing(self._observer), self._guard("the run"), self._client() as operator:
             self._tokens = {name: operator.admin.invite(name, "submitter") for name in OWNERS}
             with self._client(OWNERS[0]) as first, self._client(OWNERS[1]) as second:
@@ -137,8 +140,9 @@ class MixedRun:
         [digest] = client.upload_files(path).values()
         body = "sleep {}; (cat {}; echo $RAFTD_TASK_ID) >{}"
         sleep_s = 8 if (lane + number) % 20 == 19 else 0.5  # some programs outlast a lease
-        one = self._submit(client, body.format(sleep_s, "a", "b"), files={"a": digest}, outputs=("b",))
-        two = self._submit(client, body.format(0, "b", "c"), inputs=(f"{one.task_id}:b",), outputs=("c",))
+        submit = partial(self._submit, client, require={"lanes": "yes"} if lane < WORKER_LANES else {})
+        one = submit(body.format(sleep_s, "a", "b"), files={"a": digest}, outputs=("b",))
+        two = submit(body.format(0, "b", "c"), inputs=(f"{one.task_id}:b",), outputs=("c",))
         for task_id, name in ((one.task_id, "b"), (two.task_id, "c")):
             [task] = client.wait(task_id, timeout_s=PATIENCE_S, on_ended=self._see)
             assert task.owner == OWNERS[lane % len(OWNERS)], f"wrong owner: {task}"
