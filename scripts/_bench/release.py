@@ -11,23 +11,18 @@ from pathlib import Path
 
 from scripts._bench import peers, report
 
-RELEASE = "d408e5131270a0fef8161b89993941b2b04ab981"  # version 0.2.0
+RELEASE = "2d89822cc5110101471aaf20b6d81a756eb80029"  # version 0.3.0
 ROUNDS = 5
 TOLERANCE = 0.8
-"""A figure may fall to this share of the expected speed."""
+"""A figure may fall to this share of the speed of the release."""
 
 FIGURES = (*report.CALLS, "programs", "commit_ms", "commits_64", "commits_256", "failover_ms")
 """The figures that are quick to measure."""
 
-EXPECTED = {"batches": 0.15, "call_ms": 0.5, "commit_ms": 0.5, "programs": 0.65, "failover_ms": 0.8}
-"""The known losses (docs/performance.md), as speeds relative to `RELEASE`. Empty this when you change `RELEASE`."""
-
 
 def too_slow(found: report.Comparison) -> list[str]:
     """Return the figures that are too slow in all rounds but one. In a single round, noise can halve any figure."""
-    return [
-        key for key in FIGURES if found.speedups(report.BEFORE, key)[-2] < TOLERANCE * EXPECTED.get(key, 1.0)
-    ]
+    return [key for key in FIGURES if found.speedups(report.BEFORE, key)[-2] < TOLERANCE]
 
 
 def release() -> None:
