@@ -140,6 +140,7 @@ class _Call(_End):
         context = _Context(self, handler)
         if request is not None:
             await self.write(request)
+            await self.done_writing()
         given = aiter(context) if handler.request_streaming else await context.read()
         answer = behaviour_of(handler)(given, context)
         if handler.response_streaming:
