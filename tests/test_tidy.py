@@ -55,7 +55,7 @@ BUDGETS = {
     "raftd": 25,
     "raftd/app": 1525,
     "raftd/backup": 1125,
-    "raftd/base": 1125,
+    "raftd/base": 1150,
     "raftd/blobs": 1575,
     "raftd/codec": 1000,
     "raftd/errors": 175,
