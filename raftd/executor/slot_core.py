@@ -510,7 +510,8 @@ class SlotCore:
             attempt = slot.sent[0]
             attempt.started_at_ms = self._port.now_ms()
             self._port.begin_output(attempt)
-            if attempt.assignment.run_timeout_ms:
+            # It can be stopped before raftd reads the report of the one before it. Keep the timer of that stop.
+            if attempt.assignment.run_timeout_ms and attempt.stop_outcome is None:
                 self._start_timer(attempt, attempt.assignment.run_timeout_ms, lambda: self._time_out(attempt))
 
     # --- stopping ---------------------------------------------------------------------------------------------------

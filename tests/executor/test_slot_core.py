@@ -226,6 +226,18 @@ def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> Non
     assert world.outcomes() == {1: CANCELLED, 2: SUCCEEDED}
 
 
+def test_a_run_timeout_does_not_replace_the_grace_period_of_an_earlier_stop() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3, run_timeout_ms=60_000)
+    world.run_one()
+    world.begin()
+    world.go_on()
+    world.stop(3)  # it runs, but raftd has not read the report of 2
+    world.read()
+    world.wait(KILL_AFTER_MS)
+    assert world.asked == ["stop 3", "kill slot 0"]
+
+
 def test_only_the_program_that_runs_gets_a_signal() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
