@@ -290,7 +290,9 @@ def unpack_to(
     writer = _Writer(path_of, title, keeps)
     try:
         with tarfile.open(fileobj=archive, mode="r:") as tar:
+            end = 0
             while (member := tar.next()) is not None:
+                end = tar.offset
                 tar.members.clear()  # type: ignore[attr-defined]  # as in `pack`
                 # A sparse file can claim any size. After a negative size, tarfile reads the same entry for ever.
                 fits = 0 <= member.size <= left_bytes
@@ -300,6 +302,10 @@ def unpack_to(
                 if not (fits and (is_relative or is_root)):
                     raise writer.refusal(member)
                 writer.add(tar, member)
+            # tarfile also stops at a damaged or missing header, and raises no error.
+            archive.seek(end)
+            if archive.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
+                raise tarfile.ReadError(f"no valid header at byte {end}")
             writer.finish(tar)
     except (tarfile.TarError, ValueError, OverflowError, MemoryError, RecursionError) as error:
         # tarfile does not check the numbers in headers, or how many headers an entry has.

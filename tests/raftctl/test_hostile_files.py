@@ -107,6 +107,7 @@ def test_no_name_or_archive_makes_more_than_plain_files_below_the_directory(
 ) -> None:
     Path("out").mkdir()
     Path("out/link").symlink_to(home / "outside")
+    directory = archive({"name": "d", "type": tarfile.DIRTYPE})[:512]
     sparse = {"GNU.sparse.map": "0,0", "GNU.sparse.size": str(1 << 30)}
     for files in (
         {"link/key": b""},
@@ -123,6 +124,9 @@ def test_no_name_or_archive_makes_more_than_plain_files_below_the_directory(
         {"a/": archive({"name": "x", "pax_headers": {"path": "zero\0byte"}})},
         {"a/": archive({"name": "d", "type": tarfile.DIRTYPE, "pax_headers": {"mtime": "nan"}})},
         {"a/": b"not an archive"},
+        {"a/": directory + b"not a header".ljust(512) + archive("lost")},
+        {"a/": directory + archive("lost")[:100]},
+        {"a/": directory},
     ):
         ran = shell("result", returning(cluster, files), "--into", "out")
         assert (ran.code, "bug" in ran.err, files_in(home)) == (ExitCode.ERROR, False, set()), ran.err
