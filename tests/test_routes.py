@@ -300,7 +300,8 @@ def state_with(record: Any) -> State:
         case model.BlobName():
             state.put_blob_name(record)
         case model.LargeArray():
-            state.arrays[record.job_id] = record
+            state.put_job(replace(JOB, id=record.job_id))
+            state.add_large_array(record)
         case model.Invitation():
             state.invitations = (record,)
         case model.Keys():
@@ -417,6 +418,7 @@ def filled(record: type[Struct], *, only_required: bool = False) -> Any:
 
 
 ATTEMPT = Attempt(1, "n1", 0, 1, model.FencingToken(1, 1), 1)
+JOB = Job(1, "", "noop", 0, 1, 2, 2, 0, 0, 0, 0, 0, False, 5, 0, 1)
 TASK = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 5, 0, (), 0, 0, 0, None, "", 0, 1)
 MEMBER = members.Member("n1", 1, "a:1")
 GENESIS = members.Genesis(1, 1, (MEMBER,))
@@ -427,7 +429,7 @@ PLAIN: dict[type, Any] = {
     Attempt: ATTEMPT,
     Measured: Measured(),
     Dependency: Dependency(1),
-    Job: Job(1, "", "noop", 0, 1, 2, 2, 0, 0, 0, 0, 0, False, 5, 0, 1),
+    Job: JOB,
     model.Node: replace(filled(model.Node), executing=(None, None), reserved=()),
     model.Settings: model.Settings(),
     model.RequestRecord: model.RequestRecord("r", b"digest", 1, 1, None, 5, has_age=False),

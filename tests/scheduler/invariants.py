@@ -500,6 +500,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     users = Counter(key for task in tasks.values() for key in blobs_of(task))
     users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
     users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)
+    users.update(_payloads_of_uncreated(state))
     _require(kept.blob_users == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_users)
     holders = sorted((key, names) for names, keys in kept.blobs_by_holders.items() for key in keys)
     recorded = sorted((key, record.holders) for key, record in state.blobs.items())
@@ -515,6 +516,11 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)
 
 
+def _payloads_of_uncreated(state: State) -> list[int]:
+    refs = [one.spec.payload_ref for one in state.arrays.values() if state.jobs[one.job_id].uncreated]
+    return [blob_key(ref.digest) for ref in refs if ref is not None]
+
+
 def payloads_kept(state: State, tasks: Tasks) -> None:
     """PayloadsKept: a payload that is a blob has a record until no task can need it any more, and no longer."""
     needed = {
@@ -522,6 +528,7 @@ def payloads_kept(state: State, tasks: Tasks) -> None:
         for task in tasks.values()
         if task.spec.payload_ref is not None and task.state is not TaskState.SUCCEEDED
     }
+    needed.update(_payloads_of_uncreated(state))
     _require(
         all(key in state.blobs for key in needed), "PayloadsKept", "the records of some payloads are missing"
     )

@@ -18,6 +18,7 @@ from raftd.scheduler.state.model import (
     Settings,
     TaskSpec,
 )
+from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Refused
 from tests.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
 
@@ -76,8 +77,9 @@ def test_the_payload_of_a_failed_task_is_kept_for_a_retry() -> None:
     assert (refused.code, refused.try_) == ("blob_not_found", "submit the task again")
 
 
-def test_an_array_shares_its_payload() -> None:
-    world = SchedulerWorld(["n1", "n2"])
+@pytest.mark.parametrize("max_array", [1, 3])
+def test_an_array_shares_its_payload(max_array: int) -> None:
+    world = SchedulerWorld(["n1", "n2"], settings=Settings(max_array=max_array))
     first = accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArraySpec(0, 2)))
     for task_id in range(first, first + 3):
         assert world.state.blob(REF.digest) is not None
@@ -86,6 +88,18 @@ def test_an_array_shares_its_payload() -> None:
     refused = world.do(job_resubmission("again", 1))
     assert isinstance(refused, Refused)
     assert refused.code == "blob_not_found"
+
+
+def test_a_cancelled_array_keeps_the_payload_of_its_tasks_without_records() -> None:
+    world = SchedulerWorld(["n1", "n2"], settings=Settings(max_array=1))
+    first = accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArraySpec(0, 2)))
+    world.machine.state = State.thaw(world.state.freeze())
+    world.run(first)
+    world.cancel_job(1)
+    world.do(Purge(task_ids=(first + 1,)))
+    assert world.state.blob(REF.digest) is not None
+    world.do(Purge(job_ids=(1,)))
+    assert world.state.blob(REF.digest) is None
 
 
 def test_a_payload_that_a_client_has_also_stored_is_kept_like_other_blobs() -> None:

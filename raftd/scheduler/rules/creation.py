@@ -187,7 +187,7 @@ def add_array(
             added += _add_part(ctx, request_id, spec, state.jobs[job_id], array, positions, needed)
     state.next_task_id = first_task_id + array.size
     if large is not None:
-        state.arrays[job_id] = LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count))
+        state.add_large_array(LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count)))
         if cancel_reason:
             stop_job(ctx, state.jobs[job_id], cancel_reason)
     elif cancel_reason:
@@ -270,6 +270,5 @@ def create_next(ctx: ApplyContext, job: Job) -> Job:
             job.submitted_at_ms,
             large.released_at_ms,
         )
-    job = replace(job, uncreated=job.uncreated - count)
-    state.put_job(job)
-    return job
+    state.count_created(job, count)
+    return state.jobs[job.id]

@@ -82,7 +82,6 @@ def forget_task(state: State, task: Task) -> None:
             state.keep_returned(job, tuple(returned_by(task)) if _are_files_needed(state, job) else ())
             return
         state.forget_job(job)
-        state.arrays.pop(job.id, None)
     state.requests.forget_held(task.request_id)
 
 

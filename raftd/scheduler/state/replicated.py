@@ -331,12 +331,32 @@ class State:
             self.indexes.unfinished_jobs.remove(job.id)
 
     def forget_job(self, job: Job) -> None:
-        """Delete the record of a job."""
+        """Delete the record of a job, and its large array."""
+        self._release_blobs(self._blobs_of_uncreated(job))
+        self.arrays.pop(job.id, None)
         self._release_blobs([blob_key(one.digest) for one in job.returned])
         self.indexes.count_job(job, -1)
         self.jobs.remove(job.id)
         if job.is_unfinished:
             self.indexes.unfinished_jobs.remove(job.id)
+
+    def add_large_array(self, array: LargeArray) -> None:
+        """Add a large array. Its job must have a record."""
+        self.arrays[array.job_id] = array
+        for key in self._blobs_of_uncreated(self.jobs[array.job_id]):
+            self.indexes.use_blob(key)
+
+    def count_created(self, job: Job, count: int) -> None:
+        """Record that this many more tasks of a large array have got their records."""
+        self.put_job(replace(job, uncreated=job.uncreated - count))
+        if count == job.uncreated:
+            self._release_blobs(self._blobs_of_uncreated(job))
+
+    def _blobs_of_uncreated(self, job: Job) -> list[int]:
+        # All tasks with a record can succeed before the next ones are created in the same entry. Files survive this
+        # moment without a user, but a payload would be deleted at once.
+        ref = self.arrays[job.id].spec.payload_ref if job.uncreated else None
+        return [] if ref is None else [blob_key(ref.digest)]
 
     def keep_returned(self, job: Job, files: Sequence[ReceivedFile]) -> None:
         """Keep files that a task of an unfinished job has returned, although the record of the task is deleted."""
@@ -505,7 +525,8 @@ class State:
                 state.put_blob(blob)
         for name in frozen.blob_names:
             state.put_blob_name(name)
-        state.arrays = {array.job_id: array for array in frozen.arrays}
+        for array in frozen.arrays:
+            state.add_large_array(array)
         return state
 
 
