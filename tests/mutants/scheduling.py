@@ -162,11 +162,11 @@ MUTANTS = (
             Edit(
                 ATTEMPTS,
                 "state.settings.crash_limit, ctx.random_u64)",
-                "state.settings.crash_limit, id(ctx))",
+                "state.settings.crash_limit, __import__('secrets').randbits(64))",
             ),
         ),
         checks=WHERE,
-        tests=("tests/scheduler/test_histories.py",),
+        tests=("tests/scheduler/test_attempts.py",),
     ),
     Mutant(
         "forget removed stores",

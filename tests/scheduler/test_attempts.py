@@ -163,15 +163,17 @@ def test_a_failed_attempt_is_retried_after_its_backoff_and_keeps_its_place_in_th
     assert world.task(unlucky).reason == "boom"
 
 
-def test_the_retry_delay_depends_on_the_random_number_of_the_entry() -> None:
-    delays = set()
-    for random_u64 in range(20):
+def test_the_retry_delay_depends_only_on_the_random_number_of_the_entry() -> None:
+    def next_start_ms(random_u64: int) -> int:
         world = SchedulerWorld(["n1"])
         task_id = world.submit(retries=1)
         token = world.occupy(task_id).token
         world.do(Vacate(task_id, 1, token, AttemptOutcome.FAILED), random_u64=random_u64)
-        delays.add(world.task(task_id).not_before_ms)
-    assert len(delays) > 10
+        return world.task(task_id).not_before_ms
+
+    starts = list(map(next_start_ms, range(20)))
+    assert len(set(starts)) > 10
+    assert list(map(next_start_ms, range(20))) == starts
 
 
 def test_a_task_out_of_retries_fails_with_the_reason_of_its_last_attempt() -> None:
