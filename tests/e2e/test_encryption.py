@@ -17,7 +17,7 @@ pytestmark = pytest.mark.hosts
 MEMBERS = ("m1", "m2", "m3")
 CERTIFICATE_S = 20
 
-CAPTURE = f"""exec {sys.executable} -c '
+CAPTURE = f"""exec "{sys.executable}" -c '
 import socket
 card = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
 with open("capture", "wb", buffering=0) as file:
@@ -70,7 +70,7 @@ def test_the_network_shows_no_token_argument_or_output(hosts: dict[str, Host]) -
     on_worker(worker, "raftctl --join-file anna.join", "encrypted-argument")
 
     # The capture does contain what is sent without encryption.
-    worker.run(f"{sys.executable} -c '{SEND_PLAIN}'")
+    worker.run(f"'{sys.executable}' -c '{SEND_PLAIN}'")
     wait_until(lambda: b"plain-text" in (worker.home / "capture").read_bytes(), 30, "the captured datagram")
 
     captured = (worker.home / "capture").read_bytes()

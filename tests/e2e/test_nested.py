@@ -12,7 +12,7 @@ from raftctl import Client
 from raftd.errors import Unauthenticated
 from tests.e2e.conftest import ProcessCluster, new_home, shell
 
-ELSEWHERE = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ {sys.executable} -m raftctl"
+ELSEWHERE = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ '{sys.executable}' -m raftctl"
 """``raftctl`` without the files of the local cluster, as on another machine."""
 
 
@@ -79,7 +79,7 @@ def test_functions_that_call_functions_end_on_a_worker_with_one_slot(pair: Proce
 
 
 def test_a_program_that_waits_for_a_task_ends_on_a_member_with_one_slot(pair: ProcessCluster) -> None:
-    raftctl = f"{sys.executable} -m raftctl submit --require at=n1"
+    raftctl = f"'{sys.executable}' -m raftctl submit --require at=n1"
     task_id = pair.submit(
         "--wait",
         "--require",

@@ -22,11 +22,11 @@ from raftd.tasks.files import files_below, pack
 from tests.executor.fakes import Rig, assignment
 
 UV = """#!/bin/sh
-echo "$@" >> {log}
+echo "$@" >> "{log}"
 grep -s bad requirements.txt >&2 && exit 1
 [ "$1" = sync ] && set -- venv --quiet "$UV_PROJECT_ENVIRONMENT"
 [ "$1" = venv ] || exit 0
-mkdir -p "$3/bin" && ln -s {python} "$3/bin/python"
+mkdir -p "$3/bin" && ln -s "{python}" "$3/bin/python"
 echo "include-system-site-packages = false" > "$3/pyvenv.cfg"
 """
 

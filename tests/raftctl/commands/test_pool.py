@@ -212,8 +212,9 @@ def test_a_worker_gets_only_usual_and_named_variables_and_those_of_its_job(
     of_own_job = {"SLURM_JOB_ID": "7", "CUDA_VISIBLE_DEVICES": "0"}
     for name, value in (dict.fromkeys(secrets, "hunter2") | kept | functions | of_own_job).items():
         monkeypatch.setenv(name, value)
+    Path("python").symlink_to(sys.executable)  # its path may have blanks, which "#!" does not allow
     Path("raftd").write_text(
-        f"#!{sys.executable}\nimport json, os\nprint(json.dumps([os.getppid(), dict(os.environ)]))"
+        "#!./python\nimport json, os\nprint(json.dumps([os.getppid(), dict(os.environ)]))"
     )
     monkeypatch.setattr(sys, "executable", str(Path("python").absolute()))  # the script finds raftd beside it
     cluster.submit()
