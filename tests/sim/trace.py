@@ -104,6 +104,7 @@ EXPECTED = (
     "submitted again",
     "tasks paused",
     "tasks reused",
+    "torn tail",
     "truncated one entry",
     "truncated two or more entries",
     "unsynced write survived",
