@@ -78,7 +78,6 @@ class SparseRecord(Record, array_like=False, omit_defaults=True):
 
 
 _encoder = Encoder()
-_buffer = bytearray()
 
 
 def encode(value: object) -> bytes:
@@ -87,9 +86,9 @@ def encode(value: object) -> bytes:
     Raises:
         OverflowError: a number needs more than 64 bits.
     """
-    # Encoder.encode returns a bytes object with unused capacity, which adds up when 100,000 encoded tasks are kept.
-    _encoder.encode_into(value, _buffer)
-    return bytes(_buffer)
+    # Encoder.encode over-allocates, which adds up across 100,000 stored tasks, so copy the result to its exact size.
+    # Do not reuse a buffer between calls: backups call this function from a worker thread.
+    return memoryview(_encoder.encode(value)).tobytes()
 
 
 def encoded_bytes(*values: object) -> int:
