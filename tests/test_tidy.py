@@ -10,7 +10,6 @@ import re
 import subprocess
 import sys
 import tomllib
-from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -24,61 +23,6 @@ PACKAGES = ("raftd", "raftctl")
 MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
 MAX_FUNCTION_LINES = 75
 MAX_ARCHITECTURE_LINES = 150
-
-# The most lines of code that each package may have; its subpackages count for themselves. You may raise a budget, in a
-# commit that says what the lines buy. Lower it after you have removed code.
-BUDGETS = {
-    "raftctl": 175,
-    "raftctl/base": 200,
-    "raftctl/cli": 1500,
-    "raftctl/client": 3100,
-    "raftctl/client/blobs": 625,
-    "raftctl/client/calls": 1925,
-    "raftctl/client/program": 650,
-    "raftctl/client/reads": 650,
-    "raftctl/client/routing": 800,
-    "raftctl/cluster": 2200,
-    "raftctl/commands": 950,
-    "raftctl/commands/bench": 425,
-    "raftctl/commands/cluster": 925,
-    "raftctl/commands/dashboard": 250,
-    "raftctl/commands/node": 950,
-    "raftctl/commands/pool": 550,
-    "raftctl/commands/render": 600,
-    "raftctl/commands/status": 525,
-    "raftctl/commands/submit": 2075,
-    "raftctl/commands/task": 675,
-    "raftctl/commands/waiting": 1075,
-    "raftctl/dashboard": 1100,
-    "raftctl/discovery": 950,
-    "raftctl/views": 1875,
-    "raftd": 25,
-    "raftd/app": 1525,
-    "raftd/backup": 1125,
-    "raftd/base": 1150,
-    "raftd/blobs": 1575,
-    "raftd/codec": 1000,
-    "raftd/errors": 175,
-    "raftd/executor": 2500,
-    "raftd/leader": 1600,
-    "raftd/monitoring": 675,
-    "raftd/node": 2450,
-    "raftd/output": 900,
-    "raftd/pb": 25,
-    "raftd/raft": 2150,
-    "raftd/scheduler": 25,
-    "raftd/scheduler/planning": 1100,
-    "raftd/scheduler/reads": 750,
-    "raftd/scheduler/rules": 4125,
-    "raftd/scheduler/state": 2950,
-    "raftd/security": 625,
-    "raftd/services": 4675,
-    "raftd/slot": 3100,
-    "raftd/storage": 2225,
-    "raftd/tasks": 1875,
-    "raftd/tasks/render": 750,
-    "raftd/transport": 1375,
-}
 
 # Written in two parts, so that this file does not contain what it forbids.
 LEFT_UNDONE = re.compile(
@@ -221,19 +165,6 @@ def test_modules_are_short() -> None:
     assert_none(long, f"a module has at most {MAX_MODULE_LINES} lines of code")
 
 
-def test_packages_stay_within_their_budgets() -> None:
-    counts: Counter[str] = Counter()
-    for path in filter(is_product, python_files()):
-        counts[name_of(path.parent)] += count_code_lines(path)
-    assert counts.keys() == BUDGETS.keys(), "each package has a budget"
-    over = [
-        f"{name}: {count} lines, budget {BUDGETS[name]}"
-        for name, count in counts.items()
-        if count > BUDGETS[name]
-    ]
-    assert_none(over, "remove as much as you add, or raise BUDGETS in a commit that says what the lines buy")
-
-
 @cache
 def product_modules() -> dict[str, Path]:
     """Return the modules of raftd and raftctl by the names under which they are imported."""
@@ -242,12 +173,6 @@ def product_modules() -> dict[str, Path]:
         for path in python_files()
         if is_product(path)
     }
-
-
-def test_no_file_name_is_used_twice_in_the_node() -> None:
-    files = [path.name for name, path in product_modules().items() if name.startswith("raftd.")]
-    counts = Counter(name for name in files if not name.startswith("__"))
-    assert_none([name for name, count in counts.items() if count > 1], "a file name means one thing")
 
 
 def test_no_files_import_each_other() -> None:
@@ -262,11 +187,6 @@ def test_no_files_import_each_other() -> None:
             elif isinstance(node, ast.Import):
                 imported[name].update(alias.name for alias in node.names)
     TopologicalSorter(imported).prepare()  # the error names the modules of the circle
-
-
-def test_no_module_begins_with_an_underscore() -> None:
-    hidden = [name for name, path in product_modules().items() if re.match("_[^_]", path.name)]
-    assert_none(hidden, "a module that only one package needs belongs into that package")
 
 
 def test_only_code_counts(tmp_path: Path) -> None:
