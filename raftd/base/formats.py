@@ -13,7 +13,7 @@ BASE_FORMAT = 6
 """The oldest format that this version can read. Every node that can take part in a cluster knows it, so new clusters,
 data directories, backups and join files have it. It stays the same when ``FORMAT`` is raised."""
 
-FORMAT = 6
+FORMAT = 7
 """The newest format that this version can read. The cluster uses it as soon as all nodes can read it."""
 
 
