@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from msgspec import structs
 
+from raftd.base.formats import FORMAT
 from raftd.scheduler.planning import planner
 from raftd.scheduler.planning.turns import LastPlan
 from raftd.scheduler.reads import queries
@@ -131,9 +132,15 @@ class SchedulerWorld:
     """One replica of the state machine, with methods that apply commands to it and return the results."""
 
     def __init__(
-        self, nodes: Iterable[str] = (), *, slots: int = 1, settings: Settings | None = None
+        self,
+        nodes: Iterable[str] = (),
+        *,
+        slots: int = 1,
+        settings: Settings | None = None,
+        format: int = FORMAT,
     ) -> None:
         self.machine = StateMachine(State(settings))
+        self.state.format = format
         self.now_ms = START_MS
         self.effects: list[Effect] = []
         self._last_token = FencingToken(0, 0)
