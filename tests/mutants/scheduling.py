@@ -89,7 +89,7 @@ MUTANTS = (
         (
             Edit(
                 REGISTRATION,
-                '    ended = _end_attempts(ctx, node, f"node {node.name} was lost", command.heard_ms, kept)\n',
+                "    ended = _end_attempts(ctx, node, reason, command.heard_ms, kept)\n",
                 "    ended = 0\n",
             ),
         ),

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from raftd.base.measured import NOT_MEASURED, Measured, Usage
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_holders
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.state.model import (
     MAX_FILE_NAME_CHARS,
@@ -172,7 +173,8 @@ def settle(
         return Settlement(TaskState.SUCCEEDED, Charge.NOTHING, 0, "")
     if attempt.stopping is StopReason.CANCELLED:
         if attempt.reason and measured.killed_after_grace:
-            return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, f"{attempt.reason}; {reason}")
+            reason = stored_strings.KILLED_AFTER_GRACE.format(stop_reason=attempt.reason, reason=reason)
+            return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, reason)
         return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, attempt.reason or reason)
     if attempt.stopping is StopReason.DRAINED:
         # The attempt was stopped because its node is drained. So its outcome says nothing about the task.
@@ -188,7 +190,9 @@ def settle(
     if charge is Charge.FAILURE:
         failures = task.failures + 1
         if failures > task.spec.retries:
-            return Settlement(TaskState.FAILED, charge, 0, reason or _REASONS[outcome])
+            return Settlement(
+                TaskState.FAILED, charge, 0, reason or stored_strings.DEFAULT_FAILURE_REASONS[outcome]
+            )
         backoff = task.spec.backoff or Backoff()
         delay_ms = backoff_ms(failures, backoff.first_ms, backoff.max_ms, mix(random_u64, task.id))
         return Settlement(TaskState.PENDING, charge, delay_ms, "")
@@ -198,7 +202,7 @@ def settle(
             return Settlement(TaskState.FAILED, charge, 0, hold)
         if crashes >= crash_limit:
             return Settlement(
-                TaskState.FAILED, charge, 0, f"its worker process or node died {crashes} times: {reason}"
+                TaskState.FAILED, charge, 0, stored_strings.CRASH_LIMIT.format(count=crashes, reason=reason)
             )
         return Settlement(TaskState.PENDING, charge, 0, "")
     delay_ms = backoff_ms(
@@ -213,15 +217,7 @@ def _hold_reason(task: Task) -> str:
     nodes = sorted(ended | {task.attempts[-1].node})
     if len(nodes) < MAX_NODES_OUT_OF_MEMORY:
         return ""
-    return (
-        f"on hold: {' and '.join(nodes)} ran out of memory and were lost while they ran this task; "
-        f"to run it again: raftctl task retry t{task.id}"
-    )
-
-
-_REASONS: Mapping[AttemptOutcome, str] = MappingProxyType(
-    {AttemptOutcome.FAILED: "it failed", AttemptOutcome.TIMED_OUT: "its run timeout passed"}
-)
+    return stored_strings.on_hold(task.id, nodes)
 
 
 def backoff_ms(times: int, first_ms: int, max_ms: int, random_u64: int) -> int:
@@ -569,16 +565,18 @@ def _refuse_for_now(message: str) -> Refused:
 def result_error(result: bytes | BlobRef | None, settings: Settings) -> str:
     """Return why a result is not valid; empty if it is."""
     if isinstance(result, BlobRef):
-        return "" if is_valid_ref(result) else "its result is not a valid reference to a blob"
+        return "" if is_valid_ref(result) else stored_strings.INVALID_RESULT
     if result is not None and len(result) > settings.max_inline_result_bytes:
-        return f"its inline result has {len(result)} bytes, the limit is {settings.max_inline_result_bytes}"
+        return stored_strings.RESULT_TOO_LARGE.format(
+            size=len(result), limit=settings.max_inline_result_bytes
+        )
     return ""
 
 
 def outputs_error(files: tuple[tuple[str, BlobRef], ...]) -> str:
     """Return why output files are not valid; empty if they are."""
     if len(files) > MAX_FILES:
-        return f"it has returned {len(files)} files, the limit is {MAX_FILES}"
+        return stored_strings.TOO_MANY_OUTPUTS.format(count=len(files), limit=MAX_FILES)
     if all(0 < len(name) <= MAX_FILE_NAME_CHARS and is_valid_ref(ref) for name, ref in files):
         return ""
-    return "the name or the reference of an output file is invalid"
+    return stored_strings.INVALID_OUTPUT

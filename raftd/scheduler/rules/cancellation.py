@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Cancel, Expire, MarkStopping
 from raftd.scheduler.state.indexes import queue_deadline_ms
 from raftd.scheduler.state.model import MAX_REASON_CHARS, Job, StopReason, Task, TaskState
@@ -31,12 +32,6 @@ _WITHOUT_ATTEMPT = (TaskState.PENDING, TaskState.SCHEDULED)
 MAX_REVIVABLE = 1_000_000
 """The maximum size of ``Indexes.revivable``. It does not count towards the queue, which would stay full for days."""
 
-_REASONS = {
-    StopReason.CANCELLED: "cancelled",
-    StopReason.TIMED_OUT: "its run timeout passed",
-    StopReason.DRAINED: "its node is drained",
-    StopReason.WITHDRAWN: "it can run elsewhere",
-}
 
 _PRECEDENCE = {
     StopReason.WITHDRAWN: 0,
@@ -51,7 +46,7 @@ stays cancelled."""
 
 def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
     """Cancel a task, or a job with its retries. Tasks that have ended do not change, and the command still succeeds."""
-    reason = command.reason[:MAX_REASON_CHARS] or f"cancelled by {command.by}".removesuffix(" by ")
+    reason = command.reason[:MAX_REASON_CHARS] or stored_strings.cancelled_by(command.by)
     task = find_task_or_job(ctx.state, command.task_id, command.job_id)
     if isinstance(task, Refused):
         return task
@@ -97,7 +92,7 @@ def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
             f"t{task.id} still waits for its slot, so its run timeout has not begun",
             retryable=True,
         )
-    _mark(ctx, task, command.reason, _REASONS[command.reason])
+    _mark(ctx, task, command.reason, stored_strings.STOP_REASONS[command.reason])
     return Marked(task.id)
 
 
@@ -110,7 +105,7 @@ def expire(ctx: ApplyContext, command: Expire) -> Reply:
     deadline_ms = queue_deadline_ms(task) if waits else None
     if deadline_ms is None or deadline_ms > ctx.now_ms:
         return Refused("rejected", f"the queue timeout of task t{task.id} has not passed", retryable=True)
-    reason = f"it did not start within its queue timeout of {task.spec.queue_timeout_ms} ms"
+    reason = stored_strings.QUEUE_TIMEOUT.format(timeout_ms=task.spec.queue_timeout_ms)
     end_pending(ctx, task, TaskState.FAILED, reason)
     return Expired(task.id)
 
@@ -170,7 +165,7 @@ def count_failed_retry(ctx: ApplyContext, job: Job) -> None:
 
 
 def _limit_reason(job: Job) -> str:
-    return f"job j{job.id} has reached its limit of {job.max_failures} failed tasks"
+    return stored_strings.FAILURE_LIMIT.format(job=job)
 
 
 def end_pending(
@@ -178,10 +173,7 @@ def end_pending(
 ) -> None:
     """End a pending task or a schedule, which have no current attempt. For ``revivable``, see ``Task``."""
     if revivable and len(ctx.state.indexes.revivable) + len(task.after) > MAX_REVIVABLE:
-        revivable, reason = (
-            False,
-            f"{reason}; it needs a retry of its own, because too many tasks are cancelled",
-        )
+        revivable, reason = False, stored_strings.NOT_REVIVABLE.format(reason=reason)
     ended = replace(task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index)
     if state is TaskState.CANCELLED:
         ended = replace(ended, revivable=revivable, keeps_files=revivable)

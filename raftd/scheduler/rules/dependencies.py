@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import count_failed_retry, end_pending, stop_job
 from raftd.scheduler.rules.returned_files import ReturnedFiles, refuse_source, sources_of
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.indexes import dependency_key, task_of
 from raftd.scheduler.state.model import Condition, Dependency, Job, Task, TaskSpec, TaskState, Value
 from raftd.scheduler.state.replicated import ApplyContext, State
@@ -208,7 +209,7 @@ def _count_retries(ctx: ApplyContext) -> None:
         if job_id in state.jobs:
             ctx.ended.append(state.jobs[job_id])
             continue
-        reason = f"it depends on j{job_id}, whose record was deleted while its tasks were retried"
+        reason = stored_strings.DEPENDENCY_EVICTED.format(id=job_id)
         waiting = [state.tasks[task_id] for task_id in state.indexes.dependents_of(job_id, True)]
         for task in waiting:
             end_pending(ctx, task, TaskState.CANCELLED, reason)
@@ -325,13 +326,12 @@ def _succeeded(target: Task | Job) -> bool:
 
 def _cancel_reason(target: Task | Job) -> str:
     if _succeeded(target):
-        return f"it runs only if {'t' if isinstance(target, Task) else 'j'}{target.id} fails, which has succeeded"
+        name = stored_strings.reference(target.id, is_job=isinstance(target, Job))
+        return stored_strings.DEPENDENCY_SUCCEEDED.format(target=name)
     if isinstance(target, Task):
-        word = "failed" if target.state is TaskState.FAILED else "was cancelled"
-        return f"it depends on t{target.id}, which {word}"
+        if target.state is TaskState.FAILED:
+            return stored_strings.DEPENDENCY_FAILED.format(id=target.id)
+        return stored_strings.DEPENDENCY_CANCELLED.format(id=target.id)
     if target.succeeded == target.total:
-        return f"it depends on j{target.id}, which reuses earlier tasks that did not succeed or were deleted"
-    return (
-        f"it depends on j{target.id}, which did not succeed: of {target.total} tasks {target.failed} failed "
-        f"and {target.cancelled} were cancelled"
-    )
+        return stored_strings.DEPENDENCY_REUSE_FAILED.format(id=target.id)
+    return stored_strings.DEPENDENCY_JOB_FAILED.format(job=target)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import end_pending
 from raftd.scheduler.rules.nodes import dismiss
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Invite, Uninvite
 from raftd.scheduler.state.model import MAX_DURATION_MS, SUBMITTING_ROLES, Dismissal, Invitation, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
@@ -64,7 +65,8 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
         state.withdrawn_owners |= {command.name}
         for task, _ in state.schedules():
             if task.spec.owner == command.name:
-                end_pending(ctx, task, TaskState.CANCELLED, f"the invitation of {command.name} was withdrawn")
+                reason = stored_strings.INVITATION_REVOKED.format(name=command.name)
+                end_pending(ctx, task, TaskState.CANCELLED, reason)
     workers = [node for node in state.nodes.values() if node.invitation in ids and not node.is_locked_out]
     for node in workers:
         dismiss(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)

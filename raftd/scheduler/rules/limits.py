@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.rules.blob_records import is_valid_ref
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.file_names import MAP_INPUT
 from raftd.scheduler.state.model import (
     MAX_DURATION_MS,
@@ -43,9 +44,6 @@ MAX_LIMIT_NAMES = 1_000
 
 OWNER_SHARES = 4
 """One owner may have a quarter of ``MAX_LIMIT_NAMES`` and of ``MAX_SCHEDULES``, so that some are left for others."""
-
-AT_ONCE = "at-once-j"
-"""The names of the limits that stand for the ``max_running`` of a job begin with this (``partners.with_at_once``)."""
 
 
 def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
@@ -88,11 +86,10 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
         return Refused("invalid_request", "the grace of a task is at most 10 minutes", "--grace 2m")
     if spec.needs is None:
         return None
-    if any(
-        name.startswith(AT_ONCE) for name, _ in spec.needs.limits
-    ):  # it could block the next job of others
+    prefix = stored_strings.MAX_RUNNING_LIMIT_PREFIX
+    if any(name.startswith(prefix) for name, _ in spec.needs.limits):  # it could block another owner's job
         return Refused(
-            "invalid_request", f"limits named {AT_ONCE}... are reserved for --at-once", "choose another name"
+            "invalid_request", f"limits named {prefix}... are reserved for --at-once", "choose another name"
         )
     return refusal_of(check_needs, spec.needs)
 

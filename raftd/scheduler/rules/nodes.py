@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from raftd.scheduler.rules.attempts import end_attempt
 from raftd.scheduler.rules.blob_records import forget_holder
 from raftd.scheduler.rules.limits import refusal_of
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.attach import MAX_WAITING
 from raftd.scheduler.state.commands import (
     DeclareDead,
@@ -110,7 +111,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:
-        _end_attempts(ctx, old, f"node {old.name} was restarted", command.heard_ms)
+        _end_attempts(ctx, old, stored_strings.NODE_RESTARTED.format(node=old.name), command.heard_ms)
     return Registered(command.name, command.incarnation)
 
 
@@ -136,7 +137,8 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     if node.temporary and not kept:
         left = replace(left, forget_at_ms=ctx.now_ms + LOST_KEPT_MS)
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, left)
-    ended = _end_attempts(ctx, node, f"node {node.name} was lost", command.heard_ms, kept)
+    reason = stored_strings.NODE_LOST.format(node=node.name)
+    ended = _end_attempts(ctx, node, reason, command.heard_ms, kept)
     if not kept and (node.dismissal or node.store_id in state.removed_stores):
         drop_node(ctx, left)
         if node.dismissal is Dismissal.AFTER_TASKS:
@@ -150,7 +152,7 @@ def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
     slots.end_others(set(), ctx.now_ms)
     left = slots.to_record(ctx.index)
     ctx.change_node(NodeChange.STOPPED, left)
-    reason = f"node {node.name} has stopped"
+    reason = stored_strings.NODE_STOPPED.format(node=node.name)
     for task_id in node.task_ids:
         end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason)
     if node.temporary or node.dismissal or node.store_id in ctx.state.removed_stores:
@@ -342,7 +344,7 @@ def _end_attempts(
             min(max(heard_ms, task.attempts[-1].occupied_at_ms), ctx.now_ms) if heard_ms else ctx.now_ms
         )
         if suspect and task.state is TaskState.RUNNING:
-            why = f"{reason} after its machine had run out of memory"
+            why = stored_strings.AFTER_OUT_OF_MEMORY.format(reason=reason)
             end_attempt(ctx, task, AttemptOutcome.OUT_OF_MEMORY, why, times_ms=(0, ended_ms))
         else:
             end_attempt(ctx, task, AttemptOutcome.LOST, reason, times_ms=(0, ended_ms))

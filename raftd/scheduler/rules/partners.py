@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.creation import ResolvedTask
 from raftd.scheduler.rules.dependencies import resolve_task
-from raftd.scheduler.rules.limits import AT_ONCE, array_bytes, refuse_inputs, refuse_named_limits, with_owner
+from raftd.scheduler.rules.limits import array_bytes, refuse_inputs, refuse_named_limits, with_owner
 from raftd.scheduler.rules.returned_files import ReturnedFiles, with_sources
 from raftd.scheduler.rules.reuse import whole_of
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.model import ArraySpec, Condition, Dependency, Needs, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Refused, no_job
@@ -66,7 +67,7 @@ def with_at_once(spec: TaskSpec, job_id: int, most: int) -> TaskSpec:
     if not most:
         return spec
     needs = spec.needs or Needs()
-    limits = dict(needs.limits) | {f"{AT_ONCE}{job_id}": most}
+    limits = dict(needs.limits) | {f"{stored_strings.MAX_RUNNING_LIMIT_PREFIX}{job_id}": most}
     return replace(spec, needs=replace(needs, limits=tuple(sorted(limits.items()))))
 
 

@@ -25,6 +25,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.blob_records import is_lost, is_not_in_backup
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import GraphEdge, GraphTask
 from raftd.scheduler.state.file_names import files_for
 from raftd.scheduler.state.model import (
@@ -73,7 +74,6 @@ share one list, which counts once."""
 MAX_REFERENCES = 5_000_000
 """The same limit if a shared list counts for each task. A node counts the users of each blob, which takes time."""
 
-_SHOWN = 5
 _INPUT = re.compile(r"([tj])(\d{1,18})(?::(.+))?", re.ASCII | re.DOTALL)
 _WIDE_RANGE = re.compile(r"-[^\0-\u07ff]")  # in brackets, it can take milliseconds to compile
 _IN_GRAPH = re.compile(r"#(\d{1,9})((?::.+)?)", re.ASCII | re.DOTALL)
@@ -175,7 +175,9 @@ def with_task_ids(spec: TaskSpec, first_task_id: int) -> TaskSpec:
     if not spec.inputs:
         return spec
     inputs = [
-        f"t{first_task_id + int(found[1])}{found[2]}" if (found := _IN_GRAPH.fullmatch(text)) else text
+        stored_strings.reference(first_task_id + int(found[1])) + found[2]
+        if (found := _IN_GRAPH.fullmatch(text))
+        else text
         for text in spec.inputs
     ]
     return replace(spec, inputs=tuple(inputs))
@@ -186,7 +188,7 @@ def with_sources(spec: TaskSpec, others: Mapping[Dependency, int]) -> TaskSpec:
     if not spec.inputs:
         return spec
     inputs = [
-        f"t{others[found[0]]}{''.join(text.partition(':')[1:])}"
+        stored_strings.reference(others[found[0]]) + "".join(text.partition(":")[1:])
         if (found := split_input(text)) and found[0] in others
         else text
         for text in spec.inputs
@@ -229,7 +231,7 @@ def returned_by(task: Task) -> Iterator[ReceivedFile]:
 
 
 class _Unusable(Exception):
-    """The reason why a task cannot get its inputs."""
+    """The reason why a task cannot get its inputs. It is stored, so it must come from ``stored_strings``."""
 
 
 class ReturnedFiles:
@@ -244,7 +246,7 @@ class ReturnedFiles:
         self._state = state
         self._source = source
         self._key = Dependency(source.id, isinstance(source, Job))
-        self._name = f"{'j' if self._key.job else 't'}{source.id}"
+        self._name = stored_strings.reference(source.id, is_job=self._key.job)
         self._compared_count = 0
         self._searched_chars = 0
         self._given_count = 0
@@ -275,32 +277,24 @@ class ReturnedFiles:
         if isinstance(given := self._given[key], TaskSpec):
             self._reference_count += len(given.received)
             if self._reference_count > MAX_REFERENCES:
-                return self._explain_too_many(MAX_REFERENCES)
+                return stored_strings.FAN_OUT_LIMIT.format(source=self._name, limit=MAX_REFERENCES)
         return given
 
     def _add(self, spec: TaskSpec, patterns: Sequence[str], limit: int) -> TaskSpec:
         if self._given_count >= MAX_GIVEN:
-            raise _Unusable(self._explain_too_many(MAX_GIVEN))
+            raise _Unusable(stored_strings.FAN_OUT_LIMIT.format(source=self._name, limit=MAX_GIVEN))
         received = {(one.task_id, one.name): one for one in spec.received}
         for pattern in patterns:
             received.update({(one.task_id, one.name): one for one in self._matching(pattern)})
         if len(received) > limit:
-            raise _Unusable(f"its inputs are {len(received)} files, the limit is {limit}")
+            raise _Unusable(stored_strings.TOO_MANY_INPUTS.format(count=len(received), limit=limit))
         if encoded_bytes(*received.values()) > MAX_RECEIVED_BYTES:
-            raise _Unusable(
-                f"the names of its {len(received)} inputs are too long: return directories instead"
-            )
+            raise _Unusable(stored_strings.INPUT_NAMES_TOO_LONG.format(count=len(received)))
         for one in received.values():
             if is_lost(self._state, one.digest):
-                raise _Unusable(
-                    f"the file {one.name!r} of t{one.task_id} is lost: store the same file with raftctl blob put FILE, "
-                    f"or type raftctl task retry t{one.task_id}, and use the new id"
-                )
+                raise _Unusable(stored_strings.INPUT_LOST.format(file=one))
             if is_not_in_backup(self._state, one.digest):
-                raise _Unusable(
-                    f"the file {one.name!r} of t{one.task_id} is not in the backup from which the cluster was made: "
-                    f"to get it again, type raftctl task retry t{one.task_id}, and use the new id"
-                )
+                raise _Unusable(stored_strings.INPUT_NOT_IN_BACKUP.format(file=one))
         self._given_count += len(received)
         return replace(spec, received=tuple(received.values()))
 
@@ -326,9 +320,7 @@ class ReturnedFiles:
                 repaired += 1
                 yield from returned_by(replace(earlier, array_index=one.index))
         if repaired < self._source.repaired:
-            raise _Unusable(
-                f"the records of retried or reused tasks of {self._name} were deleted, and with them their files"
-            )
+            raise _Unusable(stored_strings.SOURCE_EVICTED.format(source=self._name))
 
     @cached_property
     def _by_name(self) -> dict[str, list[ReceivedFile]]:
@@ -355,10 +347,10 @@ class ReturnedFiles:
             _Unusable: there are none, or too many to compare them.
         """
         if len(self._files) > MAX_LISTED:
-            raise _Unusable(f"{self._name} has returned more than {MAX_LISTED} files: name the tasks instead")
+            raise _Unusable(stored_strings.SOURCE_TOO_LARGE.format(source=self._name, limit=MAX_LISTED))
         self._searched_chars += len(pattern)
         if len(pattern) > MAX_PATTERN_CHARS or self._searched_chars > MAX_SEARCHED_CHARS:
-            raise _Unusable(f"the patterns for the files of {self._name} are too long: write shorter ones")
+            raise _Unusable(stored_strings.PATTERNS_TOO_LONG.format(source=self._name))
         pattern = pattern.removesuffix("/")
         found = self._named(self._by_name, pattern) or self._named(self._by_index, pattern)
         if not found:
@@ -370,7 +362,8 @@ class ReturnedFiles:
                 directories = self._by_index.get(parent) or self._by_name.get(parent, [])
                 found = found or [one for one in directories if one.name.endswith("/")]
         if not found:
-            raise _Unusable(self._explain_missing(pattern))
+            names = sorted({file.name for file in self._files})
+            raise _Unusable(stored_strings.no_matching_file(self._name, pattern, names))
         return found
 
     def _named(self, files: Mapping[str, list[ReceivedFile]], pattern: str) -> list[ReceivedFile]:
@@ -380,23 +373,8 @@ class ReturnedFiles:
         if not any(sign in pattern for sign in "*?["):
             return []
         if _WIDE_RANGE.search(pattern.partition("[")[2].rpartition("]")[0]):
-            raise _Unusable(f"the range of characters in {pattern!r} may be too wide: write ? instead")
+            raise _Unusable(stored_strings.PATTERN_RANGE_TOO_WIDE.format(pattern=pattern))
         self._compared_count += len(files)
         if self._compared_count > MAX_COMPARISONS:
-            raise _Unusable(
-                f"too many patterns would be compared with the files of {self._name}: write names"
-            )
+            raise _Unusable(stored_strings.TOO_MANY_COMPARISONS.format(source=self._name))
         return [one for name in files if fnmatchcase(name, pattern) for one in files[name]]
-
-    def _explain_too_many(self, limit: int) -> str:
-        return (
-            f"other tasks have got too many files of {self._name}, the limit is {limit}: "
-            "let one task combine the files, and the others take its result"
-        )
-
-    def _explain_missing(self, pattern: str) -> str:
-        names = sorted({one.name for one in self._files})
-        if not names:
-            return f"{self._name} has returned no files"
-        more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-        return f"{self._name} has returned no file {pattern!r}, only {', '.join(names[:_SHOWN])}{more}"

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from raftd.scheduler.rules.cancellation import end_pending
 from raftd.scheduler.rules.creation import add_task
 from raftd.scheduler.rules.limits import OWNER_SHARES, largest_share, with_owner
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Fire, Submit
 from raftd.scheduler.state.dates import utc_text
 from raftd.scheduler.state.model import MAX_REASON_CHARS, Schedule, Task, TaskSpec, TaskState
@@ -104,7 +105,7 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedu
     added = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=new)
     ctx.state.next_task_id += 1
     if same:
-        end_pending(ctx, same[0], TaskState.CANCELLED, f"replaced by t{added.id}")
+        end_pending(ctx, same[0], TaskState.CANCELLED, stored_strings.SCHEDULE_REPLACED.format(id=added.id))
 
 
 def refuse_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Refused | None:
@@ -177,7 +178,8 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
             why += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_MERGED)}"
         new = replace(new, run_date_ms=command.date_ms, last_run_by_hand=False)
         # With the request id of the schedule, deleting a run would let the cluster forget that id.
-        _add_run(ctx, task, new, f"{task.request_id}@{date}", command.date_ms, why)
+        request_id = stored_strings.SCHEDULED_RUN_REQUEST_ID.format(request_id=task.request_id, date=date)
+        _add_run(ctx, task, new, request_id, command.date_ms, why)
     return Affected(1, TaskState.SCHEDULED)
 
 

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import find_task_or_job, withdraw
 from raftd.scheduler.rules.limits import refuse_priority
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import SetPaused, SetPriority
 from raftd.scheduler.state.model import Job, Task, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
@@ -65,7 +66,7 @@ def pause_task(ctx: ApplyContext, task: Task, paused: bool) -> None:
         new = replace(new, not_before_ms=max(task.not_before_ms, ctx.now_ms))
     ctx.state.replace_task(task, new)
     if paused and new.state is TaskState.RESERVED:
-        withdraw(ctx, new, "it is paused")
+        withdraw(ctx, new, stored_strings.PAUSED)
 
 
 def _pause_job(ctx: ApplyContext, job: Job, paused: bool) -> None:

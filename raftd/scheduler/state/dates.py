@@ -45,7 +45,7 @@ _LATEST_DATE_S = 253_402_300_799  # the end of the year 9999
 
 
 def utc_text(date_ms: int) -> str:
-    """Return Unix milliseconds as a text like ``2026-01-31T01:30:00Z``."""
+    """Format Unix milliseconds like ``2026-01-31T01:30:00Z``. Frozen: the request ids of scheduled runs contain it."""
     return datetime.fromtimestamp(min(max(date_ms // 1000, 0), _LATEST_DATE_S), UTC).strftime(
         "%Y-%m-%dT%H:%M:%SZ"
     )

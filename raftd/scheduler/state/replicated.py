@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from raftd.base.formats import BASE_FORMAT
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of, task_of, tasks_under
 from raftd.scheduler.state.members import Genesis, MemberRecord
@@ -613,7 +614,7 @@ class ApplyContext:
         # The schedule that has created the run may have been replaced by another one.
         for task, schedule in self.state.schedules_of(run.spec.owner):
             if schedule.last_run == run.id:
-                noted = replace(schedule, last_run_state=run.state.name.lower())
+                noted = replace(schedule, last_run_state=stored_strings.LAST_RUN_STATES[run.state])
                 self.state.amend_task(task, replace(task, schedule=noted, changed_index=self.index))
 
     def change_node(self, change: NodeChange, node: Node) -> None:
