@@ -17,7 +17,7 @@ import warnings
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum
 from functools import _lru_cache_wrapper, cached_property
@@ -246,6 +246,34 @@ _COPIED_MEMMAP = (
     "calls get a copy of the memmap {}, so what they write into it is lost\n"
     "try: open the file in the function; or with mode='r' if the calls only read it"
 )
+_COPIED_TENSOR = (
+    "calls get a copy of a PyTorch tensor or model in shared memory, so their updates to it are lost\n"
+    "try: return the updates; or pass tensor.clone() or copy.deepcopy(model) if the calls only read it"
+)
+_COPIED_ARRAY = (
+    "calls get a copy of a NumPy array in shared memory, so what they write into it is lost\n"
+    "try: return the updates; or set array.flags.writeable = False if the calls only read it"
+)
+
+
+def _is_instance(value: object, module: str, name: str) -> bool:
+    """Like ``isinstance``, but without importing the module of the class."""
+    return getattr(sys.modules.get(module), name, None) in type(value).__mro__
+
+
+def _shared_memory_warning(value: Any) -> str:
+    """Return the warning for copying a tensor or writable array that is backed by shared memory; otherwise empty."""
+    if _is_instance(value, "torch", "Tensor"):
+        with suppress(RuntimeError, ValueError):  # sparse and uninitialized tensors have no storage
+            return _COPIED_TENSOR if value.is_cpu and value.is_shared() else ""  # always true for CUDA
+    elif _is_instance(value, "numpy", "ndarray") and value.flags.writeable:
+        if _is_instance(value, "numpy", "memmap"):
+            return _COPIED_MEMMAP.format(value.filename) if value.mode in ("r+", "w+") else ""
+        owner = value.base.obj if isinstance(value.base, memoryview) else value.base
+        # SharedMemory is an mmap, and multiprocessing.Array keeps its memory in `_wrapper`.
+        is_shared = _is_instance(owner, "mmap", "mmap") or hasattr(owner, "_wrapper")
+        return _COPIED_ARRAY if is_shared else _shared_memory_warning(owner)
+    return ""
 
 
 class CallPickler(_Pickler):
@@ -278,14 +306,14 @@ class CallPickler(_Pickler):
             return value.__reduce__()  # at once, because looking into the dispatch table takes long
         if _is_sentinel(value):
             return main_program.sentinel, (type(value), id(value))
-        if type(value).__name__ == "memmap":
-            self._check_memmap(value)
+        if hasattr(type(value), "__array__"):
+            self._warn_if_shared(value)
         return super().reducer_override(value)
 
-    def _check_memmap(self, array: Any) -> None:
-        """Warn if a writable ``np.memmap`` becomes a copy. The processes of a forked pool would share its file."""
-        if getattr(array, "mode", None) in ("r+", "w+") and type(array) not in self.dispatch_table:
-            warnings.warn(_COPIED_MEMMAP.format(array.filename), RuntimeWarning, stacklevel=1)
+    def _warn_if_shared(self, array: Any) -> None:
+        """Warn if an array or tensor becomes a copy although the processes of a forked pool would share it."""
+        if (warning := _shared_memory_warning(array)) and type(array) not in self.dispatch_table:
+            warnings.warn(warning, RuntimeWarning, stacklevel=1)
 
     def _stamps_of(self, values: Mapping[str, Any], what: str, owner: Any) -> dict[str, str]:
         """Return the stamps of variables by name. If one cannot be pickled, raise a PicklingError that names it."""
@@ -442,7 +470,7 @@ class _DefinitionPickler(CallPickler):
             _check_cost(value, is_needed=self._is_code)
         return super().reducer_override(value)
 
-    def _check_memmap(self, array: Any) -> None:
+    def _warn_if_shared(self, array: Any) -> None:
         """Do not warn: definitions are sent also if no call uses them."""
 
     def _add_globals(self, function: FunctionType, call: Any, state: Any, finish: Any) -> tuple[Any, ...]:

@@ -66,3 +66,32 @@ def test_settings_and_changed_models_stay_in_interpreters(five: ProcessCluster, 
     env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
     shown = subprocess.check_output([sys.executable, tmp_path / "program.py"], env=env, text=True)
     assert shown == "('torch.float64', False)\n('torch.float32', False)\n"
+
+
+SHARED_MEMORY = """
+import warnings, pytest, torch
+from raftctl import RaftExecutor
+
+MODEL = torch.nn.Linear(1, 1).share_memory()
+TENSOR = torch.zeros(2).share_memory_()
+
+def warns(function, *args, executor=RaftExecutor(1)):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        executor.submit(function, *args).result()
+    return any("shared memory" in str(warning.message) for warning in caught)
+
+private = [TENSOR.clone(), torch.nn.Linear(1, 1), torch.eye(2).to_sparse(), torch.empty(1, device="meta")]
+assert not warns(id, [*private, torch.nn.LazyLinear(1), torch.ones(1).numpy()])
+for value in (TENSOR, TENSOR[1:], TENSOR.numpy(), MODEL, MODEL.weight, {"nested": [MODEL]}):
+    assert warns(id, value), value
+assert warns(lambda: MODEL.training)
+with pytest.warns(RuntimeWarning, match="shared memory"), RaftExecutor(1, None, id, (MODEL,)) as executor:
+    executor.submit(int).result()
+"""
+
+
+def test_copying_shared_tensors_causes_a_warning(five: ProcessCluster, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(SHARED_MEMORY)
+    env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([sys.executable, tmp_path / "program.py"], env=env, check=True)

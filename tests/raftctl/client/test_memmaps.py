@@ -1,7 +1,12 @@
 """Memmaps in the calls and results of joblib."""
 
+import mmap
+import multiprocessing
 import pickle
+import sys
+from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -55,3 +60,36 @@ def test_a_call_that_gets_a_copy_of_a_writable_memmap_causes_a_warning(tmp_path:
     assert dump_definition(array), "no call may ever use this variable"
     with pytest.warns(RuntimeWarning, match="mode='r'"):
         dump_call(lambda: array.fill(1), (), {})
+
+
+def test_a_writable_view_of_shared_memory_causes_a_warning(tmp_path: Path) -> None:
+    views: list[Any] = [
+        np.asarray(np.memmap(tmp_path / "file", mode="w+", shape=8)),
+        np.ndarray(1, buffer=memoryview(mmap.mmap(-1, 8))),  # like SharedMemory.buf
+        np.frombuffer(memoryview(multiprocessing.RawArray("d", 2)))[1:],
+    ]
+    for view in views:
+        with pytest.warns(RuntimeWarning, match="a copy"):
+            dump_call(id, ({"nested": [view]},), {})
+        view.flags.writeable = False
+        dump_call(id, (view, view.copy()[:1]), {})
+    dump_call(id, (np.asarray(np.memmap(tmp_path / "file", mode="c")), np.frombuffer(bytearray(8))), {})
+
+
+@dataclass
+class FakeTensor:
+    """Stands in for ``torch.Tensor``. ``tests/e2e/libraries.py`` tests the real one."""
+
+    shared: bool
+    is_cpu: bool = True
+    __array__ = None
+
+    def is_shared(self) -> bool:
+        return self.shared
+
+
+def test_a_shared_tensor_causes_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(Tensor=FakeTensor))
+    dump_call(id, (FakeTensor(shared=False), FakeTensor(shared=True, is_cpu=False)), {})
+    with pytest.warns(RuntimeWarning, match="tensor"):
+        dump_call(id, ([FakeTensor(shared=True)],), {})
