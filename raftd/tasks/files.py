@@ -17,8 +17,10 @@ The record of a task maps names to digests of blobs:
 
 from __future__ import annotations
 
+import errno
 import glob
 import os
+import re
 import stat
 import time
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
@@ -46,6 +48,8 @@ _COPY_BYTES = 1024 * 1024
 _INPUT_MODE = 0o700
 _PROGRAM_STARTS = (b"#!", b"\x7fELF", b"\xcf\xfa\xed\xfe")  # a script, Linux, macOS
 _MAX_TIME_NS = 2**63 - 1
+_MAX_VISITS_PER_LINK = 100
+"""How often a walk may reach each directory symlink, on average. Ten mutually linked directories have 10! paths."""
 _SHOWN = 5
 _LISTED = 100
 """If more files match the patterns for output files, they are stored as one archive, and not as one blob each."""
@@ -125,7 +129,7 @@ def check_files(files: Mapping[str, str], outputs: Sequence[str]) -> None:
 def files_below(directory: Path, name: str = HERE) -> dict[str, Path]:
     """Return the files in a directory and its subdirectories, by name, and the empty directories.
 
-    Links are followed, except those to a directory that contains them. Sockets, pipes and devices are left out.
+    Symlinks are followed unless they form a cycle. Sockets, pipes and devices are skipped. Raises like ``_walk``.
 
     Args:
         name: the name of the directory itself, with a slash at the end. The names of the files begin with it.
@@ -133,16 +137,23 @@ def files_below(directory: Path, name: str = HERE) -> dict[str, Path]:
     return dict(each_file_below(directory, name))
 
 
-def each_file_below(directory: Path, name: str = HERE) -> Iterator[tuple[str, Path]]:
-    """Yield the same as ``files_below`` returns, as pairs of name and path."""
-    return (
-        (one, path) for one, path in _each_below(directory, name) if os.path.isfile(path) or path.is_dir()
-    )
+def each_file_below(
+    directory: Path, name: str = HERE, skip: Callable[[Path], bool] | None = None
+) -> Iterator[tuple[str, Path]]:
+    """Yield the items of ``files_below``, without the files and directories for which `skip` is true."""
+    for parent, entries, _ in _walk(directory, name, skip):
+        if not entries and parent != directory:
+            yield str(name / parent.relative_to(directory)), parent
+        yield from ((entry, path) for entry, path in entries.items() if os.path.isfile(path))
 
 
 def special_below(directory: Path, name: str = HERE) -> dict[str, str]:
     """Return what ``files_below`` leaves out: descriptions such as "a named pipe", by name."""
-    return {one: what for one, path in _each_below(directory, name) if (what := _describe_special(path))}
+    found: dict[str, str] = {}
+    for _, entries, cycles in _walk(directory, name):
+        found |= {entry: what for entry, path in entries.items() if (what := _describe_special(path))}
+        found |= dict.fromkeys(cycles, "a link to a directory that contains it")
+    return found
 
 
 def check_special(path: Path) -> None:
@@ -172,26 +183,76 @@ def entries_of(path: Path, name: str) -> dict[str, Path]:
         OSError: a directory cannot be read.
     """
     found = {} if name == HERE else {name.removesuffix("/"): path}
-    found.update(_each_below(path, name, all_directories=True))
-    for directory in filter(os.path.isdir, found.values()):
-        os.scandir(directory).close()  # os.walk hides this error, and the directory would arrive empty
+    for _, entries, _ in _walk(path, name):
+        found |= entries
     return {one: path for one, path in found.items() if not _describe_special(path)}
 
 
-def _each_below(directory: Path, name: str, *, all_directories: bool = False) -> Iterator[tuple[str, Path]]:
-    prefix = "" if name == HERE else name
-    for root, directories, files in os.walk(directory, followlinks=True):
-        here = os.path.join(os.path.realpath(root), "")
-        directories[:] = [
-            one
-            for one in directories
-            if not here.startswith(os.path.join(os.path.realpath(os.path.join(root, one)), ""))
-        ]
-        below = Path(root).relative_to(directory)
-        if not directories and not files and root != str(directory):
-            yield f"{prefix}{below}", Path(root)
-        for one in files + directories if all_directories else files:
-            yield f"{prefix}{below / one}", Path(root, one)
+def _walk(
+    root: Path, name: str, skip: Callable[[Path], bool] | None = None
+) -> Iterator[tuple[Path, dict[str, Path], list[str]]]:
+    """Yield each directory of a tree, its entries by name, and the names of those omitted because they form a cycle.
+
+    Like ``find -L``, follow symlinks except to an ancestor on the current path. The real parents of these ancestors
+    count too, so that a link to ``..`` does not pull in the tree's surroundings.
+
+    Raises:
+        OSError: a directory cannot be read, or symlinks multiply the tree beyond `_MAX_VISITS_PER_LINK`.
+    """
+    pending = [(root, "" if name == HERE else name, _ancestry(root))] if root.is_dir() else []
+    links, link_visits = set(), 0
+    while pending:
+        directory, prefix, ancestors = pending.pop()
+        entries, cycles = {}, []
+        for entry in list(os.scandir(directory)):
+            path, entry_name = directory / entry.name, prefix + entry.name
+            if skip and skip(path):
+                continue
+            if not entry.is_file(follow_symlinks=False) and os.path.isdir(path):
+                if entry.is_symlink():
+                    links.add((_identity(directory), entry.name))
+                    link_visits += 1
+                if (identity := _identity(path)) in ancestors:
+                    cycles.append(entry_name)
+                    continue
+                entered = _ancestry(path) if entry.is_symlink() else {identity}
+                pending.append((path, f"{entry_name}/", ancestors | entered))
+            entries[entry_name] = path
+        if link_visits > _MAX_VISITS_PER_LINK * len(links):
+            message = "symlinks lead to the same directories too often; remove them, or use a tar archive"
+            raise OSError(errno.ELOOP, message, str(root))
+        yield directory, entries, cycles
+
+
+def _identity(path: Path) -> tuple[int, int]:
+    status = path.stat()
+    return status.st_dev, status.st_ino
+
+
+def _ancestry(directory: Path) -> set[tuple[int, int]]:
+    """Return the identities of a directory and of its accessible real parents."""
+    return {_identity(path) for path in (directory, *directory.resolve().parents) if os.path.exists(path)}
+
+
+def expand_pattern(pattern: str, root: Path) -> list[str]:
+    """Return the sorted matches of a recursive glob pattern. Raises like ``_walk``.
+
+    ``glob`` itself would follow symlink cycles for ``**``, and ignore unreadable directories.
+    """
+    recursive = re.fullmatch(r"(?s)(|.*?/)\*\*(?:/+(.*))?", pattern)
+    if recursive is None:
+        return sorted(glob.glob(pattern, root_dir=root))
+    head, tail = recursive.groups()
+    matches: set[str] = set()
+    for base in glob.glob(head, root_dir=root) if head else [""]:
+        tree = _walk(root / base, HERE, lambda path: path.name.startswith("."))
+        below = {base + name: path for _, entries, _ in tree for name, path in entries.items()}
+        if tail is None:
+            matches.update([base], below)
+            continue
+        for directory in (base, *(f"{name}/" for name, path in below.items() if os.path.isdir(path))):
+            matches.update(expand_pattern(glob.escape(directory) + tail, root))
+    return sorted(matches - {""})
 
 
 def _shut_out(directory_mode: int) -> int:
@@ -432,7 +493,7 @@ def find_old(patterns: Sequence[str], directory: Path) -> dict[Path, FileState]:
 
 def _matches(pattern: str, directory: Path) -> dict[str, Path]:
     exact = os.path.lexists(directory / pattern)  # this may be a name that contains [ or *
-    names = [pattern] if exact else glob.glob(pattern, root_dir=directory, recursive=True)
+    names = [pattern] if exact else expand_pattern(pattern, directory)
     matches = {}
     for name in sorted(map(os.path.normpath, names)):
         path = directory / name

@@ -33,8 +33,8 @@ from raftd.tasks.files import (
     check_name,
     check_pattern,
     check_special,
+    each_file_below,
     entries_of,
-    files_below,
     inputs_of,
     pack,
     special_below,
@@ -50,6 +50,7 @@ __all__ = [
     "files_for",
     "input_names",
     "inputs_of",
+    "matching_paths",
     "special_below",
 ]
 
@@ -219,8 +220,7 @@ def project_files(directory: Path) -> dict[str, Path]:
     try:
         listed = subprocess.run(listing, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):  # there is no git, or no repository
-        found = files_below(directory)
-        return {name: path for name, path in found.items() if _LEFT_OUT.isdisjoint(name.split("/"))}
+        return dict(each_file_below(directory, skip=lambda path: path.name in _LEFT_OUT))
     names = filter(None, os.fsdecode(listed).split("\0"))
     return {name: directory / name for name in names if (directory / name).is_file()}
 
@@ -265,12 +265,20 @@ def _each_path(
             yield from ((index, fill(path, index, array.values_at(index))) for index in array.indexes)
 
 
+def matching_paths(pattern: str) -> list[str]:
+    """Return the sorted local paths that match a glob pattern, which may contain ``**``."""
+    # Not at the top: tasks on 0.4.0 nodes import this module together with a raftd that lacks the function.
+    from raftd.tasks.files import expand_pattern
+
+    return expand_pattern(pattern, Path())
+
+
 def _matches(text: str) -> Iterator[Path]:
     """Yield the paths that match a pattern such as ``*.csv``. If the text is not a pattern, yield it as a path."""
     if os.path.exists(text) or not glob.has_magic(text):
         yield Path(text)
         return
-    names = sorted(glob.glob(text, recursive=True))
+    names = matching_paths(text)
     if not names:
         raise FileNotFoundError(2, "no file matches this pattern", text)
     yield from map(Path, names)

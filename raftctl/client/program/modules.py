@@ -204,13 +204,13 @@ def _module_files() -> Iterator[tuple[str, Path]]:
             if place.is_file():
                 yield place.name, place
             elif place.is_dir():
-                yield from filter(_is_wanted, each_file_below(place, f"{name}/"))
+                files = each_file_below(place, f"{name}/", _is_excluded)
+                yield from ((file, path) for file, path in files if path.is_file())
 
 
-def _is_wanted(file: tuple[str, Path]) -> bool:
-    """Return whether a file in a package is sent. Hidden files are not: some contain passwords."""
-    name, path = file
-    return path.is_file() and not any(part.startswith((".", "__pycache__")) for part in name.split("/"))
+def _is_excluded(path: Path) -> bool:
+    """Return whether a package entry is hidden (it may contain passwords), or unusable even for this program."""
+    return path.name.startswith((".", "__pycache__")) or not os.access(path, os.R_OK)
 
 
 def _importable(directory: str) -> Iterator[tuple[str, str]]:

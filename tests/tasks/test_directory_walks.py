@@ -1,0 +1,100 @@
+"""Directory walks and ``**`` patterns terminate on symlink cycles, and omit nothing silently."""
+
+import glob
+import os
+from itertools import islice, permutations
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftd.tasks import files
+
+
+def link_mutually(root: Path, names: str) -> None:
+    """Create directories that each contain a file and a symlink to every other one."""
+    for name in names:
+        (root / name).mkdir()
+        (root / name / "file").touch()
+    for source, target in permutations(names, 2):
+        (root / source / target).symlink_to(f"../{target}")
+
+
+def walk(root: Path, limit: int = 5000) -> set[str]:
+    return {name for name, _ in islice(files.each_file_below(root), limit)}
+
+
+def test_a_cycle_is_followed_until_it_closes(tmp_path: Path) -> None:
+    link_mutually(tmp_path, "abc")
+    (tmp_path / "a/up").symlink_to("../..")
+    expected = {"file", "b/file", "c/file", "b/c/file", "c/b/file"}
+    assert walk(tmp_path / "a", 10) == expected
+    assert files.find_outputs(["**/file"], tmp_path / "a").keys() == expected
+    assert files.special_below(tmp_path / "a").keys() >= {"up", "b/a", "b/c/b"}
+
+
+def test_a_factorial_number_of_paths_is_an_error(tmp_path: Path) -> None:
+    link_mutually(tmp_path, "abcdefghij")
+    with pytest.raises(OSError, match="symlinks"):
+        walk(tmp_path)
+
+
+def test_an_exponential_number_of_paths_without_a_cycle_is_an_error(tmp_path: Path) -> None:
+    for level in range(16):
+        (tmp_path / str(level)).mkdir()
+        for name in "ab":
+            (tmp_path / str(level) / name).symlink_to(f"../{level + 1}")
+    with pytest.raises(OSError, match="symlinks"):
+        walk(tmp_path / "0")
+
+
+def test_many_links_to_one_directory_are_all_followed(tmp_path: Path) -> None:
+    link_mutually(tmp_path, "a")
+    for number in range(200):
+        (tmp_path / str(number)).symlink_to("a")
+    assert len(walk(tmp_path)) == 201
+
+
+def test_an_unreadable_directory_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    link_mutually(tmp_path, "a")
+    scandir = os.scandir
+
+    def deny(path: Any) -> Any:  # permissions would not stop root
+        if path in (tmp_path / "a", str(tmp_path / "a")):
+            raise PermissionError(path)
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", deny)
+    with pytest.raises(PermissionError):
+        walk(tmp_path)
+    with pytest.raises(PermissionError):
+        files.find_outputs(["**/file"], tmp_path)
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "**",
+        "**/",
+        "**/*",
+        "./**/x",
+        "a/**",
+        "a/**/",
+        "*/**/x",
+        "**/b*/**",
+        "**/.*",
+        ".h/**",
+        "a**",
+        "no/**/x",
+    ],
+)
+def test_patterns_match_like_glob(tmp_path: Path, pattern: str) -> None:
+    for name in ("x", "a/x", "a/.x", "a/b[1]/x", "a/b[1]/c/y", ".h/x"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / "a/empty").mkdir()
+    (tmp_path / "link").symlink_to("a")
+    for text in (pattern, f"{glob.escape(str(tmp_path))}/{pattern}"):
+        assert files.expand_pattern(text, tmp_path) == sorted(
+            glob.glob(text, root_dir=tmp_path, recursive=True)
+        )
