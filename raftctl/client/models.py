@@ -111,7 +111,7 @@ class Submission(Record):
         payload: the task's standard input.
         env: environment variables. Their values can be secrets: they are not in the log of the cluster or in any
             answer.
-        name: shown in lists instead of the kind and the arguments.
+        name: shown in lists instead of the kind and the arguments. It cannot be a selector such as ``1`` or ``last``.
         priority: tasks with a higher priority start first.
         retries: how many times to run it again after an error or a timeout. A lost node does not count.
         backoff: how long to wait before each retry; None means the cluster's default.
@@ -152,6 +152,8 @@ class Submission(Record):
         stdout, stderr: files on the node that get the whole output of a program, such as ``logs/{}.log``. A relative
             path begins at the task's directory; the task fails if that is deleted afterwards.
         replace: with `cron`, end your schedule with the same name, and take over its open run and its pause.
+        literal_braces: pass unknown braces in an array, such as ``{word}``, and the argument ``:::`` to the task
+            instead of rejecting them. Known placeholders are still replaced.
     """
 
     kind: str
@@ -188,6 +190,7 @@ class Submission(Record):
     stdout: str = ""
     stderr: str = ""
     replace: bool = False
+    literal_braces: bool = False
 
     def __post_init__(self) -> None:
         # Most submissions need no conversion, and a program can create thousands in a second.

@@ -20,10 +20,12 @@ from raftctl.base.durations import ago
 from raftctl.base.identifiers import is_job, number_of
 from raftctl.base.record import Record
 from raftctl.client.errors import InvalidRequest, NotFound, Rejected, TaskNotFound, Unavailable, UnknownName
-from raftctl.client.models import Affected, Job, Task, TaskState, WhoAmI, now_ms
+from raftctl.client.models import Affected, ArrayRange, Job, Task, TaskState, WhoAmI, now_ms
+from raftctl.client.placeholders import fill
 from raftctl.discovery import last
 
 LAST = "last"
+ALL = "all"  # only for `raftctl cancel`
 MAX_RANGE = 10_000
 IDS_AT_ONCE = 10_000
 CANCEL_ROUNDS = 3
@@ -155,6 +157,27 @@ def unknown(name: str) -> UnknownName:
 def is_task_id(word: str) -> bool:
     """Return whether a word is the id of one task."""
     return word.removeprefix("t").isdecimal()
+
+
+def is_selector(text: str) -> bool:
+    """Return whether a text selects tasks or jobs other than by name: an id, range or keyword, or a list of them."""
+    return all(part in (LAST, ALL) or _RANGE.fullmatch(part) or is_task_id(part) for part in text.split(","))
+
+
+def validate_name(name: str, array: ArrayRange | None = None) -> None:
+    """Raise InvalidRequest if commands would parse the name of new work as a selector, and so act on other work.
+
+    Listings show a name with its placeholders replaced, so that form is validated too, for the first `MAX_RANGE` tasks.
+    """
+    titles = [name]
+    if array is not None and "{" in name:
+        indexes = map(array.index_at, range(min(array.size, MAX_RANGE)))
+        titles = [fill(name, index, array.values_at(index)) for index in indexes]
+    if selector := next(filter(is_selector, titles), None):
+        raise InvalidRequest(
+            f"{selector!r} cannot be a name: commands such as wait and cancel read it as an id, range or keyword",
+            f"another name, such as 'run-{name}'",
+        )
 
 
 def id_of(found: Task | Job) -> str:

@@ -1,14 +1,14 @@
-"""Finds the placeholders in the texts of an array, and text that looks like a placeholder but would not be replaced.
+"""Finds and validates the placeholders of a job array.
 
-Such text is the same for all tasks. After ``mv {} {#}.old``, all files but one would be gone.
+An unknown placeholder would reach every task unchanged: ``mv {f} {f%.fq}.fastq`` would leave one file. So braces are
+rejected unless they are a known placeholder or match the allowlist below. Ambiguous forms do not belong on it.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from difflib import get_close_matches
-from itertools import product
+from collections.abc import Iterator, Sequence
+from itertools import pairwise, product
 
 from raftctl.client.errors import InvalidRequest
 from raftd.scheduler.state.file_names import from_utf8
@@ -22,29 +22,55 @@ __all__ = [
     "fill",
     "from_utf8",
     "label_of",
-    "misspelt_in",
     "placeholders",
     "refuse_escape",
-    "refuse_mistakes",
-    "unknown_in",
     "used_in",
+    "validate_braces",
+    "validate_separators",
 ]
 
-_OF_PARALLEL = r"""(?xs) (?<!\$) \{ (?:
-      0?[#%] | \#\# | -?\d*[+./]+ | -\d+                           # {#} {%} {+/} {..} {2.} {-1}
-    | \d*=.*=                                                      # {= s/a/b/ =}
-    | %%?\.[a-z]\w* | :-\w+ | //?[^\s/,{}]+/[^\s/,{}]*             # {%.txt} {:-default} {/old/new}
-    ) \}"""
+_BY_PREFIX = (
+    (r"\$", r".*"),  # shell: ${HOME}
+    (r"%", r"[a-zA-Z]\w+"),  # curl: %{http_code}
+    (r"\$ENV|->", r"\w+"),  # Perl: $ENV{HOME}
+    (r"\$\w+|[@%]|->", r"\$.+"),  # Perl: $seen{$_}
+    (r"@", r"u|upstream|push|yesterday|\d[\w. ]+ago"),  # git: topic@{upstream}
+    (r"(HEAD|stash|main|master|\s)@", r"-?\d+"),  # git: HEAD@{1}, but not user@{1}
+    (r"\w\^", r"commit|tree|tag"),  # git: v1^{commit}
+    (r"[/\d$!] ?", r"\s*[sy]([/|#]).*\1.*\1.*"),  # sed: /a/{s/b/c/}
+    (r"jsonpath=.*", r'(range )?[."].*|end'),  # kubectl
+    (r"\\([a-zA-Z]{2,}\*?|[pPxN])(\[[^]]*\]|\{[^{}]*\})*", r".*"),  # LaTeX: \frac{a}{b}; regex: \p{Lu}
+    (r"[])]|\\[dDsSwW]", r"\d+"),  # regex: [0-9]{3}
+    (r"[a-zA-Z.]", r"[1-9]\d+"),  # regex: GA{10}; too large for a positional placeholder
+    (r"[(|^][a-zA-Z.]|[\s'\"]\.", r"[2-9]"),  # regex: ^a{2} and .{4}, but not R{2} or out.{2}
+    (r"(grep|rg|sed) (-\S+ )*['\"]?[^\s'\"]*([a-zA-Z.]|/ )", r"[2-9]"),  # regex: grep -E ab{2}
+    (r"\{", r"[- ]*((\w+ )*[.$].*|end|else)[- ]*"),  # Go template: {{json .Config}}
+)
+"""Syntax that is recognized by what precedes it: patterns for the text before and between the braces."""
 
-_OF_POSITION = r"""(?x)
-      (?<![]$)@]) (?<!\\\w) \{1\}          # but not ${1}, HEAD@{1}, [0-9]{1} and \d{1}
-    | (?<![^\s/_='">}]) \{[1-9]\d?\}       # only if it cannot be the repetition in a{2}
-    """
+_PREFIX_CHARS = 100
 
-_NAMED = r"(?<!\$)\{ *(%s)(?:\+?[./]*|[.:!][^\s{}]+) *\}"
-"""A name in braces, also in the forms ``{ lr }``, ``{lr..}`` and ``{lr:.3f}``, but not ``{n++}`` of awk."""
+_CODE = r"""(?xs) \s* (
+      \Z | \{.*\}\s*\Z                                                     # nested braces are classified separately
+    | \\?["'].*["']\s*[:,] | \(.*\)\s*: | \*\*\w                           # {"a": 1}  {(.k): .v}  {**d}
+    | (\w+,\s*)*\w+: ( \.[a-zA-Z_] | ["'[($] | true|false | \w+,\s*\w+: )  # {a:.b}  {a:1,b:2}, but not {f:1}
+    | (\w+,\s*)*\w+:\s+ ( \.?[a-zA-Z_${"'[(] | [\d.]+\s*(,|\Z) )           # {a: 1}, but not {n: 5d}
+    | (printf?|say|getline|return) (\Z|[\s("$>]) | (next|nextfile|break|continue|exit(\W+\d+\)?)?)\s*\Z
+    | (if|for|while|g?sub|split|system|srand|close|cat|console\.\w+)\s*\(  # but not {basename(f)}
+    | (my|delete|const|let)\s | \w.*\sfor\s.+\sin\s
+    | (?!\w+=[\w.]+\Z(?<=[a-z])) [a-zA-Z_$][\w$]*(\[.*\]|\{.*\})?          # an assignment, but not {f=default}
+        \s* ( \+\+ | -- | ([-+*/.]?=|<-)\s*[-\w$"'(~![>] )
+    | \+\+[\w$] | \w+\[\$ | \$\(NF | \$\w+\s*[-+*<>=!]                       # {++n}  {seen[$1]}  {$a <=> $b}
+    | \\[a-z]{2}                                                           # LaTeX: {\bf a}
+    | (?<=\s)\S.*[;\n]\s*\Z | (\w+[\s(].*|:?\w+|/.+/!?[a-z]);              # statements: { a; b; }  {n;p}
+    )"""
+"""Matches the start of code or JSON between braces."""
 
-_OF_AWK = ("print", "next", "exit")
+_ITEM = r"""[-+./~*"${]*\w[-+./*="${}\w]*"""
+_EXPANSION = rf"(-?\d+|\w)\.\.(-?\w+|\$.+)(\.\.-?\d+)?|(?=.*,),?{_ITEM}(, ?{_ITEM})*,?"
+"""Brace expansion such as ``{1..9}`` and ``{,.bak}``. It also covers regex ranges such as ``{2,5}``."""
+
+_LITERAL_HINT = "to pass it on unchanged, add --literal-braces (SDK and JSON: literal_braces)"
 
 
 def used_in(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
@@ -53,37 +79,70 @@ def used_in(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str
     return {one: known[one] for text in texts for one in any_of(tuple(known)).findall(text)}
 
 
-def unknown_in(texts: Sequence[str], names: tuple[str, ...]) -> list[str]:
-    """Return the words in braces, such as ``{sample}``, that are not `placeholders` for these names."""
-    found = [one for text in texts for one in re.finditer(r"(?<!\$)\{([^\W\d][\w-]*)[./]*\}", text)]
-    return [one[0] for one in found if one[0] not in placeholders(names) and one[1] not in _OF_AWK]
-
-
-def misspelt_in(texts: Sequence[str], names: tuple[str, ...]) -> list[str]:
-    """Return the texts in braces that are nearly `placeholders` for these names, such as ``{Sample Id}``."""
-    letter = rf"[\w{re.escape(''.join(names).replace(' ', ''))}-]"  # a column can be called "mass (kg)"
-    words = rf"(?!print |-){letter}+(?: +{letter}+)*"
-    found = [one for text in texts for one in re.finditer(_NAMED % words, text)]
-    return [one[0] for one in found if one[0] not in placeholders(names) and _is_similar(one[1], names)]
-
-
-def refuse_mistakes(texts: Sequence[str], names: tuple[str, ...]) -> None:
-    """Raise InvalidRequest for a placeholder that only GNU parallel knows, and for a misspelt one.
+def validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
+    """Raise InvalidRequest for braces that are neither a known placeholder nor clearly other syntax.
 
     Args:
-        names: the names of the parameters of the array.
+        texts: the arguments and paths in which placeholders are replaced.
+        names: the parameter names of the array.
     """
-    known = placeholders(names)
-    for text in texts:
-        found = re.findall(_OF_PARALLEL, text)
-        if "{0}" not in text:  # otherwise, it is a format of Python
-            found += re.findall(_OF_POSITION, text)
-        found += misspelt_in([text], names)
-        if wrong := next((one for one in found if one not in known), None):
-            own = " ".join(one for one, (name, _) in known.items() if name in (names or ("",)))
+    text = " " + " ".join(texts)  # the user's shell splits an unquoted {Sample Id} into two arguments
+    # Digits are a plausible value in any syntax, and keeping the length keeps the positions.
+    filled = any_of(tuple(placeholders(names))).sub(lambda match: "0" * len(match[0]), text)
+    for start, end in _find_unknown_braces(filled, names):
+        valid = " ".join(f"{{{name}}}" for name in dict.fromkeys((*names, "")))
+        parts = " ".join(f"{{{names[0] if names else ''}{part}}}" for part in PARTS if part)
+        raise InvalidRequest(
+            f"{text[start:end][:200]} is not a placeholder, so it would not be replaced",
+            f"one of {valid}, or a path component such as {parts}; {_LITERAL_HINT}",
+        )
+
+
+def _find_unknown_braces(text: str, names: tuple[str, ...]) -> Iterator[tuple[int, int]]:
+    """Yield the spans of brace pairs that are not on the allowlist, innermost first, and of half placeholders."""
+    opened: list[re.Match[str]] = []
+    for token in re.finditer(
+        r"""\\[{}]|(?<!\\)"[{}]"(?![,:}\w])|\{|\}""", text
+    ):  # skips \{ and the string "{"
+        if token[0] == "{":
+            opened.append(token)
+        elif token[0] == "}" and opened:
+            start, end = opened.pop().start(), token.end()
+            prefix, content = text[max(0, start - _PREFIX_CHARS) : start], text[start + 1 : end - 1]
+            if not _is_other_syntax(prefix, content, names):
+                yield start, end
+        elif token[0] == "}" and text[token.start() - 1].isalnum():
+            yield text.rfind(" ", 0, token.start()) + 1, token.end()
+    for token in opened:
+        if unclosed := re.compile(r"\{[\w.#%/]+").match(text, token.start()):
+            yield unclosed.span()
+
+
+def _is_other_syntax(prefix: str, content: str, names: tuple[str, ...]) -> bool:
+    """Return whether a brace pair is on the allowlist, given the text before and between the braces."""
+    for before, between in _BY_PREFIX:
+        if re.fullmatch(between, content, re.DOTALL) and re.search(rf"(?:{before})\Z", prefix):
+            return True
+    if any(re.match(rf"{re.escape(name)}([,./]|:\S)", content) for name in names if name):
+        return False  # {f,} and {f:.fq} resemble brace expansion and jq, but try to transform the value f
+    return bool(re.fullmatch(_EXPANSION, content) or re.match(_CODE, content))
+
+
+def validate_separators(args: Sequence[str]) -> None:
+    """Raise InvalidRequest for GNU parallel's ``:::``, unless the command runs ``parallel``."""
+    if ":::" not in "".join(args):
+        return
+    words: list[str] = []
+    for previous, argument in pairwise(("", *args)):
+        is_script = re.fullmatch(r"-[a-z]*c", previous)  # sh -c
+        words += re.findall(r"""'[^']*'|"[^"]*"|[^\s;&|()`'"]+""", argument) if is_script else [argument]
+    for word in words:
+        if word.strip("'\"").rpartition("/")[2] in ("parallel", "env_parallel", "parset"):
+            return
+        if re.fullmatch(r"::::?\+?", word):
             raise InvalidRequest(
-                f"{wrong} would not be replaced, so all tasks would get the same text",
-                f"one of {own}; if you mean the text itself, write {{text}} and add --each 'text={wrong}'",
+                f"{word} is GNU parallel syntax; the program would get it and all values as arguments",
+                f"--each NAME=A,B,C or --each-line FILE; {_LITERAL_HINT}",
             )
 
 
@@ -115,9 +174,3 @@ def refuse_escape(option: str, path: str, array: ArraySpec | None) -> None:
             f"{option} {path}: a value would put {wrong[0][:200]!r} into the path, and so leave its directory",
             "change the value, or use only its last part, as in {/} and {name/}",
         )
-
-
-def _is_similar(word: str, names: Sequence[str]) -> bool:
-    word, names = word.lower(), [name.lower() for name in names]
-    is_reordered = sorted(word) in map(sorted, names)  # {rl} for {lr}
-    return is_reordered or (word not in _OF_AWK and bool(get_close_matches(word, names, cutoff=0.75)))

@@ -15,7 +15,8 @@ from raftctl.base.arguments import converted
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
-from raftctl.client.placeholders import refuse_escape, refuse_mistakes
+from raftctl.client.names import validate_name
+from raftctl.client.placeholders import refuse_escape, validate_braces, validate_separators
 from raftd.base import cron
 from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
@@ -27,7 +28,7 @@ from raftd.scheduler.state.resources import new_needs
 _SUBMISSION = Mirror(
     m.Submission,
     pb.Submission,
-    only_record=["env", "cwd", "inherit_env", "cpus", "mem", "gpus", "limits"],
+    only_record=["env", "cwd", "inherit_env", "cpus", "mem", "gpus", "limits", "literal_braces"],
     only_message=["env", "request_age_ms", "program", "needs", "surroundings_digest", "refuse_other_python"],
 )
 _NEEDS = Mirror(Needs, pb.Needs)
@@ -79,12 +80,23 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
     for argument in submission.args:
         if argument.startswith("blob:") and (named := re.fullmatch(_BLOB, argument)):
             message.files[argument] = named[1]
-    if submission.array is not None:
-        texts = (*message.args, *message.outputs, *message.inputs, message.stdout, message.stderr)
-        refuse_mistakes(texts, submission.array.names)
-        refuse_escape("stdout", message.stdout, submission.array)
-        refuse_escape("stderr", message.stderr, submission.array)
+    validate_submission(submission)
     return message
+
+
+def validate_submission(submission: m.Submission) -> None:
+    """Raise InvalidRequest for a name or placeholder that the cluster would accept, but that is probably a mistake."""
+    array, name = submission.array, submission.name
+    if name and not (array and array.reused):  # resumed work keeps the name that an older client accepted
+        validate_name(name, array)
+    if not submission.literal_braces:
+        validate_separators(submission.args)
+        if array is not None:
+            paths = (*submission.outputs, *submission.inputs, submission.stdout, submission.stderr)
+            validate_braces((*submission.args, *paths, name), array.names)
+    if array is not None:
+        refuse_escape("stdout", submission.stdout, array)
+        refuse_escape("stderr", submission.stderr, array)
 
 
 def _to_message(submission: m.Submission) -> pb.Submission:
@@ -150,9 +162,11 @@ def graph_to_wire(graph: m.Graph) -> pb.Graph:
     Raises:
         InvalidRequest: a value cannot be sent.
     """
+    validate_name(graph.name)
     try:
         message = _GRAPH.to_message(graph)
         for task, sent in zip(graph.tasks, message.tasks, strict=True):
+            validate_submission(task.submission)
             _add_needs(task.submission, sent.submission)
         return message
     except _UNFIT:

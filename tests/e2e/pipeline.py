@@ -32,12 +32,12 @@ def test_one_retry_completes_the_sample_whose_reads_were_missing(
     # Two more stages show that --in takes a file from the retry.
     keep = ("--after-each=count", "--out={s}.txt", "cp", f"{tmp_path}/{{s}}.txt", ".")
     one.run("run", "-d", "--name=keep", "--each=s=a,b,c", *keep)
-    one.run("run", "-d", "--name=all", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
+    one.run("run", "-d", "--name=merge", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
     follow([wait], one.home, tmp_path)
     assert sorted(path.name for path in tmp_path.glob("*.txt")) == ["a.txt", "c.txt"]
     assert "b.fq" in (tmp_path / "logs/b.log").read_text()
 
     follow([repair, retry, wait_again], one.home, tmp_path)
-    one.run("wait", "count", "alarm", "all")
-    assert one.run("logs", "all").stdout.split() == ["10", "20", "30"]
+    one.run("wait", "count", "alarm", "merge")
+    assert one.run("logs", "merge").stdout.split() == ["10", "20", "30"]
     assert (tmp_path / "mails").read_text() == "sent\n"

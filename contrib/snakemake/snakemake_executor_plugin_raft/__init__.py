@@ -69,6 +69,14 @@ class Executor(RemoteExecutor):
         self.logger.info(f"Job {job.jobid} is task {accepted.task_id}.")
         self.report_job_submission(SubmittedJobInfo(job, external_jobid=accepted.task_id))
 
+    def _task_name(self, job: JobExecutorInterface) -> str:
+        """Return the rule name, with a prefix if raftctl reserves it, as it does ``all`` and ``t1``."""
+        try:
+            self._client.with_options(name=job.name)
+        except raftctl.InvalidRequest:
+            return f"rule-{job.name}"
+        return job.name
+
     def _submission_of(self, job: JobExecutorInterface) -> Submission:
         memory_mib = job.resources.get("mem_mib")
         return raftctl.Submission(
@@ -78,7 +86,7 @@ class Executor(RemoteExecutor):
             payload=self.format_job_exec(job).encode(),
             env=self.envvars(),
             cwd=str(self.workflow.workdir_init),
-            name=job.name,
+            name=self._task_name(job),
             cpus=max(1, job.threads),
             mem=f"{memory_mib}M" if memory_mib else "",
             gpus=job.resources.get("gpu") or 0,

@@ -40,7 +40,9 @@ _LARGE_CALL = (
     "function, or do more in each call"
 )
 
-_NO_OPTIONS = frozenset({"kind", "args", "payload", "array", "request_id", "cron", "zone", "replace"})
+_NO_OPTIONS = frozenset(
+    {"kind", "args", "payload", "array", "request_id", "cron", "zone", "replace", "literal_braces"}
+)
 """The fields of `Submission` that `Caller` sets for each call, and those of schedules, which have no result."""
 
 _SHARED_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace_ms")
@@ -209,12 +211,9 @@ class Caller:
             self._sent = sent
         message = self._messages.get(name)
         if message is None:
-            submission = replace(
-                self._template,
-                name=name,
-                priority=self._template.priority + self._calls.notice.priority,
-            )
-            message = wire.submission_to_wire(submission)
+            priority = self._template.priority + self._calls.notice.priority
+            message = wire.submission_to_wire(replace(self._template, priority=priority))
+            message.name = name  # not validated: a function may be called `all` or `t1`
             sent.add_to(message)
             message.refuse_other_python = self._surroundings.is_local
             self._messages[name] = message

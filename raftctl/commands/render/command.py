@@ -190,6 +190,7 @@ async def _submit(
         args=tuple(frame.array_args()),
         priority=priority,
         array=ArrayRange(0, frame.tile_count - 1),
+        literal_braces=True,  # scene names and parameters are not templates
         request_id=request_id,
     )
     [job] = await send(asked, client, submission, prints_ids=False)

@@ -9,8 +9,9 @@ from collections.abc import Collection, Iterable, Sequence
 from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
+from raftctl.client.blobs.files import matching_paths
 from raftctl.client.models import ArrayRange
-from raftctl.client.placeholders import refuse_mistakes, used_in
+from raftctl.client.placeholders import used_in, validate_braces
 from raftctl.commands.submit.option_values import array_range, content
 from raftctl.commands.submit.tables import read_table
 from raftctl.commands.submit.task_options import TaskOptions
@@ -49,15 +50,18 @@ def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> A
         if name in values:
             raise UsageError(f"--each {name} is there twice", f"--each {name}=A,B,C")
         values[name] = found
-    table = {}
+    table: dict[str, Sequence[str]] = {}
+    header: tuple[str, ...] = ()
     if options.each_row is not None:
-        table = read_table(asked, options.each_row, (*texts, options.into), tuple(values))
+        header, table = read_table(asked, options.each_row, (*texts, options.into), tuple(values))
     values = table | values
     if values and options.array is not None:
         raise UsageError(
             "--array cannot be combined with --each, --each-line and --each-row", "--each n=0..9"
         )
     if values or options.array is not None:
+        if not options.literal_braces:  # the SDK sees neither --into nor the local paths of --in
+            validate_braces((*texts, options.into), (*header, *values))
         _refuse_unused(options, texts, tuple(values), table)
     if values and "" not in values and any("{}" in word for word in args):  # as in `find {dir} -exec rm {} +`
         output.say(asked, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
@@ -96,7 +100,7 @@ def parse_each(text: str) -> tuple[str, Sequence[str]]:
 def _files(name: str, pattern: str) -> list[str]:
     """Return the files that match a pattern. A value with only ``?`` or ``[``, such as a URL, need not match any."""
     is_pattern = glob.has_magic(pattern) and "\0" not in pattern
-    found = sorted(glob.glob(os.path.expanduser(pattern), recursive=True)) if is_pattern else []
+    found = matching_paths(os.path.expanduser(pattern)) if is_pattern else []
     if "*" in pattern and not found:
         raise UsageError(
             f"--each {name}: no file matches {pattern!r}",
@@ -158,7 +162,6 @@ def _refuse_unused(
                 f"{place} is not replaced in {option}, only in the command, --in, --out, --stdout and --stderr",
                 f"env NAME={place} PROGRAM ..." if option == "--env" else f"sh -c '... {place} ...'",
             )
-    refuse_mistakes((*texts, options.into), names)
     used = {name for name, _ in used_in(texts, names).values()}
     if used.intersection(columns):
         used.update(columns)

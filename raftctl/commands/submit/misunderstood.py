@@ -17,11 +17,8 @@ from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
 
-_VALUES = ("{}", ":::")
-"""Arguments with which GNU parallel runs a program for several values."""
-
 _KNOW_VALUES = ("find", "fd", "xargs", "parallel")
-"""Programs that know these arguments themselves."""
+"""Programs that replace ``{}`` themselves."""
 
 _READ_COMMANDS = ("bash", "sh", "zsh", "python", "python3", "ipython")
 """Programs that read commands from the terminal if they have no arguments."""
@@ -71,11 +68,10 @@ def note_gpu_variables(asked: Invocation, submission: Submission) -> None:
 
 
 def note_values(asked: Invocation, program: Sequence[str]) -> None:
-    """Print a note if one program runs with ``{}`` or ``:::`` as an argument, because no values were given."""
-    typed = next((word for word in program if word in _VALUES), "")
-    if typed and os.path.basename(program[0]) not in _KNOW_VALUES:
+    """Print a note if one program runs with ``{}`` as an argument, because no values were given."""
+    if "{}" in program and os.path.basename(program[0]) not in _KNOW_VALUES:
         meant = example_for(["parallel"])
-        say(asked, f"note: {typed} is an argument of the program here; to run it for each value: {meant}")
+        say(asked, f"note: {{}} is an argument of the program here; to run it for each value: {meant}")
 
 
 def note_terminal(asked: Invocation, program: Sequence[str]) -> None:

@@ -19,6 +19,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import STDIN
 from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill
+from raftctl.client.wire import validate_submission
 from raftctl.commands.submit.misunderstood import note_not_waiting, note_terminal, note_values
 from raftctl.commands.submit.resuming import compare, resume
 from raftctl.commands.submit.run_program import AttachedProgram
@@ -146,6 +147,7 @@ async def run(
     elif resumes:
         await resume(asked, client, submission, line, None if detach else downloads)
     elif dry_run:
+        validate_submission(submission)
         _print_commands(asked, submission, line, submission.array.indexes if submission.array else [None])
     else:
         await _run(asked, client, submission, None if detach else downloads, options, takes_stdin=takes_stdin)

@@ -64,6 +64,7 @@ async def new_submission(
         array=array_for(asked, options, args),
         request_id=options.request_id or new_request_id(),
         outputs=tuple(options.outputs or ()),
+        literal_braces=options.literal_braces,
         stdout=options.stdout,
         stderr=options.stderr,
         cwd=options.cwd or "",

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from raftctl.client.errors import InvalidRequest, NotFound
 from raftctl.client.models import ArrayRange, Graph, GraphEdge, GraphTask, Submission
+from raftctl.client.wire import validate_submission
 from raftctl.commands.submit.earlier_work import EarlierWork, split_condition
 from raftctl.commands.submit.option_values import (
     array_range,
@@ -206,6 +207,7 @@ async def _task(document: Any, positions: Mapping[str, int], earlier: EarlierWor
         request_id=written.request_id,
     )
     check_resources(submission)
+    validate_submission(submission)
     return GraphTask(submission, tuple(edges))
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from raftctl import views
 from raftctl.base.text import count_of
 from raftctl.cli.options import Invocation
-from raftctl.client.placeholders import MAX_KIND_CHARS, misspelt_in, unknown_in, used_in
+from raftctl.client.placeholders import MAX_KIND_CHARS, used_in
 from raftctl.commands.submit.option_values import content
 from raftctl.errors import UsageError
 
@@ -18,8 +18,8 @@ _KEPT_COLUMNS = 16
 
 def read_table(
     asked: Invocation, path: str, texts: Sequence[str], others: tuple[str, ...]
-) -> dict[str, Sequence[str]]:
-    """Return the columns of a CSV or TSV file by name. Columns without a name are left out.
+) -> tuple[tuple[str, ...], dict[str, Sequence[str]]]:
+    """Return all column names of a CSV or TSV file, and the columns that tasks keep. Skip unnamed columns.
 
     Args:
         texts: the texts of the task in which values are replaced.
@@ -36,14 +36,12 @@ def read_table(
     header = _names([cell.strip() for cell in rows.pop(first)])
     names = tuple(name for name in header if name is not None)
     used = {name for name, _ in used_in(texts, (*names, *others)).values() if name in names}
-    unknown = unknown_in(texts, (*names, *others)) or misspelt_in(texts, (*names, *others))
     # If the command has only {1}, as in GNU parallel, a first row that begins with 1 is not a header.
-    if unknown or all(map(str.isdecimal, used)):
-        problem = f"has no column {unknown[0]}" if unknown else "has no column that the command uses"
-        as_text = "".join(f"; to keep it as text: {{text}} and --each 'text={one}'" for one in unknown[:1])
+    if all(map(str.isdecimal, used)):
         raise UsageError(
-            f"{file} {problem}; its header, line {first}, names {', '.join(map(repr, names))}",
-            f"begin the table with a line of names, and write {{NAME}} in the command{as_text}",
+            f"{file} has no column that the command uses; "
+            f"its header, line {first}, names {', '.join(map(repr, names))}",
+            "begin the table with a line of names, and write {NAME} in the command",
         )
     if twice := [name for name in names if (*names, *others).count(name) > 1]:
         raise UsageError(f"{file}, line {first}: the name {twice[0]} is there twice, or also in --each")
@@ -61,7 +59,7 @@ def read_table(
     own = header[len(listed) :] if header[:3] == list(listed[:3]) else header
     kept = used.union(valid if len(names) <= _KEPT_COLUMNS else [name for name in valid if name in own][:1])
     places = {name: header.index(name) for name in names if name in kept}
-    return {name: [cells[at] for cells in rows.values()] for name, at in places.items()}
+    return names, {name: [cells[at] for cells in rows.values()] for name, at in places.items()}
 
 
 def _names(header: Sequence[str]) -> list[str | None]:

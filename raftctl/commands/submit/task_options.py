@@ -2,6 +2,7 @@
 
 import inspect
 import os
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Annotated, Any, get_origin
@@ -11,13 +12,15 @@ import typer.core
 from msgspec.structs import fields
 
 from raftctl.base.record import Record
+from raftctl.errors import UsageError
 
 _Command = Callable[..., Coroutine[Any, Any, None]]
 
 _HELP_GROUPS = {
     "Arguments": "program kind args",
     "Everyday options": "--detach --wait --follow --name --retries --dry-run",
-    "Many values": "--each --each-row --each-line --null --array --file --at-once --max-failures --resume",
+    "Many values": "--each --each-row --each-line --null --array --file --at-once --max-failures --resume "
+    "--literal-braces",
     "Files": "--in --out --into --stdin --stdout --stderr",
     "Resources": "--cpus --mem --gpus --require --limit",
     "Time": "--run-timeout --queue-timeout --grace --backoff --delay --cron --zone --replace",
@@ -28,6 +31,22 @@ _HELP_GROUPS = {
 
 class TaskCommand(typer.core.TyperCommand):
     """A command that has the options of a task. Its help lists them in groups."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Reject a repeated single-value option, of which the parser would silently keep the last value."""
+        _, _, given = self.make_parser(ctx).parse_args(list(args))
+        for option, count in Counter[Any](given).items():
+            # Global options expose no value. They can be overridden, for example after a shell alias.
+            if (
+                count > 1
+                and option.expose_value
+                and not (option.multiple or option.is_flag or ctx.resilient_parsing)
+            ):
+                raise UsageError(
+                    f"{option.opts[0]} can be given only once",
+                    "remove one; for all combinations of several lists, repeat --each NAME=A,B,C",
+                )
+        return super().parse_args(ctx, args)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the groups of `_HELP_GROUPS`, and then all other options."""
@@ -120,6 +139,10 @@ class TaskOptions(Record, kw_only=True):
     array: Annotated[
         str | None, _option("--array", "0-63", "One task per index, which replaces {}; also 4,8,15 or 1-9:2.")
     ] = None
+    literal_braces: Annotated[
+        bool,
+        typer.Option("--literal-braces", help="Pass unknown {...} and ::: on; still replace placeholders."),
+    ] = False
     at_once: Annotated[int, _option("--at-once", "N", "Run at most N of these tasks at the same time.")] = 0
     max_failures: Annotated[int, _option("--max-failures", "N", "Cancel the others after N failures.")] = 0
     inputs: Annotated[

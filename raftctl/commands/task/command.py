@@ -382,7 +382,7 @@ async def cancel(
     Examples:
       raftctl cancel last
     """
-    is_all = ids == ["all"]
+    is_all = ids == [names.ALL]
     if mine + all_owners + bool(ids and not (is_all and all_owners)) != 1:
         raise UsageError(
             "name the tasks and jobs, or use either --mine or --all-owners",

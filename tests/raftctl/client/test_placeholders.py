@@ -1,6 +1,9 @@
-"""Which text in braces an array refuses, and which it passes to its tasks."""
+"""Which braces a job array rejects, and which it passes to its tasks."""
 
 from __future__ import annotations
+
+import shlex
+from typing import Any
 
 import pytest
 
@@ -8,41 +11,123 @@ from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.wire import submission_to_wire
 
-ARRAY = ArrayRange.each({"": ["a.txt"], "depth": [3], "lr": [1], "point": [0]})
+ARRAY = ArrayRange.each({"": ["a.txt"], "f": ["a_R1.fq"], "depth": [3], "lr": [1], "n": [2]})
 
-OF_PARALLEL = "{#} {%} {##} {0#} {1} out{1}.txt x_{2} {2} {2.} {1/.} {-1} {..} {/..} {+/} {+.} {%.txt} {/a/b}"
-MISSPELT = "{dept} {dpeth}.txt {Depth} {rl} {lr2} {dept.} {depth..} {depth:03d} {./}"
+UNKNOWN_WORDS = r"""
+{#} {%} {##} {0#} {0%} {1} out{1}.txt out{2}.txt out.{2} R{2}.fq x_{2} {f}{2} {f}.{2} {2} {2.} {1/.} {-1} {..} {/..}
+{+/} {+.} {%.txt} {/a/b} {:-x} {:2:3} {#a} {^^a} {,,} {,} {,,a} {/,/_} {/;/_} {=s/a/b/;=} {1=$_++=} {choose_k}
+{f%_R1.fq}.fastq {f%%.*} {f#*/} {f##*/} {f/a/b} {f//a/b} {f/,/_} {f/a,b/c} {f/;/_} {f/=/_} {f:0:3} {f:1} {f^^} {f,,}
+{f,} {#f} {!f} {f@Q} {f:-a,b} {f:-$HOME} {f%$ext} {f%${ext}} {f%".fq"} {f:=x} {f=x} {g%.fq} {g,,} {g/;/_} {$f}
+{$f%.fq} {0} {:5} {:03d} {depth:03d} {lr:.3f} {n:,} {x:,.2f} {f!r} {f=} {f[0]} {f[:-3]} {f.stem} {n+1} {n*2} {f:{n}}
+{"f"} {f.replace('a','b')} {f.split("_")[0]} {basename(f)} {basename({f})} {f|upper} {f,n} {input} {wildcards.sample}
+{input[0]} {input:q} {sample,[A-Z]+} {sample,\d+} {sample,.+} {sample,.*} {config['a']} {:} {%:} {^_1.fq.gz} {%^.gz}
+{@(.+)_\d$} {@(\d{1,2})} {f@(.+);} {?} {dept} {Depth} {dept.} {depth..} {./} {größe} {next-id} {print_dir} {{sample}}
+{{f}} {.ext} {.tar.gz} user@{host} user@{1} ^{word} a\t{word} $dir{word} $dir/{word} $(pwd){word} {f.bak out/f}.bak
+{a,{word}} ${x:-{word}}
+{f:.fq=.fa} {f=a.txt} {s/a/b/}
+"""
+
+UNKNOWN_COMMANDS = r"""
+echo {= s/a{2}/b/ =}
+echo {= $_ = uc; s/a/b/ =}
+echo {=1 s/a/b/; =}
+echo { depth }
+echo {Sample Id}
+echo {next id}
+echo {exit code}
+echo '{mass (kg)}'
+echo '{f/ /_}'
+echo '{f%, *}'
+echo '{f: -3}'
+echo '{lr: .3f}'
+echo '{n: 5d}'
+echo '{n + 1}'
+echo '{f, n}'
+echo '{{ f }}'
+echo '{{ f | basename }}'
+echo '{ f%.fq }'
+awk '{print $1 > "{sample}.txt"}'
+curl -d '{"a": {"file": "{f%.fq}"}}'
+curl -d '{"rate": {rate}}'
+sh -c '{ mv {f} {g}; }'
+python -c 'print(f"{name}")'
+pdflatex '\input{{file}}'
+""".strip().splitlines()
+
+OTHER_SYNTAX = r"""
+awk '{print $1}' '{print}' '{ print }' '{n++}' '{++n}' '/a/{next}' 'NR>9{exit}' '{exit 1}' '{print NF}' '{print x}'
+awk '{s+=$1} END {print s/NR}' 'BEGIN{FS=OFS=","}' '{a[$1]++}' '{$1=""}1' '/x/{f=1}' '{gsub(/a/,"b")}1' '{n=NF}'
+awk '{for(i=1;i<=NF;i++){c[$i]=1}}' '{if ($1>{n}) {print} else {next}}' 'NR==FNR{a[$1];next}' '{printf "%s\n",$2}'
+awk '{a[$1]}' '{s/=2}' '{getline line}' '{print "{" $1 "}"}'
+jq '{depth: .x}' '{a:.b}' '{name, id}' '{(.k): .v}' '{a: {b: [.c]}}' '{a: $x}' '{all: .}' '{count: length}'
+sed -n '/a/{n;p}' '/a/{s/a/b/}' '1{h;d;}' '/a/{s/a/b/g;p}' 's/a\{2,3\}//' '/a/,/b/{/c/d;}' '/a/{:x;N;bx}'
+perl -ne '$h{$_}++; END { print for sort { $a <=> $b } keys %h }' '$ENV{HOME}' '$x->{key}' '@{$x}' 'if (1) { my $x }'
+awk 'BEGIN{srand()}' '{x=!x}' '{$(NF+1)=1}' '{print>$1}' '{print; exit}' '{next;}' '{getline;print}' "{print \"a\"}"
+jq '{name,id:.x}' '{name, n: .x}' '{a:$x}' '{a:true}' '{"a":"}"}'
+perl -e 'map { $_*2 } @a' 'while(<>){chomp; print}' 'sort {$a<=>$b}' 'END{say $n}' '{a => 1}'
+sed -E 's/ {2}/x/' '/a/{s|a|b|;p}' '$!{N;D}'
+find {f} -exec rm {} +
+python -c "d = {'a': 1}; s = {1, 2}; e = {k: v for k, v in x}; g = {**d}; h = {x for x in y}; i = {1: 2}"
+node -e 'xs.map(x => { console.log(x) })' 'function f() { return 1 }' '{a:1,b:2}'
+Rscript -e 'for (i in 1:3) { x <- i }' 'if (a) { cat(i) }' 'pkg:::hidden()'
+curl -d '{"depth": {"lr": {lr}}, "f": "{f}"}' '{ "a": [ { } ] }' "{\"a\": 1}" '{lr: {lr}}' '{lr: 0.1}' 'up{job="a"}'
+curl -w '%{http_code} %{time_total}'
+docker inspect -f '{{.Id}} {{ .State.Pid }} {{json .Config}} {{range .Mounts}}{{.Source}}{{end}}'
+kubectl get pod -o 'jsonpath={.items[0].metadata.name}'
+git show HEAD@{1} stash@{0} @{u} @{-1} topic@{upstream} 'main@{2 days ago}' v1^{commit}
+pdflatex '\def\rate{{lr}}\input{main.tex}' '\frac{a}{b}' '\documentclass[a4]{article}' '{\bf a}'
+grep -P 'ab{2}' '[0-9]{3}' '[a-z]{1}' '\d{1}' '^.{4}' '(ab){2}' 'a{1,3}' 'ab{2,}' 'x{,3}' 'CGA{10}' '\d{{n}}' '\p{Lu}'
+grep -c '{' {f}
+echo ${HOME} ${1} ${#} ${dept} ${1%.txt} ${x/a/b} ${a[@]} ${x:-${y}} ${x:-{f}}
+sh -c 'f() { :; }; { echo a; echo b; } >{f}; a || { ./b && c; }; { /bin/true; }'
+echo {a,b} {1..3} {01..10..2} {a..e} {1..{n}} {/usr/bin,/bin} {f}{,.bak} *.{fq,fq.gz} R{1,2} {a,b{c,d}} {*.c,*.h}
+""".strip().splitlines()
 
 
-@pytest.mark.parametrize("text", [*OF_PARALLEL.split(), *MISSPELT.split(), "{= s/a{2}/b/ =}", "{ depth }"])
-def test_what_looks_like_a_placeholder_is_refused(text: str) -> None:
-    for submission in (
-        Submission("shell", ("mv", "{}", text), array=ARRAY),
-        Submission("shell", ("make", "{}"), outputs=(text,), array=ARRAY),
-    ):
-        with pytest.raises(InvalidRequest, match="would not be replaced"):
-            submission_to_wire(submission)
-    assert submission_to_wire(Submission("shell", (text, "{.}"))).args[0] == text, "it has no values"
+def forms_of(command: str) -> list[list[str]]:
+    """Return a command as argv and as a shell command line."""
+    return [shlex.split(command), ["sh", "-c", command]]
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "awk '{print $1}' '{print}' '{n++}' '{lr++}' '/a/{next}'",
-        "${HOME} ${1} ${#} ${dept} ${1%.txt} ${f/a/b} {a,b} {1..3} {/usr/bin,/bin} f() { :; }",
-        '{"depth": {"lr": 1}} {depth: .x}',
-        r"[0-9]{3} [a-z]{1} a{2} \d{1} .{4} (ab){2} a{1,3} a\{1\}",
-        "print(f'{name} {x:.2f}', '{0} {1} {:5}'.format(1, 2, 3))",
-        "printf '{%s}' %{http_code} {{.Id}} HEAD@{1}",
-    ],
-)
-def test_other_text_in_braces_stays(text: str) -> None:
-    message = submission_to_wire(Submission("shell", (text, "{}"), array=ARRAY))
-    assert message.args[0] == text
+@pytest.mark.parametrize("command", [*map(shlex.quote, UNKNOWN_WORDS.split()), *UNKNOWN_COMMANDS])
+def test_unknown_placeholders_are_rejected_unless_braces_are_literal(command: str) -> None:
+    for args in forms_of(command):
+        with pytest.raises(InvalidRequest):
+            submission_to_wire(Submission("shell", args, array=ARRAY))
+        assert submission_to_wire(Submission("shell", args, array=ARRAY, literal_braces=True)).args == args
+        assert submission_to_wire(Submission("shell", args)).args == args, "only arrays have placeholders"
+
+
+@pytest.mark.parametrize("command", OTHER_SYNTAX)
+def test_other_syntax_passes_but_does_not_hide_an_unknown_placeholder(command: str) -> None:
+    for args in forms_of(command):
+        assert submission_to_wire(Submission("shell", args, array=ARRAY)).args == args
+        with pytest.raises(InvalidRequest, match=r"\{sample\}"):
+            submission_to_wire(Submission("shell", [*args, "{sample}"], array=ARRAY))
+
+
+@pytest.mark.parametrize("field", ["outputs", "inputs", "stdout", "stderr", "name"])
+def test_every_field_with_placeholders_is_validated(field: str) -> None:
+    fields: dict[str, Any] = {field: "t1:{sample}"}
+    with pytest.raises(InvalidRequest) as raised:
+        submission_to_wire(Submission("shell", ["true"], array=ARRAY, **fields))
+    assert "{depth}" in raised.value.try_
+    assert "--literal-braces" in raised.value.try_
 
 
 def test_a_part_needs_a_value() -> None:
     named = ArrayRange.each({"file": ["a.txt"]})
     assert submission_to_wire(Submission("shell", ("{file.}",), array=named)).args == ["{file.}"]
-    with pytest.raises(InvalidRequest, match="would not be replaced"):
+    with pytest.raises(InvalidRequest):
         submission_to_wire(Submission("shell", ("{file}", "{.}"), array=named))
+
+
+@pytest.mark.parametrize("separator", [":::", "::::", ":::+", "::::+"])
+def test_separators_of_gnu_parallel_need_parallel(separator: str) -> None:
+    for args in forms_of(f"./parallel.sh --parallel {separator} parallel b"):
+        with pytest.raises(InvalidRequest, match=":::"):
+            submission_to_wire(Submission("shell", args))
+        submission_to_wire(Submission("shell", args, literal_braces=True))
+    for command in ("parallel gzip %s a", "nice /bin/parallel gzip %s a", "echo 'a %s b'"):
+        for args in forms_of(command % separator):
+            submission_to_wire(Submission("shell", args))

@@ -96,8 +96,13 @@ def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -
         ("--each lr=1,2 noop x", "{lr} is not in the command"),
         ("--each lr=1,2 --env A={lr} noop x", "{lr} is not replaced in --env"),
         ("--each lr=1,2 --env A={lr.} noop {lr}", "{lr.} is not replaced in --env"),
-        ("--each lr=1,2 --in {rl}.csv noop {lr}", "{rl} would not be replaced"),
-        ("--array 1-2 noop {#}", "{#} would not be replaced"),
+        ("--each lr=1,2 --in {rl}.csv noop {lr}", "{rl} is not a placeholder"),
+        ("--array 1-2 noop {#}", "{#} is not a placeholder"),
+        ("--array 1-2 --array=3-4 noop", "--array can be given only once"),
+        ("--each-line a --each-line b noop {}", "--each-line can be given only once"),
+        ("--each-row a noop {x} --each-row b", "--each-row can be given only once"),
+        ("--cpus 1 --slots 2 noop", "--cpus can be given only once"),
+        ("shell gzip ::: a b", "GNU parallel"),
         ("--each lr=1 --each lr=2 noop {lr}", "--each lr is there twice"),
         ("--each lr=1 --array 1-2 noop {lr}", "--array cannot be combined"),
         ("--each-line /dev/null noop {}", "/dev/null has no lines"),
@@ -120,3 +125,13 @@ def test_an_array_with_a_single_index_says_how_to_get_several(shell: Shell, clus
     ran = shell("submit", "--array", "3", "noop")
     assert [task.array_index for task in cluster.tasks.values()] == [3]
     assert "for 3 tasks: --array 0-2" in ran.err
+
+
+def test_literal_braces_keep_known_placeholders(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    (tmp_path / "rows").write_text("f\na\n")
+    command = ("--each-row", str(tmp_path / "rows"), "echo", "{f}", "{g}", "--array", "--array")
+    assert shell("run", "-d", "--stdin=/dev/null", "--dry-run", *command).code == ExitCode.USAGE
+    assert shell("run", "-d", "--stdin=/dev/null", "--literal-braces", *command).code == 0
+    assert list(cluster.tasks["t1"].args) == ["echo", "a", "{g}", "--array", "--array"]

@@ -28,7 +28,6 @@ def test_an_option_after_the_program_belongs_to_the_program(shell: Shell, cluste
     ("program", "instead"),
     [
         ("echo {}", "run --each-line FILE --at-once 4 PROGRAM {}"),
-        ("gzip -k ::: a b", "run --each-line FILE --at-once 4 PROGRAM {}"),
         ("find . -exec echo {} +", ""),
         ("python train.py {x}", ""),
     ],

@@ -293,7 +293,7 @@ def test_a_placeholder_that_is_nearly_a_column_is_refused(shell: Shell, more: in
     words = ("run", "--dry-run", "--each-row", "s.csv", "echo", "{r}")
     for text in ("{Sample Id}", "{ Sample ID }", "{sample  id/.}", "{read group}", "{Mass (kg)}"):
         ran = shell(*words, text)
-        assert (ran.code, text in ran.err) == (ExitCode.NOT_RUN, True), text
+        assert (ran.code, "{Sample ID}" in ran.err) == (ExitCode.NOT_RUN, True), text
     assert shell(*words, "{Sample ID.}", "{print read_group}", "{r++}", '{"r": 1}').code == 0
 
 

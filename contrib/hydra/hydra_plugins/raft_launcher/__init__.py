@@ -23,7 +23,7 @@ from raftctl import RaftdError, Submission
 log = logging.getLogger(__name__)
 
 _NO_OPTIONS = ["kind", "args", "payload", "array", "request_id", "client", "complete_output", "cron", "zone"]
-_NO_OPTIONS += ["stdout", "stderr"]  # only for programs
+_NO_OPTIONS += ["stdout", "stderr", "literal_braces"]  # only for programs
 OPTIONS = {name: None for name in Submission.__struct_fields__ if name not in _NO_OPTIONS}
 
 ConfigStore.instance().store(
