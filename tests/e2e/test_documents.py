@@ -123,8 +123,10 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
     environment = ProcessCluster("default", home).environment
     del environment["PYTHONPATH"]
     environment["PATH"] = os.pathsep.join((str(Path(sys.executable).resolve().parent), environment["PATH"]))
+    # Nobody is there to press `q`. test_live_screen.py runs the live screen on a terminal.
+    script = "".join(blocks).replace("raftctl status --watch\n", "raftctl wait last\nraftctl status\n")
     ended = subprocess.run(
-        ["bash", "-exc", "".join(blocks)],
+        ["bash", "-exc", script],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

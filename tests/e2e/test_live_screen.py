@@ -79,9 +79,9 @@ def check_since(screens: Sequence[LiveScreen], positions: Sequence[int], conditi
 
 
 @pytest.mark.timeout(600)
-def test_each_step_of_break_it_is_visible(cluster: ClusterFactory) -> None:
+def test_each_step_of_the_readme_fault_injection_is_visible(cluster: ClusterFactory) -> None:
     five = cluster(5)
-    readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Break it")[2]
+    readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("**Fault injection.**")[2]
 
     def step(command: str) -> None:
         assert f"\nraftctl {command}\n" in readme
