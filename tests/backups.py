@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 
+from raftd.backup import archive
 from raftd.backup.make import Backups
 from raftd.blobs.ref import ref_of
+from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.rules.machine import StateMachine
 from raftd.scheduler.state.commands import RecordBlob
-from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.model import encode
+from raftd.scheduler.state.replicated import FrozenState, State
 from tests.blobs.fakes import FakeDirectory, FakeNetwork, hold
 from tests.scheduler.world import SchedulerWorld
 
@@ -55,3 +60,20 @@ class Source:
         made = self.backups.make(allow_missing=allow_missing, without_results=without_results)
         pieces = [piece async for piece in made]
         await asyncio.to_thread(path.write_bytes, b"".join(pieces))
+
+
+def with_overwritten_task(frozen: FrozenState, task_id: int, data: bytes) -> FrozenState:
+    """Replace a task's record with other bytes, as the data race in version 0.4.0 did."""
+    chunks = tuple(chunk | {task_id: data} if task_id in chunk else chunk for chunk in frozen.tasks)
+    return dataclasses.replace(frozen, tasks=chunks)
+
+
+def backup_with_duplicate_task() -> bytes:
+    """Return a 0.4.0 backup of t1 to t3 with a valid checksum, in which t3 has overwritten t1."""
+    world = SchedulerWorld(["n1"], format=6)
+    for _ in range(3):
+        world.submit()
+    frozen = with_overwritten_task(world.state.freeze(), 1, encode(world.task(3)))
+    about = archive.About(f"{world.state.cluster_id:016x}", 1, 4, world.now_ms, "0.4.0", 3, 0, 0, 0, 0)
+    data = archive.encode_about(about) + archive.encode_member("state/0", b"".join(encode_snapshot(frozen)))
+    return data + archive.encode_end(hashlib.sha256(data).hexdigest())

@@ -34,6 +34,7 @@ class Backup:
 
     path: Path
     checksum: str
+    accept_loss: bool = False
 
 
 def prepare(
@@ -58,7 +59,7 @@ def prepare(
     if backup is not None:
         from raftd.backup.archive import Restoration
 
-        source = str(Restoration(now_ms(), backup.checksum, Path(backup.path.name)))
+        source = str(Restoration(now_ms(), backup.checksum, Path(backup.path.name), backup.accept_loss))
     files = {
         directory / f"{one.name}.join": one
         for one in join_file.prepare(cluster, addresses, allow, source, names)

@@ -124,7 +124,7 @@ class Launcher:
             shutil.copyfile(request.config, directory.config_file)
         if backup is not None:
             directory.backup_link.symlink_to(backup.path.absolute())
-            backup = Backup(directory.backup_link, backup.checksum)
+            backup = Backup(directory.backup_link, backup.checksum, backup.accept_loss)
         with ports.chosen_ports(0 if request.hosts else size + worker_count, self.timeout_s) as chosen:
             nodes = [
                 *request.hosts,

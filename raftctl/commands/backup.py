@@ -73,7 +73,14 @@ async def backup(
         )
     value = {
         "file": str(file),
-        **record(found, about="", one_machine="", blob_count="blobs", missing_count="missing_blobs"),
+        **record(
+            found,
+            about="",
+            one_machine="",
+            lost_task_count="",
+            blob_count="blobs",
+            missing_count="missing_blobs",
+        ),
         **record(found.about, epoch=""),
     }
     output.emit(asked, value, [str(file)], lambda: _text(file, found))

@@ -130,7 +130,7 @@ def _checked_backup(config: Config, joined: JoinFile) -> Restoration:
     backup = Restoration.parse(joined.backup, config.join_file.parent)
     log.info("reading the backup %s", backup.path)
     next(backup.parts())  # this refuses a missing file, and another backup
-    check_restorable(backup.path)
+    check_restorable(backup.path, accept_loss=backup.accept_loss)
     return backup
 
 

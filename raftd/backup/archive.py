@@ -47,6 +47,9 @@ MAX_DATA_BYTES = 64 * 1024 * 1024
 _Number = Annotated[int, msgspec.Meta(ge=0, le=10**14)]
 """A count or a time. In Unix milliseconds, the limit is in the year 5138."""
 
+_ACCEPT_LOSS = "+accept-loss"
+"""Follows the checksum in a join file. A 0.4.0 node, which cannot skip corrupt records, then rejects the backup."""
+
 _BLOCK_BYTES = tarfile.BLOCKSIZE
 _END = bytes(2 * _BLOCK_BYTES)
 """Every tar archive ends with two empty blocks."""
@@ -95,6 +98,7 @@ class Checked:
         missing_count: how many inputs and results no node could send when the backup was made.
         one_machine: whether a local cluster has made it. Then its programs need the directories of that machine.
         checksum: the checksum in the file. Two files with the same checksum contain the same.
+        lost_task_count: the number of corrupt task records; only ``restore.check_restorable`` counts them.
     """
 
     about: About
@@ -103,6 +107,7 @@ class Checked:
     missing_count: int
     one_machine: bool
     checksum: str
+    lost_task_count: int = 0
 
 
 def encode_header(name: str, size_bytes: int) -> bytes:
@@ -312,15 +317,17 @@ class Restoration:
             clusters that were made from one file differ.
         checksum: the checksum of the backup, in hex.
         path: the backup.
+        accept_loss: whether to skip corrupt task records instead of rejecting the backup.
     """
 
     epoch: int
     checksum: str
     path: Path
+    accept_loss: bool = False
 
     @classmethod
     def parse(cls, word: str, directory: Path) -> Restoration:
-        """Parse ``EPOCH:CHECKSUM:FILE``.
+        """Parse ``EPOCH:CHECKSUM[+accept-loss]:FILE``.
 
         Args:
             directory: the directory of the join file that contains the word, and of the backup.
@@ -332,10 +339,12 @@ class Restoration:
         checksum, _, path = rest.partition(":")
         if not epoch.isdecimal() or len(epoch) > 14 or not path.isprintable() or not path:
             raise ConfigError(f"the backup must be EPOCH:CHECKSUM:FILE, not {word!r:.200}")
-        return cls(int(epoch), checksum, directory / path)
+        return cls(
+            int(epoch), checksum.removesuffix(_ACCEPT_LOSS), directory / path, checksum.endswith(_ACCEPT_LOSS)
+        )
 
     def __str__(self) -> str:
-        return f"{self.epoch}:{self.checksum}:{self.path}"
+        return f"{self.epoch}:{self.checksum}{_ACCEPT_LOSS if self.accept_loss else ''}:{self.path}"
 
     def parts(self) -> Iterator[Part]:
         """Yield the members of the backup, as ``read_backup`` does.

@@ -7,28 +7,31 @@ elect a leader, and the tasks in the backup would be lost.
 
 from __future__ import annotations
 
+import shlex
 import shutil
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby
 from pathlib import Path
 
 from raftd.backup import archive
 from raftd.backup.archive import Restoration
+from raftd.backup.task_records import load_intact
 from raftd.base.digests import Hash
 from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.packs import Packs
 from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, SMALL_BYTES, check_content, check_size, ref_of
-from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.codec.snapshot import decode_frozen, decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration
 from raftd.scheduler.rules.machine import StateMachine
 from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import BlobRef
-from raftd.scheduler.state.replicated import FrozenState, State
+from raftd.scheduler.state.replicated import FrozenState
 from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
 from raftd.storage.snapshot_files import open_snapshots
 
@@ -57,49 +60,63 @@ def fill_from_backup(
     for name in (BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY):
         with suppress(FileNotFoundError):
             shutil.rmtree(data_dir / name)
-    state, new = _first_state(source, genesis, partial(_store_blobs, fs, data_dir))
-    _write_snapshot(fs, data_dir, state, new, term)
+    state, lost_count = _first_state(source, genesis, partial(_store_blobs, fs, data_dir))
+    _check_loss(source, lost_count)
+    _write_snapshot(fs, data_dir, state, term)
 
 
-def check_restorable(path: Path) -> archive.Checked:
+def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.Checked:
     """Return what is in a backup, after doing in memory all that a founding member does with it.
 
     Anybody can give a file the right checksum, so ``archive.check_backup`` alone does not show that it can be used.
-    Raises the errors of ``archive.read_backup``.
+    Raises the errors of ``archive.read_backup``. Corrupt task records raise ``StorageError`` unless ``accept_loss``.
     """
     found = archive.check_backup(path)
     genesis = Genesis(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
+    source = Restoration(0, found.checksum, path, accept_loss)
     try:
-        state, _ = _first_state(Restoration(0, found.checksum, path), genesis, _check_blobs)
+        state, lost_count = _first_state(source, genesis, _check_blobs)
         if not 0 < decode_snapshot(encode_snapshot(state)).applied_index < 1 << 63:
             raise ValueError("its log index is not valid")
     except (UnknownFormat, MemoryError):
         raise
     except Exception as error:  # records that contradict each other can fail anywhere in the state machine
         raise archive.damaged(path, f"its contents cannot be restored: {str(error)!r:.200}") from error
-    return found
+    _check_loss(source, lost_count)
+    return replace(found, lost_task_count=lost_count)
+
+
+def _check_loss(source: Restoration, lost_count: int) -> None:
+    if lost_count and not source.accept_loss:
+        raise StorageError(
+            f"{source.path} is corrupt: it has lost {lost_count} of its tasks to duplicate ids or invalid records "
+            "(a bug in backups of a busy 0.4.0 cluster)",
+            try_="use another backup, or restore the remaining tasks: "
+            f"raftctl cluster up NAME --from {shlex.quote(str(source.path))} --accept-loss",
+        )
 
 
 def _first_state(
     source: Restoration, genesis: Genesis, store: Callable[[_Blobs], set[str]]
-) -> tuple[FrozenState, Genesis]:
-    """Return the first state and the genesis of the new cluster. ``store`` takes blobs, and returns their digests."""
+) -> tuple[FrozenState, int]:
+    """Return the new cluster's initial state and the number of lost tasks. ``store`` returns the blobs' digests."""
     parts = source.parts()
     about = archive.decode_about(source.path, next(parts))
-    state: State | None = None
+    frozen: FrozenState | None = None
     stored: set[str] = set()
     for folder, members in groupby(parts, lambda part: part.folder):
         if folder == archive.STATE:
-            state = decode_snapshot(chain.from_iterable(part.pieces() for part in members))
+            frozen = decode_frozen(chain.from_iterable(part.pieces() for part in members))
         elif folder == archive.BLOBS:
             blobs = ((part.name, part.size_bytes, part.pieces()) for part in members)
             stored |= store(blobs)
-    if state is None:
+    if frozen is None:
         raise StorageError("the tasks are missing")
+    state, lost_count = load_intact(frozen)
     epoch = max(source.epoch, about.epoch + 1)
     new = Genesis(genesis.cluster_id, epoch, genesis.members)
     StateMachine(state).apply_restoration(state.applied_index + 1, new, stored)
-    return state.freeze(), new
+    return state.freeze(), lost_count
 
 
 def _check_blobs(blobs: _Blobs) -> set[str]:
@@ -145,11 +162,12 @@ def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
     return stored
 
 
-def _write_snapshot(fs: FileSystem, data_dir: Path, state: FrozenState, genesis: Genesis, term: int) -> None:
+def _write_snapshot(fs: FileSystem, data_dir: Path, state: FrozenState, term: int) -> None:
     """Write the state as if another node had sent it.
 
     The log is empty. When the node starts, it sees that the log ends before the snapshot, and continues after it.
     """
+    genesis = state.head.genesis
     voters = tuple(member.store_id for member in genesis.members if member.voter)
     snapshots = open_snapshots(fs, str(data_dir / SNAPSHOT_DIRECTORY), genesis.cluster_id)
     writer = snapshots.begin(state.head.applied_index, term, Configuration(voters), received=True)

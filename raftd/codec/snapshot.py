@@ -168,6 +168,11 @@ def decode_snapshot(parts: Iterable[bytes]) -> State:
         UnknownFormat: the snapshot is too old or too new for this version.
         StorageError: the snapshot is damaged or incomplete.
     """
+    return State.thaw(decode_frozen(parts))
+
+
+def decode_frozen(parts: Iterable[bytes]) -> FrozenState:
+    """Like ``decode_snapshot``, but leave the task records encoded and build no indexes."""
     frames = _frames(parts)
     check_format("a snapshot", *_read_format(next(frames, b"")))
     reader = _Reader()
@@ -178,7 +183,7 @@ def decode_snapshot(parts: Iterable[bytes]) -> State:
             reader.take(_read_slice(frame))
         except msgspec.DecodeError as error:
             raise _damaged(f"a part of it cannot be decoded: {error}") from None
-    return State.thaw(reader.frozen())
+    return reader.frozen()
 
 
 def _read_format(frame: bytes) -> tuple[int, str]:

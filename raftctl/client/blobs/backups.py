@@ -12,6 +12,7 @@ from raftctl.client.routing import diagnosis, limits, survey
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
 from raftctl.errors import naming_file
+from raftd.errors import StorageError
 from raftd.pb import admin_pb2 as admin
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ async def write_backup(
         Rejected: the file exists, and may not be replaced.
         BlobNotFound: no node can send some of the inputs or results.
         Unavailable: no node has sent the whole backup.
+        StorageError: the backup that the node sent is corrupt.
         OSError: the file cannot be written.
     """
     # Not at the top: it is slow to import, and every client imports this module.
@@ -50,7 +52,21 @@ async def write_backup(
         )
     with naming_file(path), create_backup(path) as file:
         await _receive(router, file, request, silence_s)
-        return await asyncio.to_thread(complete, file)
+        backup = await asyncio.to_thread(complete, file)
+        if backup.about.version == "0.4.0":
+            await asyncio.to_thread(_check_task_records, Path(file.name))
+        return backup
+
+
+def _check_task_records(path: Path) -> None:
+    """Reject a backup that a 0.4.0 node corrupted while writing it (``raftd.backup.task_records``)."""
+    from raftd.backup.restore import check_restorable  # slow to import
+
+    if check_restorable(path, accept_loss=True).lost_task_count:
+        raise StorageError(
+            "the node sent a corrupt backup: raftd 0.4.0 cannot safely back up a busy cluster",
+            try_="wait until the cluster is idle, or upgrade it first (docs/operations.md#backups-from-040)",
+        )
 
 
 async def _receive(router: Router, file: BinaryIO, request: admin.BackupRequest, silence_s: float) -> None:

@@ -92,6 +92,14 @@ Raftd = Annotated[
     str | None,
     typer.Option("--raftd", metavar="PATH", help="The program on the hosts: ssh activates no environment."),
 ]
+FromBackup = Annotated[
+    Path | None,
+    typer.Option(
+        "--from",
+        metavar="FILE",
+        help="Make a new cluster from a backup. It starts no task until `node uncordon --all`.",
+    ),
+]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the cluster is ready.")]
 
 
@@ -118,14 +126,8 @@ async def up(
     slow: Annotated[
         bool, typer.Option("--slow", help="Let elections take seconds, so that you can watch them.")
     ] = False,
-    from_: Annotated[
-        Path | None,
-        typer.Option(
-            "--from",
-            metavar="FILE",
-            help="Make a new cluster from a backup. It starts no task until `node uncordon --all`.",
-        ),
-    ] = None,
+    from_: FromBackup = None,
+    accept_loss: join_files.AcceptLoss = False,
     wait: Wait = True,
 ) -> None:
     """Create a cluster, or start its nodes that are down.
@@ -148,7 +150,7 @@ async def up(
     ):
         problem = f"{cluster_name} would be the name of the new cluster"
         raise UsageError(problem, f"raftctl cluster up -n {cluster_name}")
-    backup = join_files.checked_backup(asked, from_, elsewhere=False)
+    backup = join_files.checked_backup(asked, from_, elsewhere=False, accept_loss=accept_loss)
     request = UpRequest(
         size=nodes,
         slots=slots,

@@ -31,6 +31,9 @@ AllowOnly = Annotated[
     typer.Option(metavar="KIND", help="Allow only shell, python or none. [default: all kinds]"),
 ]
 Force = Annotated[bool, typer.Option("--force", help="Replace existing files.")]
+AcceptLoss = Annotated[
+    bool, typer.Option("--accept-loss", help="With --from: skip corrupt task records instead of failing.")
+]
 Invited = Annotated[str, typer.Argument(metavar="NAME", help="The name of the invitation.")]
 
 
@@ -43,6 +46,7 @@ async def prepare(
         Path | None,
         typer.Option("--from", metavar="FILE", help="Begin with a backup. Copy it to each machine, too."),
     ] = None,
+    accept_loss: AcceptLoss = False,
     force: Force = False,
 ) -> None:
     """Write the files with which several machines start a cluster.
@@ -56,7 +60,7 @@ async def prepare(
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --from monday.backup
     """
     check_cluster_name(name)
-    kinds, backup = _allowed(allow), checked_backup(asked, from_, elsewhere=True)
+    kinds, backup = _allowed(allow), checked_backup(asked, from_, elsewhere=True, accept_loss=accept_loss)
     written = join_files.prepare(Path(), name, addresses, kinds, backup, force=force)
     files, members = list(written), list(written.values())
     rows = [
@@ -76,27 +80,34 @@ async def prepare(
         say(asked, f"try: copy each file to its machine{beside}, and run there: {command}")
 
 
-def checked_backup(asked: Invocation, path: Path | None, *, elsewhere: bool) -> Backup | None:
+def checked_backup(
+    asked: Invocation, path: Path | None, *, elsewhere: bool, accept_loss: bool
+) -> Backup | None:
     """Check the backup that ``--from`` names, if any. Raises StorageError if it is damaged.
 
     Args:
         elsewhere: whether the new cluster runs on other machines.
+        accept_loss: whether corrupt task records are only a warning.
     """
     if path is None:
+        if accept_loss:
+            raise UsageError("--accept-loss requires --from", "add --from FILE, or omit --accept-loss")
         return None
     from raftd.backup.restore import check_restorable  # slow to import
 
     if elsewhere and not (path.name.isascii() and path.name.isprintable()):
         raise UsageError(f"the name of {path} may only contain ASCII characters", "rename the file")
     with interrupts.raising():
-        found = check_restorable(path)
+        found = check_restorable(path, accept_loss=accept_loss)
+    if found.lost_task_count:
+        say(asked, f"warning: {path} is corrupt; restoring it without {found.lost_task_count} of its tasks")
     if elsewhere and found.one_machine and found.about.pending + found.about.running:
         say(
             asked,
             "warning: tasks of a local cluster need files and directories of its machine, and fail on others; "
             "cancel them, and submit them again",
         )
-    return Backup(path, found.checksum)
+    return Backup(path, found.checksum, accept_loss)
 
 
 async def invite(

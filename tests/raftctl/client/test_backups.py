@@ -16,6 +16,7 @@ from raftctl.discovery.endpoints import Endpoints
 from raftd.backup.archive import check_backup, complete, create_backup, encode_about
 from raftd.errors import StorageError
 from tests.backup.test_archive import ABOUT, WHOLE, content
+from tests.backups import backup_with_duplicate_task
 from tests.kills import in_new_process, kill_before_each_change
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
@@ -132,3 +133,13 @@ def write_with_crashes(path: Path) -> None:
 def test_a_killed_command_leaves_the_earlier_backup_or_the_whole_new_one(tmp_path: Path) -> None:
     (tmp_path / "a.backup").write_bytes(b"earlier")
     in_new_process(write_with_crashes, tmp_path / "a.backup")
+
+
+async def test_corrupt_backup_from_an_old_node_does_not_replace_the_previous_one(
+    cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    cluster.nodes["n1"].lie("Backup", data=backup_with_duplicate_task())
+    (tmp_path / "a.backup").write_bytes(b"earlier")
+    with pytest.raises(StorageError):
+        await make(cluster, tmp_path / "a.backup", force=True)
+    assert (tmp_path / "a.backup").read_bytes() == b"earlier"
