@@ -50,7 +50,7 @@ def code_version() -> str:
     code = blake2b(digest_size=8)
     for package in (scheduler, codec):
         for directory in package.__path__:
-            for file in sorted(Path(directory).glob("*.py")):
+            for file in sorted(Path(directory).rglob("*.py")):
                 code.update(file.read_bytes())
     return f"{raftd.__version__} {code.hexdigest()}"
 

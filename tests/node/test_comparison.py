@@ -6,13 +6,15 @@ import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from raftd import scheduler
 from raftd.codec.digest import StateDigest
 from raftd.errors import Unavailable
-from raftd.node.comparison import Comparison
+from raftd.node.comparison import Comparison, code_version
 from raftd.scheduler.state.commands import Command, CompareStates
 from raftd.storage.refusals import WrongState
 from tests.node.cluster import Member, MemberCluster
@@ -147,3 +149,13 @@ async def test_the_leader_begins_a_comparison_from_time_to_time() -> None:
 
         await eventually(is_next, 20, "another digest")
         assert not any(comparison.others for comparison in comparisons.values())
+
+
+def test_code_version_covers_subpackages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler, "__path__", [str(tmp_path)])
+    rule = tmp_path / "rules" / "retention.py"
+    rule.parent.mkdir()
+    rule.write_text("LIMIT = 1")
+    before = code_version.__wrapped__()
+    rule.write_text("LIMIT = 2")
+    assert code_version.__wrapped__() != before
