@@ -1,0 +1,1 @@
+"""Compatibility with released versions (docs/internals/formats.md)."""

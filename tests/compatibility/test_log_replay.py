@@ -1,0 +1,184 @@
+"""Replaying a format 6 log produces exactly the state that 0.4.0 computed (docs/internals/formats.md)."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import lzma
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from raftd.codec.entries import decode_batch, decode_conf_change, decode_genesis
+from raftd.codec.released import released
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retry_digest
+from raftd.scheduler.state import stored_strings
+from raftd.scheduler.state.commands import Batch, Command, Retry, Submit, SubmitGraph
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.tables import read_request
+from tests.compatibility.log_corpus import History, LogEntry, StateHasher
+
+LOGS = Path(__file__).parent / "fixtures" / "0.4.0" / "logs"
+SCHEMA = released(6)
+FAST_GROUPS = ("directed", "workflows", "random")
+SLOW_GROUP = "limits"
+
+
+def load(*groups: str) -> Iterator[History]:
+    for group in groups:
+        data = lzma.decompress((LOGS / f"{group}.msgpack.xz").read_bytes())
+        yield from msgpack.decode(data, type=list[History])
+
+
+def commands_in(*groups: str) -> Iterator[Command]:
+    for history in load(*groups):
+        for entry in history.entries:
+            if entry.kind == "commands":
+                yield from decode_batch(entry.data).commands
+
+
+def apply(machine: StateMachine, entry: LogEntry) -> None:
+    match entry.kind:
+        case "genesis":
+            machine.apply_genesis(entry.index, decode_genesis(entry.data))
+        case "commands":
+            machine.apply(entry.index, decode_batch(entry.data))
+        case "membership":
+            changes = decode_conf_change(entry.data) if entry.data else ()
+            machine.apply_conf_change(entry.index, changes, *map(frozenset, entry.configuration))
+        case "restore":  # a cluster that 0.4.0 restored from a backup starts from a snapshot
+            machine.state = decode_snapshot([entry.data])
+
+
+def digests(state: State, hasher: StateHasher) -> dict[str, bytes]:
+    frozen = state.freeze()
+    requests = sorted(item for chunk in frozen.requests for item in chunk.items())
+    return hasher.digests(
+        {
+            "head": (frozen.head,),
+            "nodes": frozen.nodes,
+            "jobs": tuple(state.jobs.values()),
+            "tasks": tuple(state.tasks.values()),
+            "requests": tuple(read_request(*item) for item in requests),
+            "blobs": tuple(sorted(state.blobs.values(), key=lambda blob: blob.ref.digest)),
+            "blob_names": frozen.blob_names,
+            "arrays": frozen.arrays,
+        }
+    )
+
+
+def first_divergence(history: History, restart_from: str) -> str | None:
+    """Replay a history, and describe the first checkpoint that differs from 0.4.0."""
+    machine, hasher, verified_index = StateMachine(), StateHasher(SCHEMA), 0
+    assert history.entries[-1].digests
+    assert any(entry.snapshot for entry in history.entries)
+    for entry in history.entries:
+        try:
+            apply(machine, entry)
+        except Exception as error:
+            error.add_note(f"history {history.name}, entry {entry.index}")
+            raise
+        if entry.snapshot and restart_from == "released_snapshot":
+            machine.state = decode_snapshot([entry.snapshot])
+        elif entry.snapshot and restart_from == "own_snapshot":
+            machine.state = decode_snapshot(encode_snapshot(machine.state.freeze()))
+        if entry.digests:
+            actual = digests(machine.state, hasher)
+            if tables := [name for name, digest in entry.digests.items() if actual[name] != digest]:
+                return (
+                    f"history {history.name}, entries {verified_index + 1}-{entry.index}: {', '.join(tables)}"
+                )
+            verified_index = entry.index
+    return None
+
+
+@pytest.mark.parametrize(
+    ("group", "restart_from"),
+    [
+        *(
+            pytest.param(
+                group, source, marks=() if group == "directed" or source == "never" else pytest.mark.ci
+            )
+            for group in FAST_GROUPS
+            for source in ("never", "own_snapshot", "released_snapshot")
+        ),
+        pytest.param(SLOW_GROUP, "never", marks=[pytest.mark.ci, pytest.mark.timeout(600)]),
+    ],
+)
+def test_replay_produces_the_released_state(group: str, restart_from: str) -> None:
+    if divergences := list(
+        filter(None, (first_divergence(history, restart_from) for history in load(group)))
+    ):
+        hint = "These tables differ from 0.4.0. Put the change behind a newer format; do not regenerate the corpus."
+        pytest.fail("\n".join([hint, *divergences]), pytrace=False)
+
+
+def test_request_digests_are_unchanged() -> None:
+    """Otherwise, a request that is resent across an upgrade would conflict with its own record."""
+    for command in commands_in("directed", "workflows"):
+        match command:
+            case Submit():
+                digest = request_digest(command.spec, command.array, command.after)
+            case SubmitGraph():
+                digest = graph_digest(command.name, command.tasks, command.max_failures)
+            case Retry():
+                digest = retry_digest(
+                    command.task_id, command.job_id, command.failed_only, command.memory_mib
+                )
+            case _:
+                continue
+        assert digest == command.digest, command
+
+
+def last_command_has_effect(state: State, batch: Batch) -> bool:
+    def digests_after(commands: tuple[Command, ...]) -> dict[str, bytes]:
+        copy = StateMachine(decode_snapshot(encode_snapshot(state.freeze())))
+        copy.apply(state.applied_index + 1, replace(batch, commands=commands))
+        return digests(copy.state, StateHasher(SCHEMA))
+
+    return digests_after(batch.commands) != digests_after(batch.commands[:-1])
+
+
+def test_every_command_changes_the_state_at_a_checkpoint() -> None:
+    stateless = {"CompareStates", "RecordBackup", "UseFormat"}  # 0.4.0 has no newer format to switch to
+    missing = {name.removeprefix("tag of ") for name in SCHEMA if name.startswith("tag of ")}
+    assert missing > stateless
+    for history in load("directed"):
+        machine = StateMachine()
+        for entry in history.entries:
+            if entry.kind == "commands" and entry.digests and (batch := decode_batch(entry.data)).commands:
+                name = type(batch.commands[-1]).__name__
+                if name in missing and (name in stateless or last_command_has_effect(machine.state, batch)):
+                    missing.remove(name)
+            apply(machine, entry)
+    assert not missing
+
+
+def test_every_kind_of_membership_change_is_replayed() -> None:
+    logged = [
+        entry.data for history in load("random") for entry in history.entries if entry.kind == "membership"
+    ]
+    kinds = {change.kind for data in logged if data for change in decode_conf_change(data)}
+    assert {f"{kind.name} {kind.value}" for kind in kinds} == set(SCHEMA["MembershipChangeKind"])
+    assert b"" in logged, "no history leaves a joint configuration"
+
+
+def test_every_stored_string_reaches_a_checkpoint() -> None:
+    source = inspect.getsource(stored_strings).partition("\n# Since format 7")[0]
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    templates = [
+        node.value
+        for node in nodes
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings
+    ]
+    assert templates
+    stored = "\n".join({text for history in load(*FAST_GROUPS, SLOW_GROUP) for text in history.strings})
+    patterns = {text: ".+".join(map(re.escape, re.split(r"\{.*?\}", text))) for text in templates}
+    assert not [text for text, pattern in patterns.items() if not re.search(pattern, stored)]
