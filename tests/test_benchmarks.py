@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
+import re
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -112,3 +116,11 @@ def test_a_figure_is_slower_than_the_release_if_all_rounds_but_one_say_so(
     before = dict.fromkeys(report.FIGURES, 100)
     figures = {report.BEFORE: [before] * 5, report.OURS: [before | {key: value} for value in values]}
     assert release.too_slow(report.Comparison({}, 5, figures)) == [key] * is_too_slow
+
+
+def test_the_measuring_process_imports_no_internals() -> None:
+    """It also runs against the last release, whose internal modules have other names."""
+    program = "import sys; sys.modules.update(raftd=None, raftctl=None); import scripts._bench.rounds"
+    subprocess.run([sys.executable, "-c", program], cwd=peers.ROOT, check=True)
+    imports = re.findall(r"(?:from|import) (raft[\w.]+)", inspect.getsource(systems.RaftScheduler))
+    assert set(imports) == {"raftctl"}

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from scripts._bench import peers, report
 
-RELEASE = "2d89822cc5110101471aaf20b6d81a756eb80029"  # version 0.3.0
+RELEASE = "758639bbb644be5a9c54d8daf9e67189e5e264a6"  # version 0.4.0
 ROUNDS = 5
 TOLERANCE = 0.8
 """A figure may fall to this share of the speed of the release."""
