@@ -27,6 +27,8 @@ def unexplained(source: str) -> Iterator[int]:
 
 if __name__ == "__main__":
     paths = sorted(Path(sys.argv[1]).rglob("*.py"))
+    if not paths:
+        sys.exit(f"no Python files in {sys.argv[1]}")
     found = [f"{path}:{line}" for path in paths for line in unexplained(path.read_text(encoding="utf-8"))]
     if found:
         sys.exit(f"id() in {', '.join(found)}; compare by value, or say in a comment why it {REASON!r}")

@@ -6,7 +6,8 @@ import inspect
 import os
 import signal
 import subprocess
-from collections.abc import Iterator
+import sys
+from collections.abc import Generator, Iterator
 from functools import cache
 from pathlib import Path
 
@@ -14,8 +15,9 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.browser import find_chromium
+from tests.budget.figures import BUDGET_PYTHON
 from tests.steady_loop import SteadyLoop
-from tests.support import EFFORT
+from tests.support import EFFORT, ROOT
 
 # No deadlines, because a slow machine is not a failing test. In CI the examples are the same in every run;
 # scripts/nightly tries new ones each time.
@@ -37,6 +39,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # With Python's default of 700, the collector looks at large test data again and again, such as the syntax trees of
 # test_tidy.py.
 gc.set_threshold(50_000)
+
+EXIT_UNSUPPORTED = 77
+"""Exit code if this machine can run none of the collected tests. ``scripts/nightly`` does not count it as a failure."""
+_ALL_UNSUPPORTED = pytest.StashKey[bool]()
 
 E2E = Path(__file__).parent / "e2e"
 E2E_TIMEOUT_S = 400
@@ -73,6 +79,8 @@ def impossible_marks() -> dict[str, str]:
         )
     if find_chromium() is None:
         impossible["browser"] = "tests of the web page, which need the browser Chromium (package chromium)"
+    if sys.version_info[:2] != BUDGET_PYTHON and not (ROOT / ".git").exists():
+        impossible["budget"] = "the bytecode budget, which needs a git clone on this Python version"
     return impossible
 
 
@@ -82,9 +90,19 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.write_line(f"left out: {description}")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Leave out the tests that cannot run here, add the marks `e2e` and `ci`, and put the long files first."""
-    items[:] = [item for item in items if not any(map(item.get_closest_marker, impossible_marks()))]
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Distinguish tests that cannot run on this machine from a selection that matches no tests."""
+    if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and session.stash.get(
+        _ALL_UNSUPPORTED, False
+    ):
+        session.exitstatus = EXIT_UNSUPPORTED
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(
+    session: pytest.Session, items: list[pytest.Item]
+) -> Generator[None, None, None]:
+    """Add the marks `e2e` and `ci`, drop the tests that cannot run here, and put the long files first."""
     for item in items:
         if E2E in item.path.parents:
             item.add_marker(pytest.mark.e2e)
@@ -94,6 +112,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         # Real clusters cost the most time, so scripts/test runs only the chosen ones.
         if "e2e" in marks and not marks & {"main_path", "nightly"}:
             item.add_marker(pytest.mark.ci)
+    yield  # pytest applies -k and -m
+    supported = [item for item in items if not any(map(item.get_closest_marker, impossible_marks()))]
+    session.stash[_ALL_UNSUPPORTED] = bool(items) and not supported
+    items[:] = supported
     order = {name: place for place, name in enumerate(LONG_FILES)}
     items.sort(key=lambda item: order.get(item.path.stem, len(order)))
 

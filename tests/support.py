@@ -22,10 +22,22 @@ from raftd.storage.identity import read_identity, read_incarnation, write_incarn
 
 T = TypeVar("T")
 
+ROOT = Path(__file__).parents[1]
+
 POLL_S = 0.01
 
 EFFORT = int(os.environ.get("TEST_EFFORT", "1"))
 """Multiplies the number of random cases per test. ``scripts/nightly`` sets it; in ``scripts/test`` it is 1."""
+
+
+def repository_files(*patterns: str) -> list[Path]:
+    """Return the files that match these globs. Each must match, so that moving files cannot disable a check."""
+    files = []
+    for pattern in patterns:
+        matches = sorted(path for path in ROOT.glob(pattern) if path.is_file())
+        assert matches, f"no file matches {pattern}"
+        files += matches
+    return files
 
 
 def wait_until(predicate: Callable[[], T], timeout_s: float, what: str) -> T:

@@ -18,6 +18,8 @@ from typing import Any
 
 import pytest
 
+from tests.support import repository_files
+
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("raftd", "raftctl")
 MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
@@ -60,14 +62,14 @@ FORBIDDEN_MODULES = {"utils.py", "util.py", "helpers.py", "misc.py", "common.py"
 def contrib_files() -> list[Path]:
     """Return the files in contrib/, except those that Python and pip leave there."""
     generated = re.compile(r"/(build|__pycache__|[^/]+\.egg-info)/")
-    files = (path for path in (ROOT / "contrib").rglob("*") if path.is_file())
+    files = repository_files("contrib/**/*")
     return sorted(path for path in files if not generated.search(name_of(path)))
 
 
 @cache
 def python_files() -> tuple[Path, ...]:
     """Return all modules except generated ones."""
-    found = [path for top in (*PACKAGES, "tests") for path in (ROOT / top).rglob("*.py")]
+    found = repository_files(*(f"{top}/**/*.py" for top in (*PACKAGES, "tests")))
     found += [path for path in contrib_files() if path.suffix == ".py"]
     return tuple(
         sorted(path for path in found if "_pb2" not in path.name and "__pycache__" not in path.parts)
@@ -78,7 +80,7 @@ def python_files() -> tuple[Path, ...]:
 def text_files() -> tuple[Path, ...]:
     """Return all texts except generated ones: code, scripts, protos, documents, settings."""
     scripts = [path for path in (ROOT / "scripts").iterdir() if path.is_file()]
-    documents = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "protos").glob("*.proto")]
+    documents = repository_files("*.md", "docs/**/*.md", "protos/**/*.proto")
     return (
         *python_files(),
         *(path for path in contrib_files() if path.suffix != ".py"),
@@ -466,7 +468,7 @@ def test_every_file_with_tests_is_run() -> None:
     nightly = (ROOT / "scripts" / "nightly").read_text()
     forgotten = [
         name_of(path)
-        for path in (ROOT / "tests").rglob("*.py")
+        for path in repository_files("tests/**/*.py")
         if not path.name.startswith("test_")
         and re.search(r"^(async )?def test_", path.read_text(encoding="utf-8"), re.MULTILINE)
         and name_of(path) not in nightly

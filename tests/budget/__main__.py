@@ -26,9 +26,9 @@ def main() -> str | None:
     try:
         costs = figures.count(options.works or WORKS)
         before = figures.count(costs, options.against) if options.against else {}
+        earlier = {name: cost.bytecodes() for name, cost in before.items()} or figures.read_budget()
     except figures.NotCounted as error:
         return str(error)
-    earlier = {name: cost.bytecodes() for name, cost in before.items()} or figures.read_budget()
     heads = (*ROLES, "sum", "before" if before else "budget", "change", "messages", "fsyncs")
     print(f"{'bytecodes for':<27}", *(f"{head:>9}" for head in heads))
     for name, cost in costs.items():

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from tests.old_versions import packages_of
+from tests.old_versions import packages_of, source_of
 
 ROOT = Path(__file__).parents[2]
 BUDGET_FILE = Path(__file__).with_name("budget.toml")
@@ -50,9 +50,12 @@ class NotCounted(Exception):
 
 
 def count(works: Collection[str] = WORKS, code: str = str(ROOT)) -> dict[str, Cost]:
-    """Count these works. ``code`` is the directory of a checkout, or a git revision."""
+    """Count these works with the harness of ``code``, which is a checkout directory or a git revision."""
     lines = _run_works([f"{name}={WORKS[name][0]}" for name in works], code)
-    return {name: msgspec.json.decode(line, type=Cost) for name, line in zip(works, lines, strict=True)}
+    costs = {name: msgspec.json.decode(line, type=Cost) for name, line in zip(works, lines, strict=True)}
+    if empty := [name for name, cost in costs.items() if not cost.bytecodes()]:
+        raise NotCounted(f"the harness of {code} counted no bytecodes for {', '.join(empty)}")
+    return costs
 
 
 def count_hashes() -> dict[str, float]:
@@ -64,11 +67,18 @@ def _run_works(counts: list[str], code: str) -> list[bytes]:
     with TemporaryDirectory(prefix="budget-") as home:
         try:
             packages = packages_of(code, Path(home, "code"))
+            harness = (
+                Path(code).absolute()
+                if Path(code, "raftd").is_dir()
+                else source_of(code, Path(home, "harness"), "tests")
+            )
         except (OSError, subprocess.CalledProcessError):
             raise NotCounted(f"{code} is neither a checkout nor a revision of this repository") from None
+        if not (harness / "tests" / "budget").is_dir():  # Python could fall back to the installed checkout
+            raise NotCounted(f"{code} has no tests/budget")
         # Each task carries the environment of its submitter, so it must be the same everywhere.
         env = {f"VARIABLE_{number}": "a usual value" for number in range(30)}
-        env |= {"HOME": home, "PATH": home, "PYTHONPATH": f"{packages}:{ROOT}", "PYTHONHASHSEED": "0"}
+        env |= {"HOME": home, "PATH": home, "PYTHONPATH": f"{packages}:{harness}", "PYTHONHASHSEED": "0"}
         return _run([sys.executable, "-m", "tests.budget.works", *counts], env, home).splitlines()
 
 
@@ -110,12 +120,11 @@ def changes(now: Cost, before: Cost | None, most: int) -> Iterator[str]:
 
 
 def count_budget(works: Collection[str]) -> dict[str, Cost]:
-    """Count the last commit that has changed the budget. Return nothing if git does not have it."""
-    try:
-        commit = _run(["git", "-C", str(ROOT), "log", "-1", "--format=%h", "--", str(BUDGET_FILE)])
-        return count(works, commit.decode().strip())
-    except NotCounted:
-        return {}
+    """Count the last commit that changed the budget. Raise ``NotCounted`` if that is not possible."""
+    commit = _run(["git", "-C", str(ROOT), "log", "-1", "--format=%h", "--", str(BUDGET_FILE)]).strip()
+    if not commit:
+        raise NotCounted(f"no commit contains {BUDGET_FILE}")
+    return count(works, commit.decode())
 
 
 def excess(costs: dict[str, Cost], budget: Mapping[str, float]) -> str:
@@ -123,7 +132,10 @@ def excess(costs: dict[str, Cost], budget: Mapping[str, float]) -> str:
     over = [name for name, limit in budget.items() if costs[name].bytecodes() > limit * (1 + TOLERANCE)]
     if not over:
         return ""
-    before, lines = count_budget(over), []
+    try:
+        before, lines = count_budget(over), []
+    except NotCounted as error:
+        before, lines = {}, [f"cannot count the baseline: {error}"]
     for name in over:
         now = costs[name].bytecodes()
         lines.append(f"{WORKS[name][1]}: {now:,.0f} bytecodes, {now / budget[name] - 1:.1%} over the budget")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -12,10 +13,37 @@ import pytest
 from tests.budget import figures, growth
 
 
+@pytest.mark.budget
 @pytest.mark.timeout(600)  # a failure, or another version of Python, needs a second count
 def test_no_work_exceeds_its_budget() -> None:
     if report := figures.excess(figures.count(), figures.read_budget()):
         pytest.fail(report, pytrace=False)
+
+
+def test_another_checkout_is_counted_by_its_own_harness(tmp_path: Path) -> None:
+    for package in ("raftd", "raftctl", "tests", "tests/budget"):
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").touch()
+    with pytest.raises(figures.NotCounted):
+        figures.count(["call"], str(tmp_path))
+
+    def count(functions: dict[str, int]) -> float:
+        output = json.dumps({"functions": functions, "messages": 0, "fsyncs": 0})
+        (tmp_path / "tests/budget/works.py").write_text(f"print({output!r})")
+        return figures.count(["call"], str(tmp_path))["call"].bytecodes()
+
+    assert count({"leader loop.py run": 42}) == 42
+    with pytest.raises(figures.NotCounted):
+        count({})
+
+
+def test_a_baseline_that_cannot_be_counted_is_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(figures, "BUDGET_PYTHON", (2, 7))
+    monkeypatch.setenv("PATH", str(tmp_path))  # no git
+    with pytest.raises(figures.NotCounted):
+        figures.read_budget()
 
 
 def test_large_blobs_are_hashed_neither_more_nor_less_often() -> None:

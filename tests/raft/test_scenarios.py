@@ -11,8 +11,9 @@ import pytest
 
 from docs.lab import lessons
 from tests.raft.scenario import commands_of, transcript
+from tests.support import repository_files
 
-SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt")) + sorted(lessons.FOLDER.glob("*.txt"))
+SCENARIOS = repository_files("tests/raft/scenarios/**/*.txt") + sorted(lessons.FOLDER.glob("*.txt"))
 UPDATE = bool(os.environ.get("UPDATE_SCENARIOS"))
 
 

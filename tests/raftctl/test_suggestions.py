@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.cli import parsing
+from tests.support import repository_files
 
 ROOT = Path(__file__).parents[2]
 
@@ -62,7 +63,7 @@ def strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 
 def suggestions() -> Iterator[tuple[str, list[str]]]:
-    for path in sorted([*(ROOT / "raftctl").rglob("*.py"), *(ROOT / "raftd").rglob("*.py")]):
+    for path in repository_files("raftctl/**/*.py", "raftd/**/*.py"):
         name = path.relative_to(ROOT).as_posix()
         if name.startswith("raftd/pb/") or name in ("raftctl/cli/parsing.py", "raftctl/cli/suggestions.py"):
             continue

@@ -24,6 +24,7 @@ from raftctl import (
 )
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support import repository_files
 
 ROOT = Path(__file__).parents[3]
 
@@ -33,11 +34,7 @@ def test_the_classes_and_errors_of_the_reference_are_in_raftctl() -> None:
         (ROOT / "docs" / name).read_text() for name in ("reference.md", "sdk.md", "rules/sdk.md")
     )
     named = set(re.findall(r"\b[A-Z]\w+", " ".join(re.findall(r"`[^`\n]+`", reference))))
-    sources = [
-        *ROOT.glob("raftctl/client/**/*.py"),
-        *ROOT.glob("raftd/errors/*.py"),
-        ROOT / "raftctl/errors.py",
-    ]
+    sources = repository_files("raftctl/client/**/*.py", "raftd/errors/**/*.py", "raftctl/errors.py")
     ours = {name for path in sources for name in re.findall(r"(?m)^class (\w+)", path.read_text())}
     only_for_commands = {"Destination", "FollowerReads"}
     assert named & ours - set(raftctl.__all__) == only_for_commands
@@ -51,14 +48,12 @@ def test_errors_and_values_do_not_load_grpc() -> None:
 
 
 def test_examples_and_plugins_that_submit_work_import_only_raftctl() -> None:
-    pages = [path for path in ROOT.glob("docs/*.md") if path.name != "CONTRIBUTING.md"]
-    for path in [
-        ROOT / "README.md",
-        *pages,
-        *ROOT.glob("docs/rules/*.md"),
-        *ROOT.glob("docs/examples/**/*.py"),
-        *ROOT.glob("contrib/**/*.py"),
-    ]:
+    pages = [
+        path
+        for path in repository_files("docs/**/*.md")
+        if not {"CONTRIBUTING.md", "internals"} & set(path.relative_to(ROOT).parts)
+    ]
+    for path in pages + repository_files("README.md", "docs/examples/**/*.py", "contrib/**/*.py"):
         imported = set(re.findall(r"(?m)^\s*(?:from|import) (raft(?:d|ctl)\b[\w.]*)", path.read_text()))
         if any(name.startswith("raftctl") for name in imported):
             assert imported <= {"raftctl", "raftctl.joblib"}, path

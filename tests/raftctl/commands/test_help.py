@@ -18,8 +18,8 @@ from raftd.tasks.context import TaskContext
 from raftd.tasks.registry import Args, task
 from raftd.tasks.render import frame
 from tests.raftctl.commands.conftest import Shell
+from tests.support import repository_files
 
-ROOT = Path(__file__).parents[3]
 EXAMPLE = re.compile(r"^ +(?:eval \"\$\()?(raftctl .*?)(?:\)\")?(?: {2,}.*| \| .*)?$", re.MULTILINE)
 
 
@@ -76,7 +76,7 @@ def test_the_commands_in_the_documentation_exist(tmp_path: Path, monkeypatch: py
     )
     checked = [
         check_example(line)
-        for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))
+        for page in repository_files("README.md", "docs/**/*.md")
         for language, text in block.findall(page.read_text(encoding="utf-8"))
         if language in ("", "console")
         for line in typed.findall(re.sub(r"\\\n *", "", text))
