@@ -5,21 +5,16 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from functools import cache
 
 from raftctl.client import errors
 from raftd.tasks import surroundings
+
+_names: dict[int, str] = {}  # by process id, so that a fork gets its own name
 
 
 def new_name() -> str:
     """Return a new name for a program; see `program_name`."""
     return f"{os.urandom(8).hex()}.{os.getpid()}"
-
-
-@cache
-def _name_of_process(pid: int) -> str:
-    """Return the same new name at each call. The pid is only the key of the cache, so that a fork gets its own name."""
-    return new_name()
 
 
 def program_name() -> str:
@@ -28,7 +23,9 @@ def program_name() -> str:
     It is a random text, and the id of this process after a dot. A fork has another name. But functions that a function
     submits belong to the program that has submitted the function.
     """
-    return surroundings.entered()[0] or _name_of_process(os.getpid())
+    pid = os.getpid()
+    # Unlike `functools.cache`, `setdefault` gives concurrent first callers the same value.
+    return surroundings.entered()[0] or _names.get(pid) or _names.setdefault(pid, new_name())
 
 
 class HomeProcess:

@@ -129,13 +129,15 @@ class NamedMap:
 
     def submit(self, timeout_s: float | None = None) -> None:
         """Submit the job. Outside of the client's event loop, wait until it is accepted, and raise a refusal."""
-        is_on_loop = self._calls.adopt(self.futures)
-        if is_on_loop or self._maps.is_closed:
+        if self._calls.adopt(self.futures):
             self._start(self._submit)
         else:
             self._calls.soon(partial(self._start, self._submit))
-        if not is_on_loop:
             try:
+                if self._maps.is_closed:  # checked after `soon`, because a stopped loop drops the callback
+                    raise errors.ClientClosed(
+                        f"the client was closed while submitting the map {self._name}", "raftctl job list"
+                    )
                 self._accepted.result(timeout_s)
             except BaseException:  # also Ctrl-C: the caller gets no futures
                 self.cancel()

@@ -63,8 +63,8 @@ class Caller:
         self._surroundings = surroundings
         self._template = template
         # Functions are usually called many times. So store the message for each function name, without the arguments.
-        self._messages: dict[str, pb.Submission] = {}
-        self._sent = SentSurroundings()  # the environment and modules in `_messages`
+        # The messages and the environment that they contain are replaced together, because threads share them.
+        self._messages: tuple[SentSurroundings | None, dict[str, pb.Submission]] = (None, {})
         self._in_batch = threading.local()  # empty outside of `_batch`
         self._warned: set[str] = set()  # the names of functions whose calls are large
 
@@ -206,17 +206,18 @@ class Caller:
 
     def _message(self, name: str, sent: SentSurroundings) -> pb.Submission:
         """Return the submission for a call with this name. Raises InvalidRequest if an option is not valid."""
-        if sent is not self._sent:
-            self._messages.clear()
-            self._sent = sent
-        message = self._messages.get(name)
+        cached_for, messages = self._messages
+        if sent is not cached_for:
+            messages = {}
+            self._messages = (sent, messages)
+        message = messages.get(name)
         if message is None:
             priority = self._template.priority + self._calls.notice.priority
             message = wire.submission_to_wire(replace(self._template, priority=priority))
             message.name = name  # not validated: a function may be called `all` or `t1`
             sent.add_to(message)
             message.refuse_other_python = self._surroundings.is_local
-            self._messages[name] = message
+            messages[name] = message
         return message
 
     def _send(self, call: Call) -> None:

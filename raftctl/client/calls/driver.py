@@ -153,7 +153,8 @@ class Calls:
                     self._is_woken = True
                     loop.call_soon_threadsafe(self._take_inbox)
                 return
-        self._completer.fail(call.future, _closed_before(call))
+        with contextlib.suppress(concurrent.futures.InvalidStateError):  # the future is already done
+            call.future.set_exception(_closed_before(call))
 
     def _take_inbox(self) -> None:
         self._empty_inbox()

@@ -186,13 +186,21 @@ async def completed(
     more = asyncio.Event()
     waiting = set(futures)
     count = len(waiting)
+    is_woken = False  # whether the event loop is going to run `wake`
+
+    def wake() -> None:
+        nonlocal is_woken
+        is_woken = False
+        more.set()
 
     def end(future: concurrent.futures.Future[T]) -> None:
+        nonlocal is_woken
         assert isinstance(future, Future)
         ended.append(future)
-        if len(ended) == 1:  # if there are more, the first one has already woken the event loop
+        if not is_woken:
+            is_woken = True
             with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits there
-                loop.call_soon_threadsafe(more.set)
+                loop.call_soon_threadsafe(wake)
 
     for future in waiting:
         future._on_end(end)
@@ -248,7 +256,7 @@ class Completer:
     """Completes futures, and runs their callbacks on a separate thread, the callback thread.
 
     So callbacks cannot block the event loop. Objects of the user's classes are unpickled on the callback thread too,
-    because this can run any code.
+    because this can run any code. Only the event loop may call `succeed`, `fail` and `run`.
     """
 
     def __init__(self) -> None:

@@ -60,7 +60,7 @@ class Main:
             found = replace(entered()[1] or self._describe(variables), authkey=seen[2])
             if found != self._found:
                 self._found = found
-            self._seen = seen  # last: otherwise another thread could return the old value meanwhile
+            self._seen = seen
         return self._found
 
     def _describe(self, variables: Mapping[str, Any]) -> MainProgram:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -63,6 +64,12 @@ _NETWORK_FILE_SYSTEMS = frozenset(
 
 A directory on them has the same inode number on every machine, so a node can check that it has the same directory.
 """
+
+_program_lock = threading.RLock()
+"""Guards `MAIN` and `PROGRAM`, which all threads and clients share. Reentrant, because pickling runs user code."""
+os.register_at_fork(
+    before=_program_lock.acquire, after_in_parent=_program_lock.release, after_in_child=_program_lock.release
+)
 
 
 class SentSurroundings(Record):
@@ -375,6 +382,14 @@ class ProgramSurroundings:
                 "a task cannot be submitted while an interpreter imports the main file or runs the initializer",
                 'put the code that submits tasks below if __name__ == "__main__":',
             )
+        if (
+            self._options.kind != "python"
+        ):  # only the event loop submits these, and it should not wait for pickling
+            return self._refresh()
+        with _program_lock:
+            return self._refresh()
+
+    def _refresh(self) -> SentSurroundings:
         options = self._options
         is_function = options.kind == "python"
         cwd = "" if options.cwd else _current_directory()

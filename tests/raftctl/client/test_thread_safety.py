@@ -1,0 +1,157 @@
+"""Races between user threads, a client's event loop and its callback thread."""
+
+import asyncio
+import multiprocessing
+import os
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from queue import SimpleQueue
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from raftctl import Client
+from raftctl.client import home_process
+from raftctl.client.calls.arrays import NamedMap
+from raftctl.client.calls.caller import Caller
+from raftctl.client.calls.futures import Completer, Future, completed, settled
+from raftctl.client.errors import ClientClosed
+from raftctl.client.program import surroundings
+from raftctl.client.program.main_program import Main
+from raftctl.client.program.modules import Program
+from raftctl.client.program.surroundings import ProgramSurroundings, SentSurroundings
+from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.tasks.surroundings import Surroundings
+from tests.kills import in_new_process
+from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support import wait_until
+from tests.tasks.surroundings import decoded
+from tests.threads import BLOCKED_S, races
+
+DEADLINE_S = 20
+
+
+def capture(state_dir: Path) -> SentSurroundings:
+    """Return the runtime environment that a new client of a local cluster sends with a call."""
+    return ProgramSurroundings(state_dir, "").sent()
+
+
+def decode(sent: SentSurroundings) -> Surroundings:
+    return decoded(sent.env[SURROUNDINGS_VARIABLE], sent.blobs[sent.files[SURROUNDINGS]])
+
+
+async def test_gather_wakes_up_when_two_threads_complete_futures() -> None:
+    for race in races(completed):
+        first, second = Future[int](), Future[int]()
+        gathering = asyncio.create_task(
+            settled([first, second], return_exceptions=False, timeout_s=DEADLINE_S)
+        )
+        await asyncio.sleep(0)
+        race.run(partial(first.set_result, 1), partial(second.set_result, 2))
+        assert await gathering == [first, second]
+
+
+@pytest.mark.ci
+def test_concurrent_first_calls_both_send_the_main_program(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    main = ModuleType("__main__")
+    exec("def work(): pass", vars(main))
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    for race in races(Main.refresh):
+        monkeypatch.setattr(surroundings, "MAIN", Main())
+        for sent in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
+            program = decode(sent).main
+            assert program is not None
+            assert "work" in program.definitions
+
+
+@pytest.mark.ci
+def test_concurrent_first_calls_both_send_the_modules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for race in races(Program.refresh):
+        monkeypatch.setattr(surroundings, "PROGRAM", Program())
+        for sent in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
+            assert __file__ in decode(sent).sources
+
+
+def fork_during_capture(state_dir: Path) -> None:
+    pickling, forked = threading.Event(), threading.Event()
+
+    class SlowToPickle:
+        def __reduce__(self) -> tuple[Any, ...]:
+            if not pickling.is_set():
+                pickling.set()
+                forked.wait(10 * BLOCKED_S)
+            return int, ()
+
+    vars(sys.modules["__main__"])["value"] = SlowToPickle()
+    with ThreadPoolExecutor(1) as pool:
+        capturing = pool.submit(capture, state_dir)
+        assert pickling.wait(DEADLINE_S)
+        child = multiprocessing.get_context("fork").Process(target=capture, args=(state_dir,), daemon=True)
+        child.start()
+        forked.set()
+        child.join(DEADLINE_S)
+        capturing.result()
+    assert child.exitcode == 0
+
+
+@pytest.mark.ci
+def test_a_child_can_submit_if_it_was_forked_while_another_thread_submitted(tmp_path: Path) -> None:
+    in_new_process(fork_during_capture, tmp_path)
+
+
+def test_concurrent_first_calls_have_the_same_program_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    for number, race in enumerate(races(home_process.new_name), 1):
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "getpid", partial(int, -number))  # a process that has no name yet
+            first, second = race.run(home_process.program_name, home_process.program_name)
+        assert first == second
+
+
+@pytest.mark.ci
+def test_a_concurrent_call_does_not_cache_a_stale_environment(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def call_with(caller: Caller, language: str) -> Future[int]:
+        monkeypatch.setenv("LANGUAGE", language)
+        return caller.call(int)
+
+    with Client(cluster.endpoints) as client:
+        for race in races(Caller._message):
+            caller = client.with_options()
+            race.run(partial(call_with, caller, "old"), partial(call_with, caller, "new"))
+            future = caller.call(int)
+            task_id = wait_until(partial(getattr, future, "task_id"), DEADLINE_S, "the call is accepted")
+            assert cluster.surroundings(task_id).env[b"LANGUAGE"] == b"new"
+
+
+@pytest.mark.ci
+def test_a_named_map_does_not_hang_if_another_thread_closes_the_client(cluster: ThreadedCluster) -> None:
+    for number, race in enumerate(races(NamedMap.submit)):
+        with Client(cluster.endpoints) as client, suppress(ClientClosed):
+            caller = client.with_options(name=f"map-{number}")
+            [future], _ = race.run(partial(caller.map, abs, [-1]), client.close)
+            assert isinstance(future.exception(DEADLINE_S), ClientClosed)
+
+
+async def test_a_call_during_close_does_not_move_callbacks_to_the_event_loop(
+    cluster: ThreadedCluster,
+) -> None:
+    callback_threads = SimpleQueue[int]()
+    for race in races(Completer.fail):
+        async with client_of(cluster) as client:
+            future = client.call(int)
+            future.add_done_callback(lambda _: callback_threads.put(threading.get_ident()))
+            client._calls._closed = True  # the first step of `close`, which then fails the futures
+            race.run(partial(client._calls.fail, future, ClientClosed("closed")), partial(client.call, int))
+            client._calls._closed = False
+        assert callback_threads.get(timeout=DEADLINE_S) != threading.get_ident()
