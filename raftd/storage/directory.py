@@ -573,6 +573,9 @@ class WorkerDirectory(OpenDirectory):
         ]
         data = json.dumps({"format": NODES_FORMAT, "nodes": rows}).encode() + b"\n"
         try:
-            replace_file(self._fs, self.path, NODES_FILE, data)
+            with (
+                self._changing
+            ):  # the thread of a cancelled call may still be writing the same temporary file
+                replace_file(self._fs, self.path, NODES_FILE, data)
         except OSError as error:
             raise StorageFailed(f"writing {self.path}/{NODES_FILE}", error) from error

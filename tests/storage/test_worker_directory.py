@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from raftd.storage.directory import (
     init_directory,
     init_worker,
 )
-from raftd.storage.identity import Identity
+from raftd.storage.identity import Identity, replace_file
 from raftd.storage.refusals import (
     AlreadyInitialised,
     Condemned,
@@ -25,6 +26,7 @@ from raftd.storage.refusals import (
     DataDirectoryLocked,
     NotInitialised,
 )
+from tests.threads import races
 
 W1 = Identity(0xC1, 0xAB, "w1", worker=True)
 MEMBERS = (Member("n1", 1, "127.0.0.1:1"), Member("n2", 2**64 - 1, "[::1]:2", voter=False))
@@ -94,3 +96,12 @@ def test_the_error_for_an_unreadable_members_file_names_the_next_step(tmp_path: 
         opened.nodes()
     assert "join file" in refused.value.try_
     opened.close()
+
+
+def test_overlapping_writes_of_the_members_do_not_collide(tmp_path: Path) -> None:
+    """The thread of a cancelled write keeps running while the next write starts."""
+    init_worker(str(tmp_path / "w1"), W1, b"key")
+    with closing(WorkerDirectory.open(str(tmp_path / "w1"))) as directory:
+        for race in races(replace_file):
+            race.run(lambda: directory.remember(MEMBERS[:1]), lambda: directory.remember(MEMBERS))
+            assert directory.nodes() == MEMBERS

@@ -183,7 +183,8 @@ async def follow_task(
         if again := _again(watch.attempt(shown), attempt):
             output.say(asked, f"{task.task_id}: {again}")
         if transcript is not None:
-            transcript.begin_attempt()
+            # The printing thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
+            await asyncio.get_running_loop().run_in_executor(_PRINTING, transcript.begin_attempt)
         shown = attempt.number
         try:
             await _follow_attempt(asked, client, watch, shown, tail, Printer(transcript))

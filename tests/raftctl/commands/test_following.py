@@ -18,8 +18,9 @@ from raftctl.client import errors
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
 from raftctl.commands.waiting import following as _following
 from raftctl.commands.waiting.following import Printer, TaskWatch, follow_task, transcript_of
-from raftctl.commands.waiting.transcript import OutputDiffers
+from raftctl.commands.waiting.transcript import OutputDiffers, Transcript
 from tests.raftctl.views.samples import attempt, task
+from tests.threads import BLOCKED_S
 
 RUNNING, SUCCEEDED, LOST = AttemptOutcome.RUNNING, AttemptOutcome.SUCCEEDED, AttemptOutcome.LOST
 
@@ -137,6 +138,29 @@ async def test_the_output_of_two_attempts_is_not_mixed_if_the_reader_is_slow(
     room.set()
     await following
     assert written == [b"one", b"two"]
+
+
+async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attempt(
+    capfdbinary: pytest.CaptureFixture[bytes],
+) -> None:
+    loop, lost, restarted = asyncio.get_running_loop(), attempt(1, "n2", LOST), threading.Event()
+    client: Any = ClientWithOutput((b"one", running()), (b"one two", ended(lost)))
+
+    class SlowTranscript(Transcript):
+        def begin_attempt(self) -> None:
+            super().begin_attempt()
+            restarted.set()
+
+        def take(self, chunk: LogChunk) -> LogChunk | None:
+            if chunk.attempt == 1:
+                restarted.clear()
+                loop.call_soon_threadsafe(client.watch.update, running(lost))
+                restarted.wait(4 * BLOCKED_S)
+            return super().take(chunk)
+
+    transcript = SlowTranscript("t1", print, is_terminal=False)
+    await follow_task(Invocation(), client, client.watch, transcript=transcript)
+    assert capfdbinary.readouterr().out == b"one two"
 
 
 async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> None:
