@@ -224,11 +224,13 @@ class AttemptLink:
 
     def fetch_blob(self, digest: str) -> Path:
         """Ask raftd for a blob, wait for it, and return its path."""
+        self._require_main_thread()
         answer = self._request_blob(lambda question: FetchBlob(question, digest), f"blob {digest}")
         return Path(os.fsdecode(answer.path))
 
     def store_blob(self, source: bytes | Path) -> str:
         """Ask raftd to store a blob, wait until it is stored, and return its digest."""
+        self._require_main_thread()
         if isinstance(source, Path):
             file = bytes(source.absolute())
             return self._request_blob(lambda question: StoreBlob(question, file), f"blob {source}").digest
@@ -240,10 +242,12 @@ class AttemptLink:
         finally:
             path.unlink(missing_ok=True)
 
-    def _request_blob(self, make: Callable[[str], Frame], what: str) -> BlobAnswer:
-        """Send a request for a blob and return the answer."""
+    def _require_main_thread(self) -> None:
         if get_ident() != self._main:
             raise RuntimeError("a task can use blobs only in its main thread")
+
+    def _request_blob(self, make: Callable[[str], Frame], what: str) -> BlobAnswer:
+        """Send a request for a blob and return the answer."""
         self._blob_requests += 1
         was, self._interruptible = self._interruptible, False
         question = f"{self._token}/{self._blob_requests}"

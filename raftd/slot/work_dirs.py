@@ -115,7 +115,7 @@ class WorkDir:
         """Return the directory. If there is none yet, create one with this name."""
         if self._path is None:
             path = self._parent / name
-            path.mkdir(0o700)
+            path.mkdir(0o700, exist_ok=True)  # several threads of a task may get here
             self._path, self._status = path, _status_of(path)
         self._used = True
         return self._path
