@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
+from raftd.scheduler.state import model
+from tests.backup.contents import BackupContents
 from tests.e2e.workload.history import TaskView
 from tests.e2e.workload.ledger import END, START, Ledger
 
@@ -92,6 +94,34 @@ class Checker:
         self.count("pauses of jobs")
         if after - before:
             self._violation(f"started while paused: {job_id} has the new attempts {sorted(after - before)}")
+
+    def backup(
+        self, backup: BackupContents, task_ids: Iterable[str], outputs: Mapping[str, tuple[str, str]]
+    ) -> None:
+        """Compare a backup with what clients knew before it started.
+
+        Args:
+            task_ids: the acknowledged tasks that cannot have expired.
+            outputs: by task id, the name and digest of the output file of tasks that had succeeded.
+        """
+        self.count("backups")
+        tasks: dict[str, model.Task] = {}
+        for task in backup.tasks:
+            if f"t{task.id}" in tasks:
+                self._violation(f"duplicate task in backup: t{task.id}")
+            tasks[f"t{task.id}"] = task
+        for task_id in task_ids:
+            self.count("tasks checked in backups")
+            if task_id not in tasks:
+                self._violation(f"task missing from backup: {task_id}")
+            elif task_id in outputs:
+                self.count("files checked in backups")
+                task, (name, digest) = tasks[task_id], outputs[task_id]
+                files = {file: ref.digest for file, ref in task.output_files}
+                if task.state is not model.TaskState.SUCCEEDED:
+                    self._violation(f"wrong state in backup: {task_id} is {task.state.name}")
+                elif files != {name: digest} or digest not in backup.blobs:
+                    self._violation(f"wrong or missing file in backup: {task_id}:{name}")
 
     def finish(self, ledger: Ledger) -> None:
         """Check that all tasks have ended, and that their ends agree with what the programs have written."""

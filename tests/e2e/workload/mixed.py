@@ -1,4 +1,4 @@
-"""Mixed workload: two owners use files, named maps, pauses and a schedule, while nodes fail and lose their disks.
+"""Mixed workload: files, named maps, pauses, a schedule and backups, while nodes fail and lose their disks.
 
 Each kind of work has a thread and a fixed pace. The timeouts are longer than any fault, so each error is a violation.
 """
@@ -23,13 +23,16 @@ from typing import Any
 
 from raftctl import AsyncClient, Client
 from raftctl.client import models as m
-from raftctl.client.errors import RaftdError, Unavailable
+from raftctl.client.errors import BlobNotFound, RaftdError, Unavailable
+from raftd.base.digests import digest_of
+from tests.backup.contents import read_contents
 from tests.e2e.conftest import ProcessCluster
 from tests.e2e.workload import ledger
 from tests.e2e.workload.checker import Checker, Sample
 from tests.e2e.workload.history import FAULT, MAP, READ, RESULT, SUBMIT, WATCH, History, TaskView
 from tests.e2e.workload.nemesis import SPARED, WORKER, MixedNemesis
 from tests.e2e.workload.observer import Observer
+from tests.support import wait_until
 
 CONFIG = "snapshot_entries = 2000\nkept_entries = 500\nsegment_bytes = 1048576\n"
 """Settings of the nodes. With the defaults, the log of this light load would grow for much of the hour."""
@@ -75,6 +78,10 @@ class MixedRun:
         self._failures: list[str] = []
         self._samples: list[Sample] = []
         self._tokens: dict[str, str] = {}
+        self._submitted_at_s: dict[str, float] = {}  # by task id
+        self._outputs: dict[
+            str, tuple[str, str]
+        ] = {}  # by task id: the name and expected digest of its output file
         self._to_reread: deque[tuple[float, Callable[[], None]]] = deque()
 
     def run(self) -> MixedReport:
@@ -103,6 +110,7 @@ class MixedRun:
             ("progress", 60, lambda _: self._say(f"{self._figures()}, {len(self._failures)} violations")),
             ("map", 20, self._map),
             ("pause", 40, partial(self._pause, second)),
+            ("backup", 30, partial(self._backup, operator)),
             ("second reads", 1, self._reread),
         ]
         for lane, client in enumerate((first, second) * LANES):
@@ -147,6 +155,7 @@ class MixedRun:
             [task] = client.wait(task_id, timeout_s=PATIENCE_S, on_ended=self._see)
             assert task.owner == OWNERS[lane % len(OWNERS)], f"wrong owner: {task}"
             data += f"{task_id}\n".encode()
+            self._outputs[task_id] = name, digest_of(data)
             read = partial(self._read, client, task_id, name, data)
             read()
             self._to_reread.append((self._now_s() + self._retention_s / 3, read))
@@ -197,6 +206,25 @@ class MixedRun:
             self._note("resume", job.job_id)
         client.wait(job.task_ids, timeout_s=PATIENCE_S, on_ended=self._see)
 
+    def _backup(self, operator: Client, _: int) -> None:
+        """Take a backup, and compare it with what was acknowledged before it started."""
+        path = self._cluster.home / "mixed.backup"
+        submitted_at_s, outputs = self._submitted_at_s.copy(), self._outputs.copy()
+
+        def try_backup() -> bool:
+            try:
+                operator.admin.backup(path)
+            except (Unavailable, BlobNotFound):  # unlike other requests, a backup tries each node only once
+                self._checker.count("backup retries")
+                return False
+            return True
+
+        wait_until(try_backup, PATIENCE_S, "a backup succeeds")
+        expired_s = self._now_s() - self._retention_s
+        task_ids = [task_id for task_id, at_s in submitted_at_s.items() if at_s > expired_s]
+        self._note("backup", path.name, task_count=len(task_ids))
+        self._checker.backup(read_contents(path), task_ids, outputs)
+
     def _program(self, body: str, **options: Any) -> m.Submission:
         """Return a shell script that writes its start and its end to the ledger."""
         line = f"$RAFTD_TASK_ID $RAFTD_ATTEMPT $RAFTD_FENCING_TOKEN $(date +%s%N) $$ >>'{self._ledger}'"
@@ -205,10 +233,12 @@ class MixedRun:
         )
 
     def _submit(self, client: Client, body: str, **options: Any) -> m.Accepted:
+        started_s = self._now_s()
         accepted = client.submit(self._program(body, **options))
         task_ids = accepted.task_ids or (accepted.task_id,)
         self._note(SUBMIT, accepted.request_id, task_ids=task_ids)
         self._checker.acknowledged(task_ids)
+        self._submitted_at_s.update(dict.fromkeys(task_ids, started_s))
         return accepted
 
     def _client(self, owner: str = "") -> Client:

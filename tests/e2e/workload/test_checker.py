@@ -1,8 +1,11 @@
 """The checker of the mixed workload notices each kind of violation."""
 
 import pytest
+from msgspec.structs import replace
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
+from raftd.scheduler.state import model
+from tests.backup.contents import BackupContents
 from tests.e2e.workload import ledger
 from tests.e2e.workload.checker import Checker, Sample
 from tests.e2e.workload.history import AttemptView, TaskView
@@ -98,3 +101,29 @@ def test_growth_of_more_than_a_tenth(memory: int, disk: int, enforced: bool, cou
     samples = [Sample(20, "n1", 20, 1, 1), Sample(40, "n1", 40, 100, 100), Sample(50, "n1", 50, memory, disk)]
     probe.growth("n1", samples, 60, enforced=enforced)
     assert probe.found == ["growth"] * count
+
+
+def stored(
+    task_id: int = 1, state: model.TaskState = model.TaskState.SUCCEEDED, digest: str = "d1"
+) -> model.Task:
+    task = model.Task(
+        task_id, model.TaskSpec("shell"), state, None, None, "", 0, 0, (), 0, 0, 0, None, "", 0, 0
+    )
+    return replace(task, output_files=(("a", model.BlobRef(digest, 1)),))
+
+
+@pytest.mark.parametrize(
+    ("backup", "violations"),
+    [
+        (BackupContents([stored(), stored(2)], {"d1"}), []),
+        (BackupContents([stored(2)], {"d1"}), ["task missing from backup"]),
+        (BackupContents([stored(), stored()], {"d1"}), ["duplicate task in backup"]),
+        (BackupContents([stored(state=model.TaskState.RUNNING)], {"d1"}), ["wrong state in backup"]),
+        (BackupContents([stored()], set()), ["wrong or missing file in backup"]),
+        (BackupContents([stored(digest="d2")], {"d1", "d2"}), ["wrong or missing file in backup"]),
+    ],
+)
+def test_a_backup_must_contain_what_was_acknowledged(backup: BackupContents, violations: list[str]) -> None:
+    probe = Probe()
+    probe.backup(backup, task_ids=["t1"], outputs={"t1": ("a", "d1")})
+    assert probe.found == violations

@@ -1,0 +1,46 @@
+"""Reads a backup record by record. Loading it into a `State` could hide duplicate task ids."""
+
+import io
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec import msgpack
+
+from raftd.backup.archive import BLOBS, STATE, read_backup
+from raftd.base.digests import digest_of
+from raftd.codec.snapshot import Slice
+from raftd.scheduler.state.model import Task, TaskSpec
+from raftd.scheduler.state.tables import SharingTask, unpack
+
+
+@dataclass(frozen=True, slots=True)
+class BackupContents:
+    """The task records of a backup in file order, and the digests of the blobs whose bytes are intact."""
+
+    tasks: list[Task]
+    blobs: set[str]
+
+
+def read_contents(path: Path) -> BackupContents:
+    """Read a backup. Raises if it cannot be decoded."""
+    snapshot, blobs = bytearray(), set()
+    for part in read_backup(path):
+        if part.folder == STATE:
+            snapshot += part.data()
+        elif part.folder == BLOBS and digest_of(part.data()) == part.name:
+            blobs.add(part.name)
+    return BackupContents(_read_tasks(io.BytesIO(snapshot)), blobs)
+
+
+def _read_tasks(snapshot: io.BytesIO) -> list[Task]:
+    _format, *frames = iter(lambda: snapshot.read(int.from_bytes(snapshot.read(4))), b"")
+    specs: dict[int, TaskSpec] = {}
+    tasks = []
+    for frame in frames:
+        records = msgpack.decode(frame, type=Slice)
+        specs.update(records.specs)
+        tasks += [
+            unpack(SharingTask(specs[task.spec], task.request_id, task.data) if task.spec else task.data)
+            for task in records.tasks
+        ]
+    return tasks
