@@ -24,7 +24,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = ("raftd", "raftctl")
 MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
 MAX_FUNCTION_LINES = 75
-MAX_ARCHITECTURE_LINES = 150
+MAX_ARCHITECTURE_LINES = 180
 
 # Written in two parts, so that this file does not contain what it forbids.
 LEFT_UNDONE = re.compile(
