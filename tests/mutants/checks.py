@@ -33,6 +33,11 @@ MESSAGE_CHARS = 500
 BOUND = Bound(proposals=1, losses=0, crashes=0, states=60_000)
 NOT_A_RULE = (NameError, ImportError, SyntaxError, AttributeError, TypeError)
 """Errors of a faulty patch. A check that fails with one of them has not detected a broken rule."""
+_FAULTY_PATCH = re.compile(
+    r"^(E +|[ |]*)(Name|Import|ModuleNotFound|Syntax|UnboundLocal|Attribute|Type)Error: (?!.*'NoneType').*",
+    re.MULTILINE,
+)
+"""The same errors in pytest's output, including logged tracebacks. An unexpected None is a genuine kill."""
 _INVARIANT = re.compile(r"([A-Z][A-Za-z]{4,}): ")
 
 
@@ -133,9 +138,7 @@ def _test(paths: list[str]) -> None:
     if ran.returncode == 0:
         return
     failed = re.search(r"^FAILED (\S+?)(?:\[.*)?(?: - .*)?$", ran.stdout, re.MULTILINE)
-    mistake = re.search(
-        r"^E +(NameError|ImportError|SyntaxError|UnboundLocalError).*", ran.stdout, re.MULTILINE
-    )
+    mistake = _FAULTY_PATCH.search(ran.stdout)
     if ran.returncode != 1 or failed is None or mistake is not None:
         raise Mistaken(mistake[0] if mistake else ran.stdout[-2000:] + ran.stderr[-500:])
     raise Found(failed[1], failed[0])

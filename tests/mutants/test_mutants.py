@@ -89,10 +89,18 @@ def test_a_mutant_without_effect_is_not_detected(campaign: Campaign) -> None:
 
 
 @pytest.mark.nightly
-def test_a_patch_with_an_error_is_reported_as_a_problem(campaign: Campaign) -> None:
-    result = tried(campaign, "return voters_count // 2 + 1")
+@pytest.mark.parametrize(
+    ("patch", "error"),
+    [
+        ("return voters_count // 2 + 1", "NameError"),
+        ("return voter_count.renamed", "AttributeError"),
+        ("return round(voter_count, renamed=1)", "TypeError"),
+    ],
+)
+def test_patch_with_a_stale_name_is_not_a_kill(campaign: Campaign, patch: str, error: str) -> None:
+    result = tried(campaign, patch)
     assert not result.killed
-    assert "NameError" in result.problem
+    assert error in result.problem
 
 
 def test_a_patch_whose_text_does_not_exist_raises_an_error(tmp_path: Path) -> None:
