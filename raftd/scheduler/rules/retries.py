@@ -1,4 +1,4 @@
-"""Retry: submit ended tasks again, and bring back the tasks that were cancelled because of them.
+"""Retry: resubmit finished tasks, and requeue the dependents that were cancelled because of them.
 
 A retry is a new task with the spec of the old one. The record of an ended task does not become pending again, so a
 client that has seen the end of a task has seen its final state.
@@ -11,10 +11,10 @@ Example: the job j1 has the tasks t1 and t2. The task t3 depends on j1, and t4 d
 are cancelled. Their records keep their dependencies, and are marked as ``revivable``. Then ``retry t2`` does all of
 this in one log entry:
 
-1. It creates t5 with the spec of t2 (``retry``).
+1. It creates t5 with the spec of t2 (``_create_tasks``).
 2. It notes that t5 replaces t2: ``t2.replaced_by`` is t5, ``t5.counts_in`` is j1, and ``j1.retrying`` is 1
    (``_replace``). Now each task of j1 has succeeded or still can, so the tasks that depend on j1 may come back.
-3. It creates t6 with the spec of t3. It depends on j1, and so waits for t5. It replaces t3 (``_revive``).
+3. It creates t6 with the spec of t3. It depends on j1, and so waits for t5. It replaces t3 (``_requeue``).
 4. Because t3 is replaced, it creates t7 with the spec of t4. It depends on t6 instead of t3.
 
 When t5 succeeds, ``j1.retrying`` is 0 and ``j1.repaired`` is 1, so t6 starts. If t5 fails, t6 and t7 are cancelled, and
@@ -24,9 +24,10 @@ the next ``retry`` of t2 or t5 does the same again. The records of t2, t3 and t4
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Sequence
-from functools import cache
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from heapq import heappop, heappush
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -70,87 +71,49 @@ from raftd.scheduler.state.model import (
     encoded_bytes,
 )
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Refused, Reply, no_job, no_task
+from raftd.scheduler.state.replies import Accepted, Refused, Reply, no_job, no_task
 from raftd.scheduler.state.resources import check_needs
 
 MAX_CREATED = 10_000
-"""An entry that has created this many tasks brings back no more, because a node does nothing else while it applies it.
+"""An entry that has created this many tasks requeues no more, because a node does nothing else while it applies it.
 """
 
 _UNSUCCESSFUL = (TaskState.FAILED, TaskState.CANCELLED)
 
+_Plan: TypeAlias = Callable[[], Accepted]
+"""A validated retry. Planning only reads the state; calling the plan creates the tasks."""
+
 
 def retry(ctx: ApplyContext, command: Retry) -> Reply:
-    """Submit an ended task, or the ended tasks of an array, again.
+    """Resubmit a finished task or the finished tasks of an array, or start a run of a schedule.
 
-    Those of an array form a new job with the same indexes and limits. Unless the array is large, this job reuses the
-    other tasks. A schedule gets a run.
+    The retries of an array form a new job with the same indexes and limits. Unless the array is large, this job reuses
+    the other tasks.
     """
-    answer = answer_known(ctx, command)
-    if answer is not None:
-        return answer
-    retrying = _Retrying(ctx)
-    tasks = _check_retry(retrying, command)
-    if isinstance(tasks, Refused):
-        return tasks
-    if isinstance(tasks, tuple):
-        return record_request(ctx, command, run_now(ctx, *tasks, command.request_id), 1)
-    state, job_id = ctx.state, None
-    first_task_id, job = state.next_task_id, state.jobs.get(command.job_id or 0)
-    if isinstance(tasks, LargeArray):
-        spec = replace(retrying.detached(tasks.spec), paused=tasks.spec.paused)
-        job_id = add_array(ctx, command.request_id, spec, tasks.array, tasks.after)
-        if spec.paused:
-            retrying.paused.add(f"j{job_id}")
-    else:
-        if job is not None:
-            job_id = add_job(
-                ctx,
-                job.owner,
-                job.name,
-                job.kind,
-                job.max_failures,
-                first_task_id,
-                len(tasks),
-                job.max_running,
-            )
-        add_resolved(ctx, command.request_id, tasks, job_id)
-    new_ids = range(first_task_id, state.next_task_id)
-    old_ids = range(command.task_id, command.task_id + 1) if job is None else job.task_ids
-    new = {one.array_index: one.id for one in state.tasks.summaries(new_ids)}
-    if job is not None and job_id is not None and job.id not in state.arrays:
-        reuse(state, job_id, [one for one in whole_of(state, job) if one.index not in new])
-    old = [one for one in state.tasks.summaries(old_ids) if one.state in _UNSUCCESSFUL]
-    indexes = {one.id: one.array_index for one in old}
-    indexes |= {one.task_id: one.index for one in (job.reused if job else ())}
-    dependents = [
-        task_id
-        for old_id, index in indexes.items()
-        if index in new
-        for task_id in _replace(retrying, old_id, new[index])
-    ]
-    if not isinstance(tasks, LargeArray):
-        _pause_rest(retrying, command, new_ids, job_id)
-    _revive(retrying, command.request_id, dependents, state.tasks[first_task_id].spec.owner)
-    revived_count = state.next_task_id - new_ids.stop
-    accepted = record_request(ctx, command, first_task_id, len(new_ids), job_id, revived_count)
-    if job is not None and job.id in state.arrays and len(new_ids) < job.total:
-        note = f"j{job.id} is so large that its name now means only the new tasks; for all, use both job ids"
-        return replace(accepted, note=f"{note}; {retrying.note}".removesuffix("; "))
-    return replace(accepted, note=retrying.note)
+    if (reply := answer_known(ctx, command)) is not None:
+        return reply
+    plan = _plan(_Request(ctx, command))
+    return plan if isinstance(plan, Refused) else plan()
 
 
-class _Retrying:
-    """Checks which ended tasks can run again, during one Retry command.
+def validate_retry(ctx: ApplyContext, command: Retry) -> Refused | None:
+    """Return why a retry would be rejected, without changing the state."""
+    plan = _plan(_Request(ctx, command))
+    return plan if isinstance(plan, Refused) else None
+
+
+class _Request:
+    """The working state of one Retry command.
 
     Attributes:
-        left_out: why some of them cannot, by id.
+        skipped: the tasks that cannot be retried, by id, each with the reason.
         paused: the ids of the jobs and tasks that the user must resume, so that all new tasks can start.
     """
 
-    def __init__(self, ctx: ApplyContext) -> None:
+    def __init__(self, ctx: ApplyContext, command: Retry) -> None:
         self.ctx = ctx
-        self.left_out: dict[int, Refused] = {}
+        self.command = command
+        self.skipped: dict[int, Refused] = {}
         self.paused: set[str] = set()
         self._detached: dict[TaskSpec, TaskSpec] = {}
         self._returned: dict[tuple[bool, int], ReturnedFiles] = {}
@@ -162,8 +125,8 @@ class _Retrying:
         notes = []
         if paused := " ".join(sorted(self.paused)):
             notes.append(f"retries of a paused job are paused, too; to start them: raftctl resume {paused}")
-        if self.left_out:
-            (task_id, refusal), *others = self.left_out.items()
+        if self.skipped:
+            (task_id, refusal), *others = self.skipped.items()
             more = f" and {len(others)} more" if others else ""
             notes.append(
                 f"left out t{task_id}{more}: {refusal.message}; try: {refusal.try_ or 'submit it again'}"
@@ -176,6 +139,12 @@ class _Retrying:
             self._detached[spec] = replace(spec, received=(), client="", complete_output=False, paused=False)
         return self._detached[spec]
 
+    def with_memory(self, spec: TaskSpec) -> TaskSpec:
+        """Return a spec with the memory request of the command, if it has one."""
+        if not self.command.memory_mib:
+            return spec
+        return replace(spec, needs=replace(spec.needs or Needs(), memory_mib=self.command.memory_mib))
+
     def resolve(self, old: Task) -> ResolvedTask | Refused:
         """Return the new task for an ended one, with replacements as its dependencies and inputs, or a refusal."""
         state = self.ctx.state
@@ -183,7 +152,7 @@ class _Retrying:
         after, sources = _with_retries(state, kept), sources_of(old.spec.inputs)
         pairs = zip(sources, _with_retries(state, sources), strict=True)
         others = {one: newest.target for one, newest in pairs if not one.job}
-        if refusal := _refuse_left_out_of_backup(old.spec, f"t{old.id}"):
+        if refusal := _validate_environment(old.spec, f"t{old.id}"):
             return refusal
         task = self.ctx.shared(with_sources(self.detached(old.spec), others)), old.array_index, old.values
         # As in a submission, only the first of the tasks with the same dependencies and inputs is checked.
@@ -192,7 +161,7 @@ class _Retrying:
         if isinstance(resolution, Refused):
             return replace(resolution, try_="submit it again") if kept else resolution
         if resolution.cancel_reason:
-            return _refuse_dependency(f"t{old.id}", resolution)
+            return _dependency_error(f"t{old.id}", resolution)
         self._accepted[key] = resolution
         return task, resolution
 
@@ -205,159 +174,157 @@ def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]
     ]
 
 
-def _replace(retrying: _Retrying, old_id: int, new_id: int) -> list[int]:
-    """Let a new task count in place of an old one, unless another retry does. Return the tasks that may come back."""
-    state = retrying.ctx.state
-    old = state.in_place_of(old_id)
-    if old is None or old.state not in _UNSUCCESSFUL:
-        return []
-    state.amend_task(old, replace(old, replaced_by=new_id, revivable=False))
-    dependents = state.indexes.dependents_of(old.id, False, revivable=True)
-    jobs = list(filter(None, map(state.jobs.get, (*old.counts_in, old.job_id or 0))))
-    for job in jobs:
-        counted = replace(
-            job,
-            retrying=job.retrying + 1,
-            last_retry_id=max(job.last_retry_id, new_id),
-            more_cancelled=job.more_cancelled - (old.state is TaskState.CANCELLED),
-            failed_again=job.failed_again if job.retrying else 0,
-            changed_index=retrying.ctx.index,
-        )
-        state.put_job(counted)
-        if not counted.lacking_count:
-            dependents += state.indexes.dependents_of(job.id, True, revivable=True)
-    new = state.tasks[new_id]
-    state.amend_task(new, replace(new, counts_in=tuple([job.id for job in jobs])))
-    if paused_jobs := {f"j{job.id}" for job in jobs if job.paused}:
-        retrying.paused |= paused_jobs
-        pause_task(retrying.ctx, state.tasks[new_id], True)
-    return dependents
+# --- planning ---------------------------------------------------------------------------------------------------------
 
 
-def _pause_rest(retrying: _Retrying, command: Retry, new_ids: range, job_id: int | None) -> None:
-    """Pass the pause of a job on to the retries of its tasks that have succeeded. They do not count in that job."""
-    state = retrying.ctx.state
-    old = state.jobs.get(command.job_id or state.tasks[command.task_id].job_id or 0)
-    if old is not None and old.paused and not all(state.tasks[one].spec.paused for one in new_ids):
-        set_paused(retrying.ctx, SetPaused(True, None if job_id else new_ids[0], job_id))
-        retrying.paused.add(f"j{job_id}" if job_id else f"t{new_ids[0]}")
-
-
-def _revive(retrying: _Retrying, request_id: str, task_ids: Sequence[int], owner: str) -> None:
-    """Bring back those of these tasks whose dependencies can be met now, then the tasks that depend on them, and so on.
-
-    Lower ids come first. So a task usually finds the replacements of all its dependencies when it is first checked.
-    """
-    ctx, state = retrying.ctx, retrying.ctx.state
-    waiting, edges = sorted(task_ids), 0
-    while waiting:
-        task_id = heappop(waiting)
-        if waiting and waiting[0] == task_id:
-            continue
-        old = state.tasks[task_id]
-        if not old.revivable or old.spec.owner != owner:
-            continue
-        edges += len(old.after) + len(old.spec.inputs)
-        if edges > MAX_EDGES or ctx.created_count >= MAX_CREATED:
-            what = f"t{old.id}" if old.job_id is None else f"j{old.job_id} --failed"
-            refusal = Refused(
-                "rejected", "one retry cannot bring back this many tasks", f"raftctl retry {what}"
-            )
-            retrying.left_out = dict.fromkeys((task_id, *waiting), refusal) | retrying.left_out
-            return
-        new = _revived(retrying, old)
-        if isinstance(new, Refused):
-            retrying.left_out[task_id] = new
-            # If a retry of its dependency fails, too, the next retry must find this task.
-            state.amend_task(old, replace(old, after=merge_duplicates(_with_retries(state, old.after))))
-            continue
-        retrying.left_out.pop(task_id, None)
-        add_resolved(ctx, request_id, (new,), None)
-        for dependent in _replace(retrying, task_id, state.next_task_id - 1):
-            heappush(waiting, dependent)
-
-
-def _revived(retrying: _Retrying, old: Task) -> ResolvedTask | Refused:
-    """Return the new task for one that was cancelled because of a dependency, or why there is none."""
-    state = retrying.ctx.state
-    job = state.jobs.get(old.job_id or 0)
-    if job is not None and job.stopping:
-        return Refused("rejected", f"its job j{job.id} was stopped", f"raftctl retry j{job.id} --failed")
-    if (
-        job is not None
-    ):  # the new task gets no job, so that the name of the old job still means all of its tasks
-        old = replace(old, spec=with_at_once(old.spec, job.id, job.max_running))
-    refusal = refuse_queue(state, 1) or refuse_edges(state, len(old.after))
-    return refusal or _refuse_old_inputs(state, (old.spec,)) or retrying.resolve(old)
-
-
-def _check_retry(
-    retrying: _Retrying, command: Retry
-) -> list[ResolvedTask] | LargeArray | tuple[Task, Schedule] | Refused:
-    """Return the new tasks, or why the retry is refused. Return a new large array, or a schedule, as a whole."""
-    state = retrying.ctx.state
+def _plan(request: _Request) -> _Plan | Refused:
+    state, command = request.ctx.state, request.command
     if refusal := refusal_of(check_needs, Needs(command.memory_mib)):
         return refusal
+    if command.job_id is not None:
+        job = state.jobs.get(command.job_id)
+        return no_job(command.job_id) if job is None else _plan_array(request, job)
+    task = state.tasks.get(command.task_id)
+    if task is None:
+        return no_task(command.task_id)
+    return _plan_schedule(request, task, task.schedule) if task.schedule else _plan_task(request, task)
 
-    @cache  # the tasks of an array share their spec
-    def with_memory(spec: TaskSpec) -> TaskSpec:
-        needs = replace(spec.needs or Needs(), memory_mib=command.memory_mib)
-        return replace(spec, needs=needs) if command.memory_mib else spec
 
-    large = state.arrays.get(command.job_id or 0)
-    if large is not None:
-        large = replace(large, spec=with_memory(large.spec))
-        return _large_again(state, large, failed_only=command.failed_only)
-    if command.job_id is None:
-        if (task := state.tasks.get(command.task_id)) and task.schedule:
-            if command.memory_mib:
-                message = f"t{task.id} is a schedule, and a retry cannot change its memory"
-                return Refused("invalid_request", message, "submit it again with --replace and --mem")
-            refusal = refuse_run_now(retrying.ctx, task, task.schedule)
-            return refusal or _refuse_left_out_of_backup(task.spec, f"t{task.id}") or (task, task.schedule)
-        ended = _find_task(state, command.task_id)
-    else:
-        ended = _find_ended(retrying, command.job_id, failed_only=command.failed_only)
-    if isinstance(ended, Refused):
-        return ended
-    refusal = refuse_queue(state, len(ended)) or refuse_edges(state, sum([len(old.after) for old in ended]))
-    if refusal is not None:
+def _plan_schedule(request: _Request, task: Task, schedule: Schedule) -> _Plan | Refused:
+    ctx, command = request.ctx, request.command
+    if command.memory_mib:
+        message = f"t{task.id} is a schedule, and a retry cannot change its memory"
+        return Refused("invalid_request", message, "submit it again with --replace and --mem")
+    if refusal := refuse_run_now(ctx, task, schedule) or _validate_environment(task.spec, f"t{task.id}"):
+        return refusal
+    return lambda: record_request(ctx, command, run_now(ctx, task, schedule, command.request_id), 1)
+
+
+def _plan_task(request: _Request, old: Task) -> _Plan | Refused:
+    if not old.state.terminal:
+        return Refused(
+            "rejected",
+            f"task t{old.id} is {old.state.public_state.name.lower()}: only an ended task can be retried",
+            f"raftctl wait t{old.id}, or raftctl cancel t{old.id}",
+            retryable=True,
+        )
+    return _plan_from_records(request, [old], None)
+
+
+def _plan_array(request: _Request, job: Job) -> _Plan | Refused:
+    state, failed_only = request.ctx.state, request.command.failed_only
+    if not job.kind:
+        return Refused(
+            "invalid_request",
+            f"j{job.id} is a graph: its tasks depend on each other and cannot be retried together",
+            "raftctl retry t1 t2, or submit the graph again",
+        )
+    if not failed_only and not job.finished_at_ms:
+        return Refused(
+            "rejected",
+            f"j{job.id} has tasks that have not ended",
+            f"raftctl {'cancel' if job.paused else 'wait'} j{job.id}, or raftctl retry j{job.id} --failed",
+            retryable=True,
+        )
+    large = state.arrays.get(job.id)
+    if large is not None and not failed_only:
+        return _plan_from_template(request, large, large.array)
+    selected = _select_tasks(request, job)
+    if isinstance(selected, Refused):
+        return selected
+    if large is not None and selected:
+        return _plan_from_template(request, large, large.array.only(selected.values()))
+    tasks = [state.tasks[task_id] for task_id in selected]
+    for task in _failed_reused(request, job) if large is None else ():
+        insort(tasks, task, key=lambda task: task.array_index or 0)
+    if not tasks:
+        return next(iter(request.skipped.values()), Refused("rejected", f"no task of j{job.id} has failed"))
+    return _plan_from_records(request, tasks, job)
+
+
+def _select_tasks(request: _Request, job: Job) -> dict[int, int] | Refused:
+    """Return the array index of each task to retry, by task id. Reject the retry if some were evicted."""
+    state, failed_only = request.ctx.state, request.command.failed_only
+    selected = {
+        task.id: task.array_index or 0
+        for task in state.tasks.summaries(job.task_ids)
+        if task.state in _UNSUCCESSFUL or not failed_only
+    }
+    if job.stopping:
+        selected |= _uncreated_tasks(state, job)
+    evicted_count = (job.failed + job.cancelled if failed_only else job.total) - len(selected)
+    if evicted_count > 0:
+        # The template of a large array describes all of its tasks.
+        all_again = f"run all of its tasks again: raftctl retry j{job.id}"
+        others = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
+        return Refused(
+            "rejected",
+            f"the records of {evicted_count} tasks that j{job.id} would run again were deleted",
+            all_again if job.id in state.arrays else others,
+        )
+    return selected
+
+
+def _uncreated_tasks(state: State, job: Job) -> dict[int, int]:
+    """Return the array index of each task that has not been given a record, by task id."""
+    positions = range(job.total - job.uncreated, job.total)
+    return {job.first_task_id + at: state.arrays[job.id].array.index_at(at) for at in positions}
+
+
+def _failed_reused(request: _Request, job: Job) -> Iterator[Task]:
+    """Yield the unsuccessful tasks that a job reuses, and that can be retried as part of it."""
+    for reused in job.reused:
+        task = request.ctx.state.in_place_of(reused.task_id)
+        if task is None or task.state not in _UNSUCCESSFUL:
+            continue
+        if task.array_index == reused.index:
+            yield task
+        else:  # its files are stored under its own index
+            message = f"j{job.id} reuses t{task.id} under another index, so it needs a retry of its own"
+            request.skipped[task.id] = Refused("rejected", message, f"raftctl retry t{task.id}")
+
+
+def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | None) -> _Plan | Refused:
+    """Plan one retry per task record, each with its own spec and dependencies."""
+    state, failed_only = request.ctx.state, request.command.failed_only
+    edge_count = sum([len(old.after) for old in finished])
+    if refusal := refuse_queue(state, len(finished)) or refuse_edges(state, edge_count):
         return refusal
     tasks = []
-    for old in [replace(one, spec=with_memory(one.spec)) for one in ended]:
-        new = _refuse_twice(state, old, failed_only=command.failed_only) or retrying.resolve(old)
+    for old in [replace(task, spec=request.with_memory(task.spec)) for task in finished]:
+        new = _validate_not_replaced(state, old, failed_only=failed_only) or request.resolve(old)
         if not isinstance(new, Refused):
             tasks.append(new)
-        elif command.failed_only and (old.after or old.replaced_by):  # the others can still run again
-            retrying.left_out[old.id] = new
+        elif failed_only and (old.after or old.replaced_by):  # the others can still run again
+            request.skipped[old.id] = new
         else:
             return new
     if not tasks:
-        return next(iter(retrying.left_out.values()))
+        return next(iter(request.skipped.values()))
     # Reused tasks come from other submissions, which can have other limits and other files.
     specs = list(dict.fromkeys([spec for (spec, _, _), _ in tasks]))
     more_bytes = encoded_bytes(*[values for (_, _, values), _ in tasks])
-    return _refuse_old_inputs(state, specs, more_bytes) or tasks
+    return _validate_inputs(state, specs, more_bytes) or partial(_create_tasks, request, tasks, job)
 
 
-def _large_again(state: State, large: LargeArray, *, failed_only: bool) -> LargeArray | Refused:
-    """Return what a retry submits of a large array, with the dependencies that remain, or why it is refused."""
-    array = _ended_part(state, large, failed_only=failed_only)
-    if isinstance(array, Refused):
-        return array
+def _plan_from_template(request: _Request, large: LargeArray, array: ArraySpec) -> _Plan | Refused:
+    """Plan a retry of (part of) a large array from its template, which needs no task records."""
+    state, spec = request.ctx.state, request.with_memory(large.spec)
     after = () if large.released_at_ms else large.after
     resolution = resolve_dependencies(state, _with_retries(state, after))
     if isinstance(resolution, Refused):
         return replace(resolution, try_="submit it again")
     if resolution.cancel_reason:
-        return _refuse_dependency(f"j{large.job_id}", resolution)
-    more_bytes = array_bytes(array, large.spec, state.settings)
-    refusal = refuse_queue(state, array.size) or _refuse_old_inputs(state, (large.spec,), more_bytes)
-    refusal = refusal or _refuse_left_out_of_backup(large.spec, f"j{large.job_id}")
-    return refusal or replace(large, array=array, after=resolution.unmet)
+        return _dependency_error(f"j{large.job_id}", resolution)
+    return (
+        refuse_queue(state, array.size)
+        or _validate_inputs(state, (spec,), array_bytes(array, spec, state.settings))
+        or _validate_environment(spec, f"j{large.job_id}")
+        or partial(_create_array, request, replace(large, spec=spec, array=array, after=resolution.unmet))
+    )
 
 
-def _refuse_dependency(what: str, resolution: Resolution) -> Refused:
+def _dependency_error(what: str, resolution: Resolution) -> Refused:
     return Refused(
         "rejected",
         f"{what} cannot run again: {resolution.cancel_reason}",
@@ -365,7 +332,7 @@ def _refuse_dependency(what: str, resolution: Resolution) -> Refused:
     )
 
 
-def _refuse_twice(state: State, old: Task, *, failed_only: bool) -> Refused | None:
+def _validate_not_replaced(state: State, old: Task, *, failed_only: bool) -> Refused | None:
     """Refuse a cancelled task that has come back already. With ``failed_only``, refuse each task that was replaced."""
     newest = state.in_place_of(old.id) if old.after or failed_only else None
     if newest is None or newest.state in _UNSUCCESSFUL or (newest.state.terminal and not failed_only):
@@ -375,22 +342,7 @@ def _refuse_twice(state: State, old: Task, *, failed_only: bool) -> Refused | No
     )
 
 
-def _find_task(state: State, task_id: int) -> list[Task] | Refused:
-    """Return the one task that a retry submits again, or why it is refused."""
-    old = state.tasks.get(task_id)
-    if old is None:
-        return no_task(task_id)
-    if not old.state.terminal:
-        return Refused(
-            "rejected",
-            f"task t{old.id} is {old.state.public_state.name.lower()}: only an ended task can be retried",
-            f"raftctl wait t{old.id}, or raftctl cancel t{old.id}",
-            retryable=True,
-        )
-    return [old]
-
-
-def _refuse_old_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Refused | None:
+def _validate_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Refused | None:
     """Return why ended tasks cannot run again with the same inputs, or None. See ``refuse_inputs``."""
     if any(spec.payload_ref is not None and state.blob(spec.payload_ref.digest) is None for spec in specs):
         return Refused(
@@ -411,94 +363,7 @@ def _refuse_old_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int 
     return refuse_inputs(state, specs, more_bytes) or refuse_named_limits(state, specs)
 
 
-def _ended_part(state: State, large: LargeArray, *, failed_only: bool) -> ArraySpec | Refused:
-    """Return the part of a large array that a retry submits again, or why it is refused."""
-    job = state.jobs[large.job_id]
-    if not failed_only and not job.finished_at_ms:
-        return _refuse_unfinished(job)
-    if not failed_only:
-        return large.array
-    indexes = [
-        one.array_index or 0
-        for one in state.tasks.summaries(job.task_ids)
-        if one.state.terminal and one.state is not TaskState.SUCCEEDED
-    ]
-    if job.stopping:
-        indexes += map(large.array.index_at, range(job.total - job.uncreated, job.total))
-    refusal = _refuse_incomplete(state, job, len(indexes), failed_only=True)
-    if refusal is not None or not indexes:
-        return refusal or _none_failed(job)
-    array = ArraySpec.of(indexes, max_failures=job.max_failures, max_running=job.max_running)
-    return replace(array, parameters=large.array.parameters, partial=bool(large.array.parameters))
-
-
-def _refuse_unfinished(job: Job) -> Refused:
-    return Refused(
-        "rejected",
-        f"j{job.id} has tasks that have not ended",
-        f"raftctl {'cancel' if job.paused else 'wait'} j{job.id}, or raftctl retry j{job.id} --failed",
-        retryable=True,
-    )
-
-
-def _refuse_incomplete(state: State, job: Job, count: int, *, failed_only: bool) -> Refused | None:
-    """Return why the tasks that were found for a retry are not all that it must submit again, or None."""
-    ended = job.failed + job.cancelled + (0 if failed_only else job.succeeded)
-    if count < ended:
-        # The record of a large array describes all of its tasks.
-        all_again = f"run all of its tasks again: raftctl retry j{job.id}"
-        others = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
-        return Refused(
-            "rejected",
-            f"the records of {ended - count} tasks that j{job.id} would run again were deleted",
-            all_again if job.id in state.arrays else others,
-        )
-    return None
-
-
-def _none_failed(job: Job) -> Refused:
-    return Refused("rejected", f"no task of j{job.id} has failed")
-
-
-def _find_ended(retrying: _Retrying, job_id: int, *, failed_only: bool) -> list[Task] | Refused:
-    """Return the tasks of an array that a retry submits again, also reused ones that have failed, or a refusal."""
-    state = retrying.ctx.state
-    job = state.jobs.get(job_id)
-    if job is None:
-        return no_job(job_id)
-    if not job.kind:
-        return Refused(
-            "invalid_request",
-            f"j{job_id} is a graph: its tasks depend on each other and cannot be retried together",
-            "raftctl retry t1 t2, or submit the graph again",
-        )
-    if not failed_only and not job.finished_at_ms:
-        return _refuse_unfinished(job)
-    found = filter(None, map(state.tasks.get, job.task_ids))
-    tasks = [
-        task
-        for task in found
-        if task.state.terminal and not (failed_only and task.state is TaskState.SUCCEEDED)
-    ]
-    refusal = _refuse_incomplete(state, job, len(tasks), failed_only=failed_only)
-    for one in job.reused:
-        if (task := state.in_place_of(one.task_id)) is None or task.state not in _UNSUCCESSFUL:
-            continue
-        if task.array_index == one.index:
-            insort(tasks, task, key=lambda task: task.array_index or 0)
-        else:  # its files are stored under its own index
-            message = f"j{job_id} reuses t{task.id} under another index, so it needs a retry of its own"
-            retrying.left_out[task.id] = Refused("rejected", message, f"raftctl retry t{task.id}")
-    return refusal or tasks or next(iter(retrying.left_out.values()), _none_failed(job))
-
-
-def refuse_retry_before_log(ctx: ApplyContext, command: Retry) -> Refused | None:
-    """Return why a retry would be refused."""
-    tasks = _check_retry(_Retrying(ctx), command)
-    return tasks if isinstance(tasks, Refused) else None
-
-
-def _refuse_left_out_of_backup(spec: TaskSpec, what: str) -> Refused | None:
+def _validate_environment(spec: TaskSpec, what: str) -> Refused | None:
     if (SURROUNDINGS_VARIABLE, NOT_IN_BACKUP) not in spec.env:
         return None
     return Refused(
@@ -506,3 +371,144 @@ def _refuse_left_out_of_backup(spec: TaskSpec, what: str) -> Refused | None:
         f"{what} cannot run again: its environment is not in the backup from which this cluster was made",
         "submit it again",
     )
+
+
+# --- applying a plan --------------------------------------------------------------------------------------------------
+
+
+def _create_tasks(request: _Request, tasks: Sequence[ResolvedTask], job: Job | None) -> Accepted:
+    ctx, state, job_id = request.ctx, request.ctx.state, None
+    new_ids = range(state.next_task_id, state.next_task_id + len(tasks))
+    if job is not None:
+        job_id = add_job(
+            ctx, job.owner, job.name, job.kind, job.max_failures, new_ids.start, len(tasks), job.max_running
+        )
+    add_resolved(ctx, request.command.request_id, tasks, job_id)
+    if job is not None and job_id is not None and job.id not in state.arrays:
+        indexes = {index for (_, index, _), _ in tasks}
+        reuse(state, job_id, [task for task in whole_of(state, job) if task.index not in indexes])
+    dependents = _replace_all(request, job, new_ids)
+    _pause_rest(request, new_ids, job_id)
+    return _accept(request, new_ids, job_id, dependents)
+
+
+def _create_array(request: _Request, large: LargeArray) -> Accepted:
+    ctx, state = request.ctx, request.ctx.state
+    spec = replace(request.detached(large.spec), paused=large.spec.paused)
+    job_id = add_array(ctx, request.command.request_id, spec, large.array, large.after)
+    if spec.paused:
+        request.paused.add(f"j{job_id}")
+    new_ids = state.jobs[job_id].task_ids
+    return _accept(request, new_ids, job_id, _replace_all(request, state.jobs[large.job_id], new_ids))
+
+
+def _accept(request: _Request, new_ids: range, job_id: int | None, dependents: Sequence[int]) -> Accepted:
+    """Requeue the dependents of the replaced tasks, record the request and return its reply."""
+    ctx, state, command = request.ctx, request.ctx.state, request.command
+    _requeue(request, dependents, state.tasks[new_ids.start].spec.owner)
+    requeued_count = state.next_task_id - new_ids.stop
+    accepted = record_request(ctx, command, new_ids.start, len(new_ids), job_id, requeued_count)
+    if (large := state.arrays.get(command.job_id or 0)) and len(new_ids) < large.array.size:
+        note = f"j{large.job_id} is so large that its name now means only the new tasks; for all, use both job ids"
+        return replace(accepted, note=f"{note}; {request.note}".removesuffix("; "))
+    return replace(accepted, note=request.note)
+
+
+def _replace_all(request: _Request, job: Job | None, new_ids: range) -> list[int]:
+    """Replace each unsuccessful task with the new task of the same index. Return the dependents to requeue."""
+    tasks, task_id = request.ctx.state.tasks, request.command.task_id
+    old_ids = range(task_id, task_id + 1) if job is None else job.task_ids
+    new = {task.array_index: task.id for task in tasks.summaries(new_ids)}
+    old = {task.id: task.array_index for task in tasks.summaries(old_ids) if task.state in _UNSUCCESSFUL}
+    old |= {task.task_id: task.index for task in (job.reused if job else ())}
+    dependents = []
+    for old_id, index in old.items():
+        if index in new:
+            dependents += _replace(request, old_id, new[index])
+    return dependents
+
+
+def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
+    """Let a new task count in place of an old one, unless another retry does. Return the tasks that may come back."""
+    state = request.ctx.state
+    old = state.in_place_of(old_id)
+    if old is None or old.state not in _UNSUCCESSFUL:
+        return []
+    state.amend_task(old, replace(old, replaced_by=new_id, revivable=False))
+    dependents = state.indexes.dependents_of(old.id, False, revivable=True)
+    jobs = list(filter(None, map(state.jobs.get, (*old.counts_in, old.job_id or 0))))
+    for job in jobs:
+        counted = replace(
+            job,
+            retrying=job.retrying + 1,
+            last_retry_id=max(job.last_retry_id, new_id),
+            more_cancelled=job.more_cancelled - (old.state is TaskState.CANCELLED),
+            failed_again=job.failed_again if job.retrying else 0,
+            changed_index=request.ctx.index,
+        )
+        state.put_job(counted)
+        if not counted.lacking_count:
+            dependents += state.indexes.dependents_of(job.id, True, revivable=True)
+    new = state.tasks[new_id]
+    state.amend_task(new, replace(new, counts_in=tuple([job.id for job in jobs])))
+    if paused_jobs := {f"j{job.id}" for job in jobs if job.paused}:
+        request.paused |= paused_jobs
+        pause_task(request.ctx, state.tasks[new_id], True)
+    return dependents
+
+
+def _pause_rest(request: _Request, new_ids: range, job_id: int | None) -> None:
+    """Pass the pause of a job on to the retries of its tasks that have succeeded. They do not count in that job."""
+    state, command = request.ctx.state, request.command
+    old = state.jobs.get(command.job_id or state.tasks[command.task_id].job_id or 0)
+    if old is not None and old.paused and not all(state.tasks[one].spec.paused for one in new_ids):
+        set_paused(request.ctx, SetPaused(True, None if job_id else new_ids[0], job_id))
+        request.paused.add(f"j{job_id}" if job_id else f"t{new_ids[0]}")
+
+
+def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
+    """Requeue those of these tasks whose dependencies can be met now, then the tasks that depend on them, and so on.
+
+    Lower ids come first. So a task usually finds the replacements of all its dependencies when it is first checked.
+    """
+    ctx, state = request.ctx, request.ctx.state
+    waiting, edges = sorted(task_ids), 0
+    while waiting:
+        task_id = heappop(waiting)
+        if waiting and waiting[0] == task_id:
+            continue
+        old = state.tasks[task_id]
+        if not old.revivable or old.spec.owner != owner:
+            continue
+        edges += len(old.after) + len(old.spec.inputs)
+        if edges > MAX_EDGES or ctx.created_count >= MAX_CREATED:
+            what = f"t{old.id}" if old.job_id is None else f"j{old.job_id} --failed"
+            refusal = Refused(
+                "rejected", "one retry cannot bring back this many tasks", f"raftctl retry {what}"
+            )
+            request.skipped = dict.fromkeys((task_id, *waiting), refusal) | request.skipped
+            return
+        new = _resolve_dependent(request, old)
+        if isinstance(new, Refused):
+            request.skipped[task_id] = new
+            # If a retry of its dependency fails, too, the next retry must find this task.
+            state.amend_task(old, replace(old, after=merge_duplicates(_with_retries(state, old.after))))
+            continue
+        request.skipped.pop(task_id, None)
+        add_resolved(ctx, request.command.request_id, (new,), None)
+        for dependent in _replace(request, task_id, state.next_task_id - 1):
+            heappush(waiting, dependent)
+
+
+def _resolve_dependent(request: _Request, old: Task) -> ResolvedTask | Refused:
+    """Return the new task for one that was cancelled because of a dependency, or why there is none."""
+    state = request.ctx.state
+    job = state.jobs.get(old.job_id or 0)
+    if job is not None and job.stopping:
+        return Refused("rejected", f"its job j{job.id} was stopped", f"raftctl retry j{job.id} --failed")
+    if (
+        job is not None
+    ):  # the new task gets no job, so that the name of the old job still means all of its tasks
+        old = replace(old, spec=with_at_once(old.spec, job.id, job.max_running))
+    refusal = refuse_queue(state, 1) or refuse_edges(state, len(old.after))
+    return refusal or _validate_inputs(state, (old.spec,)) or request.resolve(old)

@@ -40,7 +40,7 @@ from raftd.scheduler.rules.limits import (
 from raftd.scheduler.rules.merging import can_merge, specs_of, split
 from raftd.scheduler.rules.partners import pair_up
 from raftd.scheduler.rules.request_ids import answer_known, record_request
-from raftd.scheduler.rules.retries import refuse_retry_before_log
+from raftd.scheduler.rules.retries import validate_retry
 from raftd.scheduler.rules.returned_files import (
     ReturnedFiles,
     refuse_inputs_of,
@@ -389,5 +389,5 @@ def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused |
     elif isinstance(command, SubmitGraph):
         checked = _check_graph(ctx, replace(command, tasks=tuple(map(with_edges, command.tasks))))
     else:
-        checked = refuse_retry_before_log(ctx, command)
+        checked = validate_retry(ctx, command)
     return checked if isinstance(checked, Refused) else None
