@@ -95,7 +95,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "submitted_at_ms finished_at_ms usage": f"{STORED} {SEEN}",
         "changed_index owner paused": f"{STORED} {SEEN}",
         "forgotten uncreated returned retrying repaired reused size_bytes": STORED,
-        "last_retry_id more_cancelled failed_again": STORED,
+        "last_retry_id more_cancelled failed_again retry_of priority": STORED,
     },
     model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORED},
     model.Node: {

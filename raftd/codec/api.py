@@ -78,6 +78,8 @@ _JOB = Mirror(
         "last_retry_id",
         "more_cancelled",
         "failed_again",
+        "retry_of",
+        "priority",
     ],
     only_message=["graph", "reused_count", "title", "args"],
 )

@@ -12,6 +12,7 @@ from itertools import pairwise
 
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.reads.job_progress import current_task_ids, with_retries
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
@@ -157,7 +158,15 @@ def needs_exclusive(tasks: Tasks) -> None:
             _require(holds, "NeedsExclusive", "t{} breaks the limit {}={}", task.id, name, numbers[name])
         if attempt is not None:
             part = min(needs.milli_gpus, WHOLE_GPU)
-            holds = task.state is TaskState.RUNNING and part * len(set(attempt.gpus)) == needs.milli_gpus
+            # A retry adds the limit of a job to its tasks, even if they are prefetched.
+            may_wait = needs == Needs(
+                limits=tuple(
+                    one for one in needs.limits if one[0].startswith(stored_strings.MAX_RUNNING_LIMIT_PREFIX)
+                )
+            )
+            holds = (task.state is TaskState.RUNNING or may_wait) and part * len(
+                set(attempt.gpus)
+            ) == needs.milli_gpus
             _require(holds, "NeedsExclusive", "t{} is reserved, or has the GPUs {}", task.id, attempt.gpus)
             shares.update({(attempt.node, gpu): part for gpu in attempt.gpus})
     _require(max(shares.values(), default=0) <= WHOLE_GPU, "NeedsExclusive", "the GPUs have {}", shares)

@@ -6,6 +6,8 @@ occupied until the node reports the end of the attempt (the command Vacate), or 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
 from raftd.scheduler.state import stored_strings
@@ -50,21 +52,22 @@ def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
     task = find_task_or_job(ctx.state, command.task_id, command.job_id)
     if isinstance(task, Refused):
         return task
-    _keep_cancelled(ctx.state, task)
+    for dependent in revivable_tasks(ctx.state, task):  # no retry requeues what the user has cancelled
+        ctx.state.amend_task(dependent, replace(dependent, revivable=False))
     if isinstance(task, Job):
         return Affected(stop_job(ctx, task, reason) + _stop_retries(ctx, task, reason), None)
     state = TaskState.CANCELLED if task.state in _WITHOUT_ATTEMPT else task.state
     return Affected(int(_cancel(ctx, task, reason)), state)
 
 
-def _keep_cancelled(state: State, named: Task | Job) -> None:
-    """Make sure that no retry brings back these tasks, if a dependency has cancelled them before the user did."""
+def revivable_tasks(state: State, named: Task | Job) -> Iterator[Task]:
+    """Yield those of the named tasks that a retry of their failed dependency would requeue."""
     task_ids = named.task_ids if isinstance(named, Job) else range(named.id, named.id + 1)
     found = state.tasks.summaries(task_ids) if state.indexes.revivable else ()
     for task_id in [one.id for one in found if one.state in (TaskState.FAILED, TaskState.CANCELLED)]:
         task = state.in_place_of(task_id)
         if task is not None and task.revivable:
-            state.amend_task(task, replace(task, revivable=False))
+            yield task
 
 
 def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> Task | Job | Refused:

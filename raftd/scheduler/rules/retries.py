@@ -7,6 +7,8 @@ If the old task has not succeeded, the new one *replaces* it: in the dependencie
 the tasks that depend on its job. As long as a replacement can succeed, a further retry replaces nothing. So a cancelled
 task comes back only once, however often its dependency is retried.
 
+Since format 7, a retry obeys the concurrency limit, the priority and the pause of every job it counts in.
+
 Example: the job j1 has the tasks t1 and t2. The task t3 depends on j1, and t4 depends on t3. When t2 fails, t3 and t4
 are cancelled. Their records keep their dependencies, and are marked as ``revivable``. Then ``retry t2`` does all of
 this in one log entry:
@@ -25,7 +27,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from heapq import heappop, heappush
 from typing import TypeAlias
 
@@ -55,6 +57,7 @@ from raftd.scheduler.rules.returned_files import ReturnedFiles, sources_of, with
 from raftd.scheduler.rules.reuse import reuse, whole_of
 from raftd.scheduler.rules.schedules import refuse_run_now, run_now
 from raftd.scheduler.rules.steering import pause_task, set_paused
+from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Retry, SetPaused
 from raftd.scheduler.state.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import (
@@ -108,6 +111,7 @@ class _Request:
     Attributes:
         skipped: the tasks that cannot be retried, by id, each with the reason.
         paused: the ids of the jobs and tasks that the user must resume, so that all new tasks can start.
+        limited_jobs: the ids of the jobs whose ``max_running`` applies to the new tasks.
     """
 
     def __init__(self, ctx: ApplyContext, command: Retry) -> None:
@@ -115,6 +119,7 @@ class _Request:
         self.command = command
         self.skipped: dict[int, Refused] = {}
         self.paused: set[str] = set()
+        self.limited_jobs: set[int] = set()
         self._detached: dict[TaskSpec, TaskSpec] = {}
         self._returned: dict[tuple[bool, int], ReturnedFiles] = {}
         self._accepted: dict[tuple[tuple[Dependency, ...], tuple[str, ...]], Resolution] = {}
@@ -124,7 +129,9 @@ class _Request:
         """The text for the user about the tasks that are paused or were left out."""
         notes = []
         if paused := " ".join(sorted(self.paused)):
-            notes.append(f"retries of a paused job are paused, too; to start them: raftctl resume {paused}")
+            notes.append(
+                f"retries of a paused job or task are paused, too; to start them: raftctl resume {paused}"
+            )
         if self.skipped:
             (task_id, refusal), *others = self.skipped.items()
             more = f" and {len(others)} more" if others else ""
@@ -145,6 +152,23 @@ class _Request:
             return spec
         return replace(spec, needs=replace(spec.needs or Needs(), memory_mib=self.command.memory_mib))
 
+    def with_job_rules(self, spec: TaskSpec, jobs: Sequence[Job]) -> TaskSpec:
+        """Return a spec with the concurrency limits of these jobs, and the priority of the newest that has one."""
+        if self.ctx.state.format < 7:
+            return spec
+        for job in sorted(jobs, key=lambda job: job.id):
+            if job.priority is not None:
+                spec = replace(spec, priority=job.priority)
+            if job.max_running:
+                spec = with_at_once(spec, job.original_id, job.max_running)
+                self.limited_jobs.add(job.id)
+        return spec
+
+    def inherit(self, old: Task) -> Task:
+        """Return a finished task with the rules of its jobs in its spec."""
+        newest = self.ctx.state.in_place_of(old.id) or old
+        return replace(old, spec=self.with_job_rules(old.spec, _jobs_of(self.ctx.state, newest)))
+
     def resolve(self, old: Task) -> ResolvedTask | Refused:
         """Return the new task for an ended one, with replacements as its dependencies and inputs, or a refusal."""
         state = self.ctx.state
@@ -164,6 +188,11 @@ class _Request:
             return _dependency_error(f"t{old.id}", resolution)
         self._accepted[key] = resolution
         return task, resolution
+
+
+def _jobs_of(state: State, task: Task) -> list[Job]:
+    """Return the jobs that a task counts in, including its own."""
+    return list(filter(None, map(state.jobs.get, (*task.counts_in, task.job_id or 0))))
 
 
 def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]:
@@ -232,10 +261,18 @@ def _plan_array(request: _Request, job: Job) -> _Plan | Refused:
     selected = _select_tasks(request, job)
     if isinstance(selected, Refused):
         return selected
-    if large is not None and selected:
+    if failed_only and state.format >= 7 and (large is not None or job.original_id in state.arrays):
+        selected = _skip_resubmitted(request, job, selected)
+    reused = list(_failed_reused(request, job)) if large is None or state.format >= 7 else []
+    has_records = len(selected) <= state.settings.max_array and all(one in state.tasks for one in selected)
+    if large is not None and selected and not (has_records and state.format >= 7):
+        for task in reused:
+            request.skipped[task.id] = Refused(
+                "rejected", "it is from an earlier job", f"raftctl retry t{task.id}"
+            )
         return _plan_from_template(request, large, large.array.only(selected.values()))
     tasks = [state.tasks[task_id] for task_id in selected]
-    for task in _failed_reused(request, job) if large is None else ():
+    for task in reused:
         insort(tasks, task, key=lambda task: task.array_index or 0)
     if not tasks:
         return next(iter(request.skipped.values()), Refused("rejected", f"no task of j{job.id} has failed"))
@@ -265,6 +302,33 @@ def _select_tasks(request: _Request, job: Job) -> dict[int, int] | Refused:
     return selected
 
 
+def _skip_resubmitted(request: _Request, job: Job, selected: dict[int, int]) -> dict[int, int]:
+    """Return the selected tasks of a large array that have no retry that succeeded or still can.
+
+    ``Task.replaced_by`` links only tasks that both had a record, so this searches the retry jobs by array index.
+    """
+    state = request.ctx.state
+    retries: dict[int, int] = {}
+    for other in state.jobs.values():
+        if other.original_id == job.original_id:
+            for task_id, index in _viable_tasks(state, other):
+                retries[index] = max(task_id, retries.get(index, 0))
+    for task_id, index in selected.items():
+        if retries.get(index, 0) > task_id:
+            request.skipped[task_id] = _resubmitted_error(task_id, retries[index])
+    return {task_id: index for task_id, index in selected.items() if task_id not in request.skipped}
+
+
+def _viable_tasks(state: State, job: Job) -> Iterator[tuple[int, int]]:
+    """Yield the id and index of each task of an array, or of its replacement, that succeeded or still can."""
+    for task in state.tasks.summaries(job.task_ids):
+        newest = state.in_place_of(task.id) if job.last_retry_id and task.state in _UNSUCCESSFUL else task
+        if newest is not None and newest.state not in _UNSUCCESSFUL:
+            yield newest.id, task.array_index or 0
+    if not job.stopping:
+        yield from _uncreated_tasks(state, job).items()
+
+
 def _uncreated_tasks(state: State, job: Job) -> dict[int, int]:
     """Return the array index of each task that has not been given a record, by task id."""
     positions = range(job.total - job.uncreated, job.total)
@@ -291,7 +355,9 @@ def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | N
     if refusal := refuse_queue(state, len(finished)) or refuse_edges(state, edge_count):
         return refusal
     tasks = []
-    for old in [replace(task, spec=request.with_memory(task.spec)) for task in finished]:
+    for old in [
+        replace(task, spec=request.with_memory(task.spec)) for task in map(request.inherit, finished)
+    ]:
         new = _validate_not_replaced(state, old, failed_only=failed_only) or request.resolve(old)
         if not isinstance(new, Refused):
             tasks.append(new)
@@ -309,7 +375,8 @@ def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | N
 
 def _plan_from_template(request: _Request, large: LargeArray, array: ArraySpec) -> _Plan | Refused:
     """Plan a retry of (part of) a large array from its template, which needs no task records."""
-    state, spec = request.ctx.state, request.with_memory(large.spec)
+    state = request.ctx.state
+    spec = request.with_job_rules(request.with_memory(large.spec), [state.jobs[large.job_id]])
     after = () if large.released_at_ms else large.after
     resolution = resolve_dependencies(state, _with_retries(state, after))
     if isinstance(resolution, Refused):
@@ -337,8 +404,12 @@ def _validate_not_replaced(state: State, old: Task, *, failed_only: bool) -> Ref
     newest = state.in_place_of(old.id) if old.after or failed_only else None
     if newest is None or newest.state in _UNSUCCESSFUL or (newest.state.terminal and not failed_only):
         return None
+    return _resubmitted_error(old.id, newest.id)
+
+
+def _resubmitted_error(old_id: int, new_id: int) -> Refused:
     return Refused(
-        "rejected", f"t{old.id} was already submitted again, as t{newest.id}", f"raftctl wait t{newest.id}"
+        "rejected", f"t{old_id} was already submitted again, as t{new_id}", f"raftctl wait t{new_id}"
     )
 
 
@@ -398,6 +469,8 @@ def _create_array(request: _Request, large: LargeArray) -> Accepted:
     job_id = add_array(ctx, request.command.request_id, spec, large.array, large.after)
     if spec.paused:
         request.paused.add(f"j{job_id}")
+        if state.format >= 7:  # so that resuming the job also resumes its uncreated tasks
+            set_paused(ctx, SetPaused(True, job_id=job_id))
     new_ids = state.jobs[job_id].task_ids
     return _accept(request, new_ids, job_id, _replace_all(request, state.jobs[large.job_id], new_ids))
 
@@ -406,12 +479,32 @@ def _accept(request: _Request, new_ids: range, job_id: int | None, dependents: S
     """Requeue the dependents of the replaced tasks, record the request and return its reply."""
     ctx, state, command = request.ctx, request.ctx.state, request.command
     _requeue(request, dependents, state.tasks[new_ids.start].spec.owner)
+    for limited_id in sorted(request.limited_jobs):
+        _share_limit(ctx, state.jobs[limited_id])
+    if job_id and command.job_id and state.format >= 7:
+        state.put_job(replace(state.jobs[job_id], retry_of=state.jobs[command.job_id].original_id))
     requeued_count = state.next_task_id - new_ids.stop
     accepted = record_request(ctx, command, new_ids.start, len(new_ids), job_id, requeued_count)
     if (large := state.arrays.get(command.job_id or 0)) and len(new_ids) < large.array.size:
         note = f"j{large.job_id} is so large that its name now means only the new tasks; for all, use both job ids"
         return replace(accepted, note=f"{note}; {request.note}".removesuffix("; "))
     return replace(accepted, note=request.note)
+
+
+def _share_limit(ctx: ApplyContext, job: Job) -> None:
+    """Put the unfinished tasks of a job under the named limit of its retries, which ``max_running`` does not count."""
+    state = ctx.state
+    if (
+        job.finished_at_ms
+        or f"{stored_strings.MAX_RUNNING_LIMIT_PREFIX}{job.original_id}" not in state.indexes.limits
+    ):
+        return
+    limited = cache(partial(with_at_once, job_id=job.original_id, most=job.max_running))
+    for task in map(state.tasks.__getitem__, state.tasks.unfinished(job.task_ids)):
+        if (spec := limited(task.spec)) != task.spec:
+            state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
+    if large := state.arrays.get(job.id):
+        state.arrays[job.id] = replace(large, spec=limited(large.spec))
 
 
 def _replace_all(request: _Request, job: Job | None, new_ids: range) -> list[int]:
@@ -436,7 +529,7 @@ def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
         return []
     state.amend_task(old, replace(old, replaced_by=new_id, revivable=False))
     dependents = state.indexes.dependents_of(old.id, False, revivable=True)
-    jobs = list(filter(None, map(state.jobs.get, (*old.counts_in, old.job_id or 0))))
+    jobs = _jobs_of(state, old)
     for job in jobs:
         counted = replace(
             job,
@@ -451,8 +544,9 @@ def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
             dependents += state.indexes.dependents_of(job.id, True, revivable=True)
     new = state.tasks[new_id]
     state.amend_task(new, replace(new, counts_in=tuple([job.id for job in jobs])))
-    if paused_jobs := {f"j{job.id}" for job in jobs if job.paused}:
-        request.paused |= paused_jobs
+    to_resume = {f"j{job.id}" for job in jobs if job.paused}
+    if to_resume or (old.revivable and old.spec.paused and state.format >= 7):
+        request.paused |= to_resume or {f"t{new_id}"}
         pause_task(request.ctx, state.tasks[new_id], True)
     return dependents
 
@@ -495,6 +589,7 @@ def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
             state.amend_task(old, replace(old, after=merge_duplicates(_with_retries(state, old.after))))
             continue
         request.skipped.pop(task_id, None)
+        # The new task gets no job, so that the name of the old job still means all of its tasks.
         add_resolved(ctx, request.command.request_id, (new,), None)
         for dependent in _replace(request, task_id, state.next_task_id - 1):
             heappush(waiting, dependent)
@@ -506,9 +601,9 @@ def _resolve_dependent(request: _Request, old: Task) -> ResolvedTask | Refused:
     job = state.jobs.get(old.job_id or 0)
     if job is not None and job.stopping:
         return Refused("rejected", f"its job j{job.id} was stopped", f"raftctl retry j{job.id} --failed")
-    if (
-        job is not None
-    ):  # the new task gets no job, so that the name of the old job still means all of its tasks
+    if state.format >= 7:
+        old = request.inherit(old)
+    elif job is not None:
         old = replace(old, spec=with_at_once(old.spec, job.id, job.max_running))
     refusal = refuse_queue(state, 1) or refuse_edges(state, len(old.after))
     return refusal or _validate_inputs(state, (old.spec,)) or request.resolve(old)

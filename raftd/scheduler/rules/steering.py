@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.cancellation import find_task_or_job, withdraw
+from raftd.scheduler.rules.cancellation import find_task_or_job, revivable_tasks, withdraw
 from raftd.scheduler.rules.limits import refuse_priority
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import SetPaused, SetPriority
@@ -34,6 +34,8 @@ def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
             state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
     if isinstance(found, Job) and not found.stopping and (large := state.arrays.get(found.id)):
         state.arrays[found.id] = replace(large, spec=ctx.shared(replace(large.spec, priority=priority)))
+    if isinstance(found, Job) and state.format >= 7:
+        state.put_job(replace(found, priority=priority))
     return affected
 
 
@@ -50,6 +52,9 @@ def set_paused(ctx: ApplyContext, command: SetPaused) -> Reply:
     changed = [task for task in tasks if task.spec.paused != paused]
     for task in changed:
         pause_task(ctx, task, paused)
+    if not paused and state.format >= 7:
+        for task in revivable_tasks(state, found):  # otherwise they would be requeued as paused
+            state.amend_task(task, replace(task, spec=ctx.shared(replace(task.spec, paused=False))))
     if isinstance(found, Task):
         if changed:
             ctx.task_changed(TaskChange.PAUSED if paused else TaskChange.RESUMED, state.tasks[found.id])

@@ -123,7 +123,7 @@ class Limit:
     Attributes:
         most: how many of them may run at the same time. It is the same in all of them.
         task_ids: the ids of all of them.
-        running: the ids of those that run.
+        running: the ids of those that run, or that were already prefetched when a retry gave them the limit.
     """
 
     most: int
@@ -385,7 +385,7 @@ class Indexes:
                 limit.most = most  # it changes if a schedule replaces the only task with this limit
             else:
                 limit.task_ids.remove(task.id)
-            if task.state is TaskState.RUNNING:
+            if task.current is not None:
                 limit.running ^= {task.id}
             if not limit.task_ids:
                 del self.limits[name]

@@ -652,6 +652,8 @@ class Job(Record):
         last_retry_id: the highest id of a retry that counts in it; 0 if there is none.
         more_cancelled: what to add to ``cancelled`` to count reused tasks, and retries in place of what they replace.
         failed_again: how many of its retries without a job have failed. They have their own ``max_failures``.
+        retry_of: the original job, if this one retries it or one of its retries; otherwise 0. Since format 7.
+        priority: the last priority set for the whole job, which its retries inherit; or None. Since format 7.
     """
 
     id: JobId
@@ -683,6 +685,13 @@ class Job(Record):
     last_retry_id: int = 0
     more_cancelled: int = 0
     failed_again: int = 0
+    retry_of: int = 0
+    priority: int | None = None
+
+    @property
+    def original_id(self) -> int:
+        """The id of the job that the user submitted: this one, unless a retry created it."""
+        return self.retry_of or self.id
 
     @property
     def is_unfinished(self) -> bool:

@@ -279,7 +279,7 @@ class State:
                 self._release_blobs(before)
 
     def amend_task(self, old: Task, new: Task) -> None:
-        """Replace the record of a task by one with the same state, spec and blobs."""
+        """Replace the record of a task by one with the same state and blobs, and the same spec if it is unfinished."""
         self.indexes.remove_task(old)
         self.tasks.put(new.id, new)
         self.indexes.add_task(new)
