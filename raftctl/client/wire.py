@@ -22,7 +22,7 @@ from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import Needs
-from raftd.scheduler.state.resources import new_needs
+from raftd.scheduler.state.resources import check_max_running, new_needs
 
 # The module `surroundings` adds the environment to the message in another way, so that its values are not in the log.
 _SUBMISSION = Mirror(
@@ -81,6 +81,8 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
         if argument.startswith("blob:") and (named := re.fullmatch(_BLOB, argument)):
             message.files[argument] = named[1]
     validate_submission(submission)
+    if submission.array is not None:
+        check_max_running(submission.array.max_running)
     return message
 
 

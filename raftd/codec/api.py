@@ -31,6 +31,7 @@ from raftd.scheduler.state.model import (
     Dependency,
     FencingToken,
     Job,
+    Needs,
     Node,
     ReusedTask,
     Schedule,
@@ -50,7 +51,13 @@ from raftd.scheduler.state.replies import (
     Reply,
     TaskChanged,
 )
-from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL
+from raftd.scheduler.state.resources import (
+    GPUS_LABEL,
+    MAX_RUNNING,
+    MEMORY_LABEL,
+    PYTHON_LABEL,
+    check_max_running,
+)
 from raftd.scheduler.state.values import fill_all, fill_one, task_args, task_title
 
 TOKEN = Mirror(FencingToken, pb.FencingToken)
@@ -61,6 +68,7 @@ REUSED = Mirror(ReusedTask, pb.ReusedTask)
 _ARRAY = Mirror(ArraySpec, pb.Array)
 _BACKOFF = Mirror(Backoff, pb.Backoff)
 _USUAL_BACKOFF = pb.Backoff(first_ms=Backoff().first_ms, max_ms=Backoff().max_ms)
+_NEEDS = Mirror(Needs, pb.Needs)
 _EDGE = Mirror(GraphEdge, pb.GraphEdge)
 _REFUSAL = Mirror(Refused, pb.Refusal)
 _JOB = Mirror(
@@ -159,7 +167,7 @@ def decode_submission(submission: pb.Submission, created_ms: int) -> Submit:
         created_ms: the result of ``request_ids.created_ms`` for the request id; 0 if the client did not state its age.
 
     Raises:
-        InvalidRequest: the kind is missing, or an id or the condition of a dependency is invalid.
+        InvalidRequest: the kind is missing, or ``max_running`` or a dependency is invalid.
     """
     common = pb.Submission()
     common.CopyFrom(submission)
@@ -179,6 +187,7 @@ def _decode_common(data: bytes) -> tuple[TaskSpec, TaskSpec, ArraySpec | None, t
     """Return the spec of an encoded submission, the part of it that its digest covers, its array and dependencies."""
     submission = pb.Submission.FromString(data)
     spec = _decode_spec(submission)
+    check_max_running(submission.array.max_running)
     array = _ARRAY.from_message(submission.array) if submission.HasField("array") else None
     return spec, compared(spec), array, _decode_dependencies(submission.after)
 
@@ -339,6 +348,7 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
             inputs=fill_all(task.spec.inputs, task),
             client=as_chosen(task.spec.client),
             backoff=_USUAL_BACKOFF if task.spec.backoff is None else _BACKOFF.to_message(task.spec.backoff),
+            needs=task.spec.needs and _encode_needs(task.spec.needs),
             stdout=task.spec.stdout and fill_one(task.spec.stdout, task),
             stderr=task.spec.stderr and fill_one(task.spec.stderr, task),
         ),
@@ -355,6 +365,11 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
         ],
         waiting_for=[_encode_dependency(one) for one in task.after if not task.state.terminal],
     )
+
+
+def _encode_needs(needs: Needs) -> pb.Needs:
+    # 0.4.0 accepted limits above MAX_RUNNING. No cluster can reach either value, so they mean the same.
+    return _NEEDS.to_message(needs, limits={name: min(most, MAX_RUNNING) for name, most in needs.limits})
 
 
 def encode_end(task: Task, small_blobs: Mapping[str, bytes]) -> pb.TaskEnd:

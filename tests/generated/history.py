@@ -46,15 +46,26 @@ from raftd.scheduler.state.commands import (
     CompareStates,
     GraphTask,
     Header,
+    Occupy,
     OccupyNew,
     RecordBlob,
     Retry,
+    SetEligibility,
+    SetPriority,
     Submit,
     SubmitGraph,
     Vacate,
 )
 from raftd.scheduler.state.indexes import OrderedKeys
-from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, BlobRef, Condition, Dependency, TaskSpec
+from raftd.scheduler.state.model import (
+    ArraySpec,
+    AttemptOutcome,
+    BlobRef,
+    Condition,
+    Dependency,
+    Eligibility,
+    TaskSpec,
+)
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Refused, Reply
 from raftd.services import attempt_list, task_calls
@@ -68,7 +79,16 @@ from raftd.transport.channels import MAX_MESSAGE_BYTES
 from tests.generated.values import Values, set_in
 from tests.scheduler import invariants
 from tests.scheduler.histories import SMALL, Entry, Historian, play, reread
-from tests.scheduler.world import GENESIS, KINDS, START_MS, graph, job_resubmission, registration, submission
+from tests.scheduler.world import (
+    GENESIS,
+    INVITE_WORKERS,
+    KINDS,
+    START_MS,
+    graph,
+    job_resubmission,
+    registration,
+    submission,
+)
 
 SERVICES = {"Scheduler": task_calls.SchedulerService, "Admin": AdminService, "Blobs": BlobsService}
 
@@ -208,6 +228,41 @@ class GeneratedHistory:
         ):  # the leader's check is the first half of a rule, and much cheaper than an entry
             self._variation(self._values.new(Submit))
         await self._read_everything()
+
+    def prepare_examples(self) -> list[Command]:
+        """Create an array with a failed, a running and a pending task. Return commands of all types to apply next."""
+        spec, array = TaskSpec("noop"), ArraySpec(0, 2)
+        self._state.change_settings(_ROOMY)
+        self._replica = self._from_snapshot()
+        self.propose([submission("array", spec, array), Occupy(1, "n1", 1, 0), Occupy(2, "n1", 1, 1)])
+        first, second = (self._state.tasks[task_id].attempts[-1].token for task_id in (1, 2))
+        self.propose([Vacate(1, 1, first, AttemptOutcome.FAILED)])
+        valid: list[Command] = [
+            submission("new", spec, array),
+            submission("new", spec, array, (Dependency(1, True, Condition.EACH),)),
+            graph("new", GraphTask(spec)),
+            job_resubmission("new", 1, failed_only=True),
+            registration("n4"),
+            Occupy(3, "n2", 1, 0),
+            Vacate(2, 1, second, AttemptOutcome.SUCCEEDED, "", None, ("n1",)),
+            RecordBlob(BlobRef("d" * 64, 7), ("n1",)),
+            SetPriority(priority=1, job_id=1),
+            SetEligibility("n1", Eligibility.DRAINING),
+            INVITE_WORKERS,
+        ]
+        return valid + [self._values.new(kind) for kind in get_args(Command) if kind not in map(type, valid)]
+
+    async def check_readable_after(self, command: Command) -> None:
+        """Apply a command. Unless it is rejected, start the tasks and check that every read still works."""
+        try:
+            [reply] = self.propose([command])
+        except RaftdError:
+            return  # no log entry can hold this command
+        if not isinstance(reply, Refused):
+            self.propose(
+                plan(PlanningView(self._state, InFlight()), Observations(), self._state.cluster_time_ms)
+            )
+            await self._read_everything()
 
     # --- the log ----------------------------------------------------------------------------------------------------
 

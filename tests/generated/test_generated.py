@@ -9,7 +9,7 @@ import pytest
 from raftd.scheduler.state.commands import Command
 from raftd.scheduler.state.model import ReceivedFile, TaskSpec
 from tests.generated.history import GeneratedHistory, small_limits
-from tests.generated.values import declared_in
+from tests.generated.values import declared_in, with_number
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import EFFORT
 
@@ -59,6 +59,23 @@ def test_the_first_histories_are_right_and_use_every_field(cluster: ThreadedClus
             return
     names = sorted(f"{kind.__name__}.{name}" for kind, name in never)
     pytest.fail(f"no accepted command has set {names}; add usual values to HINTS in values.py")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("number", [-1, 2**31, 2**32, 2**63 - 1, 2**64 - 1])
+def test_every_stored_integer_fits_the_field_in_which_it_is_sent(
+    cluster: ThreadedCluster, number: int
+) -> None:
+    member = cluster.nodes["n1"].member
+    for example in GeneratedHistory(0, member).prepare_examples():
+        for command in with_number(type(example), example, number):
+            history = GeneratedHistory(0, member)
+            history.prepare_examples()
+            try:
+                cluster.run(history.check_readable_after(command))
+            except Exception as error:
+                error.add_note(f"after {command}")
+                raise
 
 
 @pytest.mark.nightly

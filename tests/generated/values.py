@@ -81,6 +81,40 @@ def set_in(command: Struct) -> set[tuple[type, str]]:
     }
 
 
+def with_number(kind: Any, value: Any, number: int) -> Iterator[Any]:
+    """Yield one copy of a value for each integer that its type declares, with that integer set to ``number``."""
+    kind = without_annotation(kind)
+    parts = get_args(kind)
+    if get_origin(kind) in (Union, UnionType):
+        for part in parts:
+            yield from with_number(part, value if type(value) is part else _simplest(part), number)
+    elif get_origin(kind) is tuple:
+        items = value or (_simplest(parts[0]),)
+        for at, part in enumerate(part for part in parts if part is not Ellipsis):
+            yield from (
+                (*items[:at], item, *items[at + 1 :]) for item in with_number(part, items[at], number)
+            )
+    elif kind is int:
+        yield number
+    elif issubclass(kind, Struct):
+        for field in fields_of(kind):
+            for changed in with_number(field.type, getattr(value, field.name), number):
+                yield replace(value, **{field.name: changed})
+
+
+def _simplest(kind: Any) -> Any:
+    kind = without_annotation(kind)
+    parts = get_args(kind)
+    if get_origin(kind) is tuple:
+        return () if parts[-1] is Ellipsis else tuple(map(_simplest, parts))
+    if parts:
+        return _simplest(parts[-1])
+    if issubclass(kind, Struct):
+        return kind(**{field.name: _simplest(field.type) for field in fields_of(kind) if field.required})
+    # The string is valid both as a name and as a digest.
+    return next(iter(kind)) if issubclass(kind, Enum) else "a" * 64 if kind is str else kind()
+
+
 class Values:
     """The source of all values of one history."""
 

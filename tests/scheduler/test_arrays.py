@@ -8,6 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftctl.client.models import ArrayRange, Submission
+from raftctl.client.wire import submission_to_wire
+from raftd.codec.api import decode_submission
+from raftd.errors import InvalidRequest
+from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.queries import explain
 from raftd.scheduler.state.commands import Occupy
@@ -23,6 +28,13 @@ def test_an_array_has_exactly_the_given_indexes(indexes: set[int]) -> None:
     assert array.indexes == tuple(sorted(indexes))
     assert array.size == len(indexes)
     assert all(before < after for before, after in pairwise((array.last_index, *array.further_indexes)))
+
+
+def test_the_sdk_and_the_node_reject_an_oversized_concurrency_limit() -> None:
+    with pytest.raises(InvalidRequest, match="max_running"):
+        submission_to_wire(Submission("noop", array=ArrayRange(0, 1, max_running=2**32)))
+    with pytest.raises(InvalidRequest, match="max_running"):
+        decode_submission(pb.Submission(kind="noop", array=pb.Array(max_running=2**32)), 0)
 
 
 def test_an_array_without_indexes_is_refused() -> None:

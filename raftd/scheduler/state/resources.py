@@ -33,6 +33,8 @@ MAX_MEMORY_MIB = 1 << 30
 MAX_GPUS = 64
 MAX_LIMITS = 8
 MAX_LIMIT = 1_000_000
+MAX_RUNNING = (1 << 32) - 1
+"""The largest ``max_running`` of an array. It can become a named limit, which is a uint32 on the wire."""
 
 _UNITS_MIB = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
 _NAME = r"(?a)\w[\w.:/-]{0,63}"
@@ -103,6 +105,12 @@ def check_needs(needs: Needs) -> None:
                 f"{MAX_LIMIT}; it has the number {most}",
                 "--limit db=2",
             )
+
+
+def check_max_running(max_running: int) -> None:
+    """Raise `InvalidRequest` if the concurrency limit of an array is out of range."""
+    if not 0 <= max_running <= MAX_RUNNING:
+        raise InvalidRequest(f"max_running must be 0 to {MAX_RUNNING}, not {max_running}", "0 for no limit")
 
 
 def _wrong_gpus(text: str) -> InvalidRequest:
