@@ -136,7 +136,9 @@ def _constants() -> dict[tuple[str, int], list[Any]]:
     for module in modules:
         for name, value in vars(module).items():
             # The others are the ranges of types, or of the clock.
-            if re.fullmatch(r"_?MAX_(?!U64|ORDER|TIME_MS)\w+|_PLAIN_PENDING|_BLOCK|_OWN_BYTES", name):
+            if isinstance(value, int) and re.fullmatch(
+                r"_?MAX_(?!U64|ORDER|TIME_MS)\w+|_PLAIN_PENDING|_BLOCK|_OWN_BYTES", name
+            ):
                 found.setdefault((name, value), []).append(module)
     return {key: users for key, users in found.items() if any(".scheduler." in one.__name__ for one in users)}
 
