@@ -148,7 +148,7 @@ class Record:
 
 
 def decode(data: bytes) -> Record:
-    """Parse the bytes of ``Record.encode``. An invalid record is a bug and raises: both ends are of the same build."""
+    """Parse the bytes of ``Record.encode``. An invalid record is a bug and raises."""
     op, cause, slot, serial, pid, value = _LAYOUT.unpack(data)
     return Record(Op(op), slot, serial, pid, value, Cause(cause))
 

@@ -1,7 +1,8 @@
 """The messages between raftd and a slot: frames of MessagePack on a socket pair.
 
-Both ends are of the same build, so there are no versions. Each frame begins with ``START``. A task can write to the
-socket, too, so the decoder skips what is between two frames. Paths are bytes, because they need not be valid UTF-8.
+During an upgrade, the two ends can be of different versions, so the frames are frozen (docs/internals/formats.md). Each
+frame begins with ``START``. A task can write to the socket, too, so the decoder skips what is between two frames. Paths
+are bytes, because they need not be valid UTF-8.
 
 Attempts are sent through a queue of their own (``QueueWriter``).
 """

@@ -1,0 +1,137 @@
+"""A main program that pickles one call of each form that the SDK sends, and prints the payloads as JSON.
+
+It runs in its own process because definitions in ``__main__`` are pickled differently from those in modules.
+"""
+
+import enum
+import functools
+import inspect
+import io
+import json
+import operator
+import pickle
+import pickletools
+import tempfile
+from types import CodeType
+from typing import Any
+
+import numpy as np
+
+from raftctl.client import errors, map_input, memmaps, parts, pickling
+from raftctl.joblib import RaftBackend
+from raftd.tasks import builtin, call_warnings, chunks, pickles
+
+FACTOR = 3
+MISSING = object()
+
+
+class Color(enum.Enum):
+    RED = 1
+
+
+class Box:
+    size = 2
+
+
+@functools.cache
+def scale(number: int) -> int:
+    return number * FACTOR
+
+
+def compute(number: int) -> object:
+    return scale(number), Box.size, Color.RED.name, type(MISSING).__name__
+
+
+def reduce_code(code: CodeType) -> tuple[Any, ...]:
+    """Pickle source text instead of bytecode, so that every Python version can run the payloads."""
+    constants = f"compile({inspect.getsource(code)!r}, 'main.py', 'exec').co_consts"
+    return eval, (f"next(c for c in {constants} if getattr(c, 'co_name', '') == {code.co_name!r})", {})
+
+
+def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
+    """Return payloads that run on any machine, and the blobs that they read."""
+    function = parts.pickle_call(abs, (), {})
+    arguments = pickle.dumps((-4,))
+    named_map = map_input.MapInput()
+    for value in (abs, (-5,)):
+        named_map.add(pickling.dump_value(value, False))
+    map_payload, blobs = named_map.finish()
+    whole = pickling.dump_call(abs, (-6,), {})
+    describe_error = operator.attrgetter("__class__", "message", "try_")
+    return {
+        "main program": pickling.dump_call(compute, (7,), {}),
+        "local class": pickling.dump_call(getattr, (type("Local", (), {"size": 9}), "size"), {}),
+        "future": parts.pickle_call(abs, (pickling.FutureValue(0),), {}).with_values([-3]).payload(),
+        "single": function.passed_to(chunks.run_single, arguments).payload(),
+        "chunk": function.passed_to(chunks.run_chunk, [arguments]).payload(),
+        "chunksize": pickling.dump_call(chunks.EachRow(abs, "abs"), ([(-1,), (-2,)],), {}),
+        "named map": map_payload,
+        "parts": parts.PickledCall([whole[:9], whole[9:]], {}, len(whole)).payload(),
+        "joblib": pickling.dump_call(memmaps.joblib_batch, (functools.partial(abs, -8), False), {}),
+        "error": pickling.dump_call(describe_error, (errors.TaskFailed("failed", "retry"),), {}),
+        "remote error": pickling.dump_call(vars, (builtin.RemoteError("Name", "text"),), {}),
+    }, blobs
+
+
+def other_pickles() -> list[bytes]:
+    """Return pickles that depend on a local file, a library version or an interpreter's state."""
+    definition = pickles.dump_definition([compute, Box])
+    assert definition is not None
+    found = [definition[0], pickles.dump_result(RaftBackend)]
+    with tempfile.NamedTemporaryFile() as file:
+        array = np.memmap(file.name, mode="w+", shape=1)
+        array.flags.writeable = False
+        for is_local in (True, False):
+            with memmaps.in_calls(is_local=is_local):
+                found.append(pickling.dump_call(len, (array,), {}))
+    return found
+
+
+class NameRecorder(pickle.Unpickler):
+    """Records the globals, argument counts and attributes that a pickle uses, without running any of its code."""
+
+    def __init__(self, data: bytes, names: dict[str, set[str]]) -> None:
+        super().__init__(io.BytesIO(data))
+        self.names = names
+
+    def find_class(self, module: str, name: str, /) -> type:
+        if module == "raftd.tasks.cloudpickle":  # its names belong to the installed cloudpickle
+            self.names[f"{module}:"], facts = set(), set[str]()
+        else:
+            facts = self.names.setdefault(f"{module}:{name}", set())
+
+        class Stub(dict[object, object]):
+            def __init__(self, *args: object) -> None:
+                facts.add(f"{len(args)} arguments")
+
+            def __setstate__(self, state: Any) -> None:
+                facts.update(state if isinstance(state, dict) else [f"{len(state)} fields"])
+
+        return Stub
+
+
+def record_names(data: bytes, names: dict[str, set[str]]) -> None:
+    NameRecorder(data, names).load()
+    for _, value, _ in pickletools.genops(data):
+        if isinstance(value, bytes) and value.startswith(pickle.PROTO) and value.endswith(pickle.STOP):
+            record_names(value, names)
+
+
+def main() -> None:
+    with pickles.using({CodeType: reduce_code}):
+        calls, blobs = portable_calls()
+    names: dict[str, set[str]] = {}
+    for data in (*calls.values(), *other_pickles()):
+        record_names(data, names)
+    call_warnings.warn_once("compatibility", "a warning from the task")
+    report = {
+        "calls": {name: data.hex() for name, data in calls.items()},
+        "blobs": [data.hex() for data in blobs.values()],
+        "failure": builtin.describe_exception(errors.TaskFailed("failed", "retry"))[0].hex(),
+        "names": {name: sorted(facts) for name, facts in names.items() if name.startswith("raft")},
+    }
+    print(json.dumps(report))
+
+
+if __name__ == "__main__":
+    main()

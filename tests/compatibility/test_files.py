@@ -1,0 +1,95 @@
+"""The current code reads the files of a real 0.4.0 cluster.
+
+The archive holds a backup and a stopped local cluster: member n1, banned member n2 and worker w1. Task t1 printed
+"hello" before n1's snapshot, and t2 was queued after it. No node is started, so ports and certificate dates do not
+matter. The keys in the archive belong to this cluster only.
+"""
+
+import tarfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftd.backup.restore import check_restorable
+from raftd.base.digests import digest_of
+from raftd.base.filesystem import RealFileSystem
+from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.local import LocalBlobs
+from raftd.blobs.packs import Packs
+from raftd.node.snapshotting import committed_state, load_initial_state
+from raftd.output.batches import CopyStore
+from raftd.output.streams import OutputStore
+from raftd.scheduler.state.model import TaskState
+from raftd.security import join_file
+from raftd.storage.directory import DataDirectory, WorkerDirectory
+from raftd.storage.key_files import read_own, read_trusted
+from raftd.storage.refusals import Condemned
+from tests.compatibility.inventory import FIXTURES
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterDirectory:
+    with tarfile.open(FIXTURES / "cluster.tar.xz") as archive:
+        archive.extraction_filter = lambda member, _: member  # file modes are part of the format
+        archive.extractall(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    return ClusterDirectory("default")
+
+
+def test_cluster_record_and_join_files(cluster: ClusterDirectory) -> None:
+    record = cluster.require()
+    assert [(node.name, node.worker) for node in record.nodes] == [("n1", False), ("n2", False), ("w1", True)]
+    for node in record.nodes:
+        content = join_file.read(cluster.join_file(node), verify=True)
+        assert content.cluster_id == record.cluster_id
+        assert cluster.store_id(node)
+        assert read_trusted(str(cluster.data(node.name)))
+    assert read_own(str(cluster.data("w1")))
+
+
+def test_member_recovers_its_snapshot_and_log(cluster: ClusterDirectory) -> None:
+    peer = int(cluster.require().node("n2").store_id, 16)
+    with (
+        closing(DataDirectory.open(str(cluster.data("n1")), moved=True)) as directory,
+        closing(directory.log),
+    ):
+        assert directory.starts.own
+        assert directory.starts.latest(peer).number
+        snapshot, log = load_initial_state(directory), directory.recovered
+        assert len(snapshot.state.tasks) == 1
+        tasks = committed_state(snapshot, log.entries, log.hard_state.commit).state.tasks
+    assert (tasks[1].state, tasks[2].state) == (TaskState.SUCCEEDED, TaskState.PENDING)
+
+
+def test_worker_remembers_the_members(cluster: ClusterDirectory) -> None:
+    with closing(WorkerDirectory.open(str(cluster.data("w1")), moved=True)) as directory:
+        assert {member.name for member in directory.nodes()} == {"n1", "n2"}
+
+
+def test_banned_store_stays_banned(cluster: ClusterDirectory) -> None:
+    with pytest.raises(Condemned, match="banned by"):
+        DataDirectory.open(str(cluster.data("n2")), moved=True)
+
+
+@pytest.mark.parametrize("size_bytes", [10, 2_000_000], ids=["in a pack", "in a file"])
+async def test_blobs(cluster: ClusterDirectory, size_bytes: int) -> None:
+    directory, content = cluster.data("n1") / "blobs", b"x" * size_bytes
+    with closing(Packs(RealFileSystem(), str(directory / "packs"))) as packs:
+        path = await LocalBlobs(DiskBlobs(directory), packs).path(digest_of(content))
+        assert path.read_bytes() == content
+
+
+async def test_task_output_and_its_replica(cluster: ClusterDirectory) -> None:
+    original = OutputStore(cluster.data("w1") / "attempts", limit_bytes=1 << 20)
+    for store in (original, CopyStore(cluster.data("n1") / "copies")):
+        store.load()
+        assert store.open(1, 1).read("stdout", 0) == (0, b"hello\n")
+
+
+@pytest.mark.usefixtures("cluster")
+def test_backup(tmp_path: Path) -> None:
+    backup = check_restorable(tmp_path / "cluster.backup")
+    assert (backup.about.succeeded, backup.about.pending) == (1, 1)
+    assert (backup.blob_count, backup.missing_count, backup.one_machine) == (2, 0, True)

@@ -1,0 +1,63 @@
+"""Every name and value that left the process in 0.4.0 is still declared, with the same meaning.
+
+If one of these tests fails, restore the old name or value. Do not change the fixture.
+"""
+
+import pytest
+from typer.main import get_command
+
+from raftctl.cli.root import command
+from raftd.app.cli import app
+from tests.compatibility import inventory
+from tests.compatibility.inventory import Inventory, find_violations, load_fixture
+
+
+def assert_compatible(fixture: str, current: Inventory, *, may_move: bool = False) -> None:
+    violations = find_violations(load_fixture(fixture), current, may_move=may_move)
+    assert not violations, "incompatible with 0.4.0 (docs/internals/formats.md):\n" + "\n".join(violations)
+
+
+def test_protobuf_descriptors() -> None:
+    assert_compatible("wire", inventory.wire())
+
+
+def test_serialized_structs() -> None:
+    assert_compatible("structs", inventory.structs(), may_move=True)
+
+
+def test_enum_values() -> None:
+    assert_compatible("enums", inventory.enums(), may_move=True)
+
+
+@pytest.mark.parametrize("fixture", ["constants", "keys", "strings"])
+def test_literals(fixture: str) -> None:
+    assert_compatible(fixture, inventory.literals()[fixture], may_move=True)
+
+
+@pytest.mark.parametrize("fixture", ["api", "mixed_interfaces"])
+def test_python_interfaces(fixture: str) -> None:
+    assert_compatible(fixture, inventory.interfaces(load_fixture(fixture)))
+
+
+def test_entry_points_that_a_running_node_spawns() -> None:
+    assert_compatible("entry_points", inventory.entry_points(load_fixture("entry_points")))
+
+
+def test_commands_and_options() -> None:
+    commands = [*inventory.commands("raftctl", command()), *inventory.commands("raftd", get_command(app))]
+    assert_compatible("cli", dict(commands))
+
+
+@pytest.mark.parametrize(
+    ("current", "is_compatible"),
+    [
+        pytest.param({"A": ["x", "y"]}, True, id="optional field added"),
+        pytest.param({"B": ["x", "requires x"]}, True, id="moved"),
+        pytest.param({"A": ["x", "y", "requires y"]}, False, id="required field added"),
+        pytest.param({"A": ["y"], "B": ["x"]}, False, id="changed next to a lookalike"),
+        pytest.param({"B": ["y"]}, False, id="moved and changed"),
+        pytest.param({}, False, id="removed"),
+    ],
+)
+def test_only_additions_and_moves_are_compatible(current: Inventory, is_compatible: bool) -> None:
+    assert (not find_violations({"A": ["x", "requires x"]}, current, may_move=True)) == is_compatible

@@ -1,0 +1,100 @@
+"""Current code that runs in one process with 0.4.0's code, or exchanges pickles and messages with it."""
+
+import json
+import pickle
+import re
+import subprocess
+import sys
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+import pytest
+
+from raftctl.client import errors, pickling
+from raftd.executor import supervisor
+from raftd.security import attempt_tokens
+from raftd.slot import frames
+from raftd.tasks import builtin, call_warnings, surroundings
+from raftd.tasks.testing import LocalSlot
+from tests.compatibility.inventory import load_fixture
+from tests.compatibility.sources import MODULES, imports, reachable
+
+PICKLES = load_fixture("pickles")
+MESSAGES = load_fixture("messages")
+OLD_MODULES = load_fixture("modules")
+OLD_EXPORTS = load_fixture("exports")
+
+
+@pytest.mark.parametrize("name", PICKLES["calls"])
+def test_old_calls_return_the_same_results(name: str, tmp_path: Path) -> None:
+    slot = LocalSlot(tmp_path)
+    for blob in PICKLES["blobs"]:
+        slot.put(bytes.fromhex(blob))
+    payload = bytes.fromhex(PICKLES["calls"][name])
+    result = slot.run(builtin.python, builtin.PYTHON_VERSION, payload=payload, array_index=0)
+    assert isinstance(result, bytes)
+    assert re.sub(r"\d\.[\de-]+|\de-\d+", "ELAPSED", repr(pickle.loads(result))) == PICKLES["results"][name]
+
+
+def test_old_failure_carries_its_exception_and_warnings() -> None:
+    failure = bytes.fromhex(PICKLES["failure"])
+    with pytest.warns(UserWarning, match="a warning from the task"):
+        call_warnings.issue(failure)
+    error = pickling.load_error("t1", failure)
+    assert isinstance(error, errors.TaskFailed)
+    assert vars(error) == vars(errors.TaskFailed("failed", "retry"))
+
+
+def test_new_pickles_use_the_old_names() -> None:
+    program = [sys.executable, "-P", str(Path(__file__).with_name("submitter.py"))]
+    assert json.loads(subprocess.check_output(program))["names"] == PICKLES["names"]
+
+
+def find_missing_imports(new_modules: Iterable[str], old_modules: Collection[str]) -> list[str]:
+    """List what the current ``new_modules`` need but 0.4.0's versions of ``old_modules`` do not provide."""
+    return sorted(
+        f"{module} needs {edge.module}:{edge.name}"
+        for module in new_modules
+        for edge in imports(module)
+        if edge.module in old_modules
+        if edge.module not in OLD_EXPORTS or edge.name not in ("", *OLD_EXPORTS[edge.module])
+    )
+
+
+def test_pickled_client_modules_work_with_the_old_raftd() -> None:
+    """An interpreter on an old node combines the node's raftd with the caller's raftctl."""
+    node_modules = {module for module in MODULES if module.startswith("raftd")}
+    roots = set(OLD_MODULES["pickled"]) - node_modules
+    client_modules = reachable(roots, lambda edge: edge.module not in node_modules)
+    assert find_missing_imports(client_modules, node_modules) == []
+
+
+def test_lazily_imported_modules_work_in_an_old_slot() -> None:
+    """After an installation over a running node, its slots load new files next to any of their old modules."""
+    new_modules = reachable(OLD_MODULES["lazy"], lambda edge: edge.module not in OLD_MODULES["preloaded"])
+    assert find_missing_imports(new_modules, OLD_EXPORTS) == []
+
+
+def test_supervisor_record() -> None:
+    record = supervisor.Record(
+        supervisor.Op.EXITED, slot=3, serial=4, pid=5, value=6, cause=supervisor.Cause.EXPIRED
+    )
+    assert record.encode().hex() == MESSAGES["supervisor"]
+
+
+def test_slot_frame() -> None:
+    assert frames.Decoder().feed(bytes.fromhex(MESSAGES["frame"])) == [frames.StopRequest("1.2")]
+
+
+def test_encrypted_runtime_environment(tmp_path: Path) -> None:
+    variables, blob = MESSAGES["environment"]
+    (tmp_path / "digest").write_text(blob)
+    environment = surroundings.read(variables, "digest", tmp_path.joinpath)
+    assert environment is not None
+    assert (environment.cwd, environment.env) == ("/project", {b"A": b"1"})
+
+
+def test_attempt_token() -> None:
+    seal, token = MESSAGES["token"]
+    assert attempt_tokens.token_of(b"secret", bytes.fromhex(seal), 7, "1.2") == token
+    assert attempt_tokens.fits(token, bytes.fromhex(seal))
