@@ -24,6 +24,7 @@ from raftd.slot.frames import Channel, Frame, Owner, QueueReader, RunRequest, ow
 from raftd.slot.interpreter import Interpreter, main, serve
 from raftd.slot.kernel import HASH_SEED
 from raftd.slot.launch import Environment, Launch, with_gpus
+from raftd.slot.own_packages import import_node_sdk
 from raftd.slot.programs import Programs, hangup_pipe
 from raftd.slot.stdio import descriptors_of_tasks
 from raftd.slot.usage import UsageMonitor
@@ -251,6 +252,7 @@ class Interpreters:
         return sys.executable, *options, "-c", _code([])
 
     def _fork(self, kind: str, slot_fd: int, pipe: int, own_dir: Path, threads: int) -> int:
+        import_node_sdk()
         if kind == "python":
             # Import this before the fork, so that not every interpreter has to do it.
             importlib.import_module("raftd.tasks.pickles")
@@ -325,6 +327,7 @@ def _code(project: Sequence[str], *, with_node_packages: bool = True) -> str:
         with_node_packages: whether tasks can import the node's packages if the interpreter lacks them.
 
     The interpreter may have another version of raftd. It must use that of the node, to understand its messages.
+    ``import_first`` then loads the matching raftctl.
     """
     version = sys.version_info[:2]
     wrong = f"the project must use Python {version[0]}.{version[1]}, because raftd uses this version to run functions"

@@ -16,9 +16,23 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
 from types import ModuleType
 
 _RAFTD = ("raftd", "raftctl")
+
+
+def import_node_sdk() -> None:
+    """Import the raftctl that was installed with this raftd, before a task can import its submitter's version.
+
+    raftctl imports internal modules of raftd, so their versions must match. This loads only the small ``__init__.py``,
+    which determines where the submodules come from.
+    """
+    sys.path.insert(0, str(Path(__file__).parents[2]))
+    try:
+        import_module("raftctl")
+    finally:
+        del sys.path[0]
 
 
 def import_first(name: str, path: Sequence[str], project_path: Sequence[str], keep_path: bool) -> ModuleType:
@@ -37,6 +51,7 @@ def import_first(name: str, path: Sequence[str], project_path: Sequence[str], ke
     # Packages must come from `path`, but the standard library from this interpreter, which may be another one.
     sys.path[:] = [one for one in theirs if not one.endswith("-packages")] + list(path)
     found = import_module(name)
+    import_node_sdk()
     import_module("raftd.tasks.pickles")  # it finds cloudpickle
     import_module("raftd.tasks.cipher")  # it finds cryptography
     sys.path[:] = [*project_path, *theirs, *(path if keep_path else ())]

@@ -42,6 +42,7 @@ PROGRESS_EVERY_S = 0.5
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The version without the patch number, such as 3.11. Pickled functions only work in the same minor version."""
 
+_OWN_MODULE = re.compile(r"'raft(d|ctl)\.")
 _VERSION = re.compile(r"[0-9]{1,2}\.[0-9]{1,3}")
 
 RENDER_STALL_TIMEOUT_MS = 5 * 60 * 1000
@@ -233,8 +234,12 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     except BaseException as error:  # also SystemExit, because the submitter waits for a result
         if os.getpid() != caller:
             raise  # this is a child process that the function has forked; only the original process reports a result
-        if function is None and isinstance(error, ImportError | AttributeError) and "'raftd." in str(error):
-            # The pickled call refers to something in this package that only a newer version has.
+        if (
+            function is None
+            and isinstance(error, ImportError | AttributeError)
+            and _OWN_MODULE.search(str(error))
+        ):
+            # The pickled call refers to something in raftd or raftctl that only a newer version has.
             raise NotStarted(f"raftd {__version__} on this node cannot read the function: {error}") from None
         pickled, text = describe_exception(error)
         reason = f"{type(error).__name__}: {error}"

@@ -234,6 +234,26 @@ async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> N
     assert seen == (str(prefix), list(found.path), False, True, "of the program")
 
 
+@pytest.mark.parametrize("start", ["fork", "spawn", "other environment"])
+async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path, start: str) -> None:
+    def locate() -> list[str | None]:
+        return [__import__(name).__file__ for name in ("raftd", "raftctl")]
+
+    packages = tmp_path / "packages"
+    packages.mkdir()
+    for name in ("raftd", "raftctl"):
+        (packages / f"{name}.py").touch()
+    venv.create(tmp_path / "env", symlinks=True)
+    main = {
+        "fork": MainProgram(),
+        "spawn": MainProgram(options=("-O",)),
+        "other environment": MainProgram(executable=str(tmp_path / "env/bin/python")),
+    }[start]
+    found = Surroundings(env={b"PYTHONPATH": bytes(packages)}, path=(str(packages),), main=main)
+    async with rig(tmp_path) as node:
+        assert await result(node, sent(node, call(1, locate), found)) == locate()
+
+
 @pytest.mark.parametrize("kind", ["python", "shell"])
 async def test_task_gets_the_umask_and_the_resource_limits_of_its_submitter(
     tmp_path: Path, kind: str

@@ -141,6 +141,12 @@ async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
         assert end.result is None
 
 
+async def test_call_that_needs_a_newer_sdk_is_requeued(tmp_path: Path) -> None:
+    async with rig(tmp_path) as node:
+        end = await node.run(assignment(1, "python", VERSION, payload=b"craftctl.newer\nfunction\n."))
+    assert end.outcome is AttemptOutcome.NOT_STARTED
+
+
 async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path) -> None:
     def wait() -> None:
         from time import sleep
