@@ -542,7 +542,9 @@ class SlotCore:
             return
         attempt.stop_outcome, attempt.stop_reason = outcome, why
         if attempt.phase is Phase.SENT:
-            self._port.stop(attempt)
+            # If the next attempt has begun, SIGTERM would reach its handler. `fail` keeps the queue, so it cannot tell.
+            if outcome is AttemptOutcome.FAILED or self._is_latest(attempt):
+                self._port.stop(attempt)
             self._begin_grace(attempt, grace_ms, f"within the grace period of {grace_ms / 1000:g} s")
         else:
             self._finish(attempt, outcome, why)

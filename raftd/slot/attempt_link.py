@@ -46,6 +46,7 @@ class AttemptLink:
 
     Attributes:
         stopped: whether a stop has reached the current attempt.
+        handler_was_replaced: whether the last attempt left its own SIGTERM handler installed.
         limit_error: the error text, if the attempt has used more CPU time than it may.
         without_file_limit: suspends the attempt's file size limit while this process itself writes a file.
     """
@@ -54,6 +55,7 @@ class AttemptLink:
         self.channel = channel
         self.run_dir = run_dir
         self.stopped = False
+        self.handler_was_replaced = False
         self.limit_error = ""
         self.without_file_limit: Callable[[], AbstractContextManager[None]] = nullcontext
         self._token = ""
@@ -96,7 +98,14 @@ class AttemptLink:
         """Let SIGTERM interrupt the attempt if raftd has stopped it."""
         # This runs after each attempt. `signal.signal` does the same, but first tries to convert the function to a
         # member of an enum, which takes 5 us.
-        _signal.signal(signal.SIGTERM, self._on_term)
+        self.handler_was_replaced = _signal.signal(signal.SIGTERM, self._on_term) != self._on_term
+
+    def poll_stop(self) -> None:
+        """Set ``stopped`` if raftd has sent a stop, even if the task has handled, ignored or blocked its SIGTERM."""
+        if self.channel.intact:
+            self._receive_rest()
+            if self.channel.has_frames:
+                self.take_stop()
 
     def prepare_for_forks(self) -> None:
         """Let SIGTERM end the processes that tasks fork, as multiprocessing needs. They do not use the socket.

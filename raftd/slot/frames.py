@@ -284,7 +284,7 @@ class EndReport(Frame, tag=21):
         result: where the result is: ``none``; ``inline``: in ``data``; ``file``: in the file at ``path``, which raftd
             removes; ``stdout``: the end of the task's stdout, which raftd has read itself.
         started_at_ms, ended_at_ms: as ``kernel.boottime_ms``; both 0 if the attempt was not started.
-        sigterm: a program ended after a SIGTERM that raftd did not send.
+        sigterm: the attempt ended after a SIGTERM, from raftd or from outside.
         sigkill: SIGKILL has ended the process, or the program that its shell ran, and not because of a limit.
         only_status: the reason contains only the exit status, so raftd adds the last line of stderr.
         has_output: raftd has not read all output of this attempt. The slot waits for ``Continue``, because the pipes do

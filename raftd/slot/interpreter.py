@@ -156,7 +156,9 @@ class Interpreter:
             report, can_continue = ended
             report.has_output = has_unread_output()
             can_continue = can_continue and not owner.token
-            if can_continue and (request.gpus or request.memory_bytes or request.limits.memory_bytes):
+            is_monitored = request.gpus or request.memory_bytes or request.limits.memory_bytes
+            # If the task replaced the handler, only the slot knows whether a SIGTERM came from outside raftd.
+            if can_continue and (is_monitored or self._link.handler_was_replaced):
                 report.interpreter = kernel.process_id(self._pid)
                 self._slot.send(report)
                 request = self._receive_from_slot()
@@ -355,6 +357,7 @@ class Interpreter:
     def _clean_up(self) -> bool:
         """Clean up after an attempt; return whether the descriptors of this process are intact."""
         self._link.install_sigterm_handler()
+        self._link.poll_stop()
         self._link.clean_workdir()
         return are_descriptors_intact()
 

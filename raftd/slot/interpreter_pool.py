@@ -71,6 +71,7 @@ class InterpreterProcess:
         program_fd: becomes readable when the submitter's program has ended; -1 if the program is not on this machine.
         idle_since_ms: when it gave back the queue.
         is_isolated: whether it runs only one attempt, of an isolated kind.
+        was_terminated: whether the slot has received SIGTERM since it handed over the queue.
         usage: checks what its attempts use; None if they have no limit that needs this.
     """
 
@@ -84,6 +85,7 @@ class InterpreterProcess:
         self.program_fd = program_fd
         self.idle_since_ms = 0
         self.is_isolated = False
+        self.was_terminated = False
         self.usage: UsageMonitor | None = None
         self._until = until
 

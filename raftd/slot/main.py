@@ -146,6 +146,8 @@ class Slot:
             process = started
             # The interpreter itself limits the CPU time of each attempt.
             self._watch(process, request, Limits(memory_bytes=request.limits.memory_bytes))
+        # Do not forward the SIGTERM of an earlier attempt. The interpreter itself checks for a pending stop.
+        self._children.was_terminated = process.was_terminated = False
         process.channel.send(request)
         return self._follow(process, request)
 
@@ -218,6 +220,7 @@ class Slot:
         while True:
             has_ended = self._children.has_ended(process.pid)
             frame = process.receive()
+            process.was_terminated |= self._children.was_terminated
             match frame:
                 case RunRequest() | Idle():
                     self._interpreters.set_idle(process)
@@ -237,7 +240,7 @@ class Slot:
                 self._report_crash(process, request)
                 return None
             if self._children.was_terminated:
-                self._children.was_terminated = False
+                self._children.was_terminated, process.was_terminated = False, True
                 kernel.send_signal((process.pid,), signal.SIGTERM)
                 kernel.send_signal(
                     (process.pid,), signal.SIGCONT
@@ -252,6 +255,7 @@ class Slot:
 
     def _end_call(self, process: InterpreterProcess, report: EndReport) -> None:
         """Report the end of an attempt in an interpreter, with what it has used. Keep or end the interpreter."""
+        report.sigterm = process.was_terminated
         if process.usage is not None:
             over, used = process.usage.end_call(process.pid)
             report.measured = replace(report.measured, usage=Usage(*used))
@@ -280,6 +284,7 @@ class Slot:
                 request.token, "failed", reason=reason, only_status=is_plain, sigkill=is_sigkill(status)
             )
         if report is not None:
+            report.sigterm = process.was_terminated
             self._report(report, of_interpreter=True)
         else:
             self._channel.send(ProcessEnded(status))

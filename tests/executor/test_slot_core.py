@@ -269,7 +269,7 @@ def test_the_next_attempt_is_not_killed_instead_of_one_that_has_ended() -> None:
     world.meanwhile = world.go_on
     world.stop(2)  # while raftd takes back 3, attempt 2 ends and 4 begins
     world.wait(KILL_AFTER_MS)  # meanwhile, raftd does not read the report of 2
-    assert world.asked == ["stop 2"]
+    assert world.asked == [], "a SIGTERM would reach the handler of attempt 4"
     world.read()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: SUCCEEDED, 3: SUCCEEDED}

@@ -1,7 +1,9 @@
 """Task kinds in an installed package, as a user would write them."""
 
 import os
+import select
 import signal
+import sys
 import threading
 import time
 from contextlib import suppress
@@ -41,6 +43,11 @@ def isolated(ctx: TaskContext, args: Args) -> str:
         os.closerange(0, 1 << 20)
     if args[0] == "die":
         os._exit(7)
+    if args[0] == "trap":
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(0) if args[1] == "_exit" else sys.exit(143))
+        print("up")
+        while True:
+            select.select([], [], [], 0.005)
     if args[0] == "wait":
         print("up")
         try:
