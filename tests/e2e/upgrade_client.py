@@ -1,0 +1,134 @@
+"""The client program of ``upgrade.py``. It runs under both versions, so it uses only the public API of 0.4.0.
+
+Usage: ``python upgrade_client.py STEP...``, where each step is a function of this module.
+"""
+
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import wait
+from pathlib import Path
+
+import raftctl
+from raftctl import Client, RaftExecutor
+
+EXPECTED_FAILURE = "expected-failure"
+"""The name of the only tasks that may fail."""
+
+LARGE = 1_500_000  # bytes; too large for the log and for an end report
+SQUARES = [number * number for number in range(8)]
+
+
+def _square(number: int) -> int:
+    return number * number
+
+
+def _raise_sdk_error() -> None:
+    raise raftctl.InvalidRequest("on purpose", try_="a hint")
+
+
+def _submit_from_task() -> int:
+    with raftctl.RaftExecutor() as executor:
+        return executor.submit(abs, -7).result()
+
+
+def _raftctl(*arguments: str, cwd: str | None = None) -> str:
+    return subprocess.check_output([sys.executable, "-m", "raftctl", *arguments], cwd=cwd, text=True)
+
+
+def programs() -> None:
+    """Run a job array with input and output files."""
+    with tempfile.TemporaryDirectory() as directory:
+        data = os.urandom(10_000)
+        Path(directory, "input").write_bytes(data)
+        _raftctl("run", "--array=0-1", "--in=input", "--out=*.out", "cp", "input", "{}.out", cwd=directory)
+        assert [path.read_bytes() for path in Path(directory).rglob("*.out")] == [data] * 2
+
+
+def calls() -> None:
+    """Run every kind of call whose pickle refers to raftd or raftctl."""
+    data = os.urandom(LARGE)
+    with RaftExecutor(2, initializer=os.putenv, initargs=("INITIALIZED", "1")) as executor:
+        task_ids = list(executor.map(os.getenv, ["RAFTD_TASK_ID"] * 100))
+        assert 1 < len(set(task_ids)) < len(task_ids) == 100, "short calls share tasks"
+        assert list(executor.map(_square, range(8), chunksize=3)) == SQUARES
+        assert executor.submit(bytes.upper, data).result() == data.upper()
+    with Client() as client:
+        assert client.call(repr, client.call(_square, 3)).result() == "9"
+        futures = client.with_options(name="sizes").map(len, [data, b""])
+        assert [future.result() for future in futures] == [LARGE, 0]
+        failing = client.with_options(name=EXPECTED_FAILURE)
+        error = failing.call(divmod, 1, 0).exception()
+        assert isinstance(error, ZeroDivisionError), error
+        error = failing.call(_raise_sdk_error).exception()
+        assert isinstance(error, raftctl.InvalidRequest), error
+        assert error.try_ == "a hint"
+
+
+def batches() -> None:
+    """Run joblib batches, one of them with a memory-mapped array."""
+    import joblib  # type: ignore[import-untyped]  # joblib has no types
+    import numpy as np
+
+    import raftctl.joblib  # noqa:F401  # registers the backend
+
+    with tempfile.NamedTemporaryFile() as file, joblib.parallel_config(backend="raft", n_jobs=2):
+        mapped = np.memmap(file.name, mode="w+", shape=(5,))
+        assert joblib.Parallel()(map(joblib.delayed(len), [mapped, "ab"])) == [5, 2]
+
+
+def lazy_imports() -> None:
+    """Use the features whose modules a slot imports only on demand: projects and memory limit errors."""
+    with tempfile.TemporaryDirectory() as project:
+        Path(project, "requirements.txt").touch()
+        with RaftExecutor(project=project) as executor:
+            assert "requirements.txt" in executor.submit(os.listdir).result()
+    with RaftExecutor(name=EXPECTED_FAILURE, mem="1M") as executor:
+        error = executor.submit(time.sleep, 600).exception()
+        assert "--mem" in str(error), error
+
+
+def nested() -> None:
+    """Use the SDK inside a task."""
+    with RaftExecutor() as executor:
+        assert executor.submit(_submit_from_task).result() == 7
+
+
+def enqueue() -> None:
+    """Submit work that stays queued until a node has the label ``gate=open``."""
+    _raftctl("run", "-d", "--name=queued-program", "--require=gate=open", "echo", "done")
+    with Client() as client:
+        gated = client.with_options(require={"gate": "open"})
+        large = gated.with_options(name="queued-call").call(len, bytes(LARGE))
+        small = gated.with_options(name="queued-nested").call(_submit_from_task)
+        gated.with_options(name="queued-map").map(_square, range(8))
+        while not (large.task_id and small.task_id):  # closing drops calls that were not accepted yet
+            assert not wait([large, small], timeout=0.05).done
+
+
+def collect() -> None:
+    """Check the results of ``enqueue``."""
+    with Client() as client:
+        assert client.result("queued-program") == b"done\n"
+        assert pickle.loads(client.result("queued-call")) == LARGE
+        assert pickle.loads(client.result("queued-nested")) == 7
+        assert [future.result() for future in client.futures("queued-map")] == SQUARES
+
+
+def load() -> None:
+    """Keep calls and programs running through one connection until the file ``stop`` exists."""
+    with Client() as client:
+        while not Path("stop").exists():
+            futures = client.map(_square, range(8))
+            program = client.submit(raftctl.Submission("shell", ("sh", "-c", "sleep 1; echo done")))
+            assert [future.result() for future in futures] == SQUARES
+            assert client.result(program.task_id) == b"done\n"
+            Path(f"working-{os.getpid()}").touch()
+
+
+if __name__ == "__main__":
+    for step in sys.argv[1:]:
+        globals()[step]()
