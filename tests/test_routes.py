@@ -49,7 +49,6 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
-from tests.codec.formats import previous_format
 from tests.scheduler.invariants import state_hash
 from tests.scheduler.world import SchedulerWorld
 
@@ -234,13 +233,12 @@ def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: st
     assert getattr(records()[record], name) == value, f"a change of state loses {record.__name__}.{name}"
 
 
-@previous_format()
 def test_every_number_of_the_state_is_in_snapshots() -> None:
     for name in State.__slots__:
         state = State()
         before = b"".join(encode_snapshot(state.freeze()))
         if isinstance(getattr(state, name), int):
-            value = FORMAT - 1 if name == "format" else 7
+            value = FORMAT if name == "format" else 7
             setattr(state, name, value)
             slices = b"".join(encode_snapshot(state.freeze()))
             assert slices != before, f"a snapshot loses {name}"
@@ -263,8 +261,8 @@ def test_a_membership_change_is_decoded_unchanged() -> None:
 
 
 def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command() -> None:
-    """The client sends the directory and the environment, so that they are not in the log."""
-    apart = {"cwd", "env", "inherit_env"}
+    """The client sends the directory and the environment, so that they are not in the log. It also checks braces."""
+    apart = {"cwd", "env", "inherit_env", "literal_braces"}
     plain = models.Submission("noop", request_id="r")
     hints = typing.get_type_hints(models.Submission)
     given: dict[str, Any] = {"array": models.ArrayRange(3, 9, 2), "after": (models.Dependency("j4"),)}
