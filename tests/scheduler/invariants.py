@@ -13,9 +13,10 @@ from itertools import pairwise
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.reads.job_progress import current_task_ids, with_retries
 from raftd.scheduler.state import stored_strings
-from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of
+from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of, task_key
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
+    MAX_TIME_MS,
     WHOLE_GPU,
     Eligibility,
     FencingToken,
@@ -58,6 +59,7 @@ def check(state: State) -> None:
     dependencies_unmet(state, tasks)
     retries_counted(state, tasks)
     indexes_derived(state, tasks)
+    expiry_derived(state, tasks)
     members_unique(state)
     members_stand(state)
     workers_invited(state)
@@ -458,6 +460,23 @@ def retries_counted(state: State, tasks: Tasks) -> None:
             )
             is_right = all(count <= getattr(shown, one.name.lower()) for one, count in found.items())
             _require(is_right, "RetriesCounted", "{} has {}", shown, found)
+
+
+def expiry_derived(state: State, tasks: Tasks) -> None:
+    """ExpiryDerived: a job, or a task without one, ages from the end of the last job that needs any of its tasks."""
+    jobs = list(state.jobs.values())
+    finished = [task for task in tasks.values() if task.state.terminal]
+    times = {task.id: task.finished_at_ms for task in finished if task.job_id is None}
+    times |= {job.first_task_id: 0 for job in jobs}
+    for job in jobs:
+        needed = [reused.task_id for reused in job.reused]
+        needed += [task.id for task in finished if job.id in task.counts_in]
+        groups = [next((j.first_task_id for j in jobs if task_id in j.task_ids), task_id) for task_id in needed]
+        for group in times.keys() & {job.first_task_id, *groups}:
+            times[group] = max(times[group], MAX_TIME_MS if job.is_unfinished else job.finished_at_ms)
+    state.expiry.refresh()
+    expected = sorted(task_key(time_ms, group) for group, time_ms in times.items())
+    _require(list(state.expiry.queue) == expected, "ExpiryDerived", "expected the times {}", times)
 
 
 def indexes_derived(state: State, tasks: Tasks) -> None:

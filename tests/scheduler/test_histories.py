@@ -10,8 +10,10 @@ from hypothesis import example, given, settings
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.base.formats import FORMAT
+from raftd.scheduler.reads.job_progress import current_task_ids
 from raftd.scheduler.rules.machine import OutOfOrder, StateMachine
-from raftd.scheduler.state.commands import Batch, OccupyNew
+from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, SetSettings
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
     AttemptOutcome,
@@ -55,6 +57,25 @@ def test_every_invariant_holds_after_every_entry(seed: int, length: int) -> None
         invariants.paused_stay(outcome.effects)
         assert removed <= machine.state.removed_stores
         assert tokens_of(machine.state, removed) <= running, "a removed store gets no new attempts"
+
+
+@given(seeds, lengths)
+@settings(max_examples=40 * EFFORT)
+def test_no_task_expires_before_a_job_that_counts_it(seed: int, length: int) -> None:
+    machine, historian = founded(), Historian(seed)
+    state = machine.state
+    state.format = FORMAT
+    for index in range(2, length + 2):
+        entry = historian.entry(state)
+        state.change_settings(replace(state.settings, tasks_kept=10**6, max_queue_memory_bytes=1 << 30))
+        before = {task.id for task in state.tasks.values()}
+        play(machine, index, entry)
+        if isinstance(entry, Batch) and any(isinstance(c, Purge | SetSettings) for c in entry.commands):
+            continue  # these may delete any finished task
+        deleted = {task_id for task_id in before if task_id not in state.tasks}
+        for job in state.jobs.values():
+            if job.is_unfinished or state.cluster_time_ms - job.finished_at_ms <= state.settings.tasks_kept_ms:
+                assert deleted.isdisjoint(current_task_ids(state, job))
 
 
 def tokens_of(state: State, stores: frozenset[int]) -> set[FencingToken]:

@@ -39,7 +39,7 @@ def request_id(number: int) -> str:
 @pytest.mark.parametrize(
     ("submissions", "pending_bytes", "finished_bytes"),
     # The tasks of an array share one spec, request id and digest. A single task has its own, so it needs more memory.
-    [(array, 300, 350), (singles, 600, 530)],
+    [(array, 300, 350), (singles, 600, 580)],
 )
 def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
     submissions: Callable[[int], list[Command]],

@@ -118,6 +118,7 @@ def test_the_id_of_an_array_is_held_until_its_last_task_was_deleted() -> None:
     world.run(1)
     world.later(5_001)
     world.apply()
+    world.do(Purge(task_ids=(1,)))
     assert world.state.tasks.get(1) is None
     assert world.accept(submit).duplicate
     world.run(2)

@@ -2,7 +2,7 @@
 
 The record of an ended task is deleted for one of three reasons, and the oldest one goes first:
 
-- It is older than ``Settings.tasks_kept_ms``.
+- It is older than ``Settings.tasks_kept_ms``, counted from the end of the last job that needs it (``state.expiry``).
 - Its owner has more than ``Settings.tasks_kept`` ended tasks. So one person's tasks do not push out those of others.
 - All such records together exceed ``Settings.max_queue_memory_bytes``, and its owner has the most bytes of them.
 
@@ -39,19 +39,34 @@ def forget_old(state: State, commands_count: int, created_count: int) -> None:
         created_count: number of tasks that the entry has created.
     """
     budget = _SPARE + 2 * (commands_count + created_count)
-    _forget_tasks(state, budget)
+    _evict_over_count(state, _expire(state, budget))
     if state.indexes.ended_sizes.size_bytes > state.settings.max_queue_memory_bytes:
         _free_memory(state, budget + MAX_FREED)
     _forget_requests(state, budget)
 
 
-def _forget_tasks(state: State, budget: int) -> None:
-    indexes, settings = state.indexes, state.settings
-    while budget and (key := indexes.first_ended) is not None:
-        if state.cluster_time_ms - order_of(key) <= settings.tasks_kept_ms:
+def _expire(state: State, budget: int) -> int:
+    """Delete records that have exceeded the age limit, and return the remaining budget."""
+    by_job = state.format >= 7  # format 6 counts from the end of each task
+    state.expiry.refresh()
+    while budget:
+        key = state.expiry.queue.first if by_job else state.indexes.first_ended
+        if key is None or state.cluster_time_ms - order_of(key) <= state.settings.tasks_kept_ms:
             break
-        forget_task(state, state.tasks[task_of(key)])
-        budget -= 1
+        job = state.expiry.job_of(task_of(key)) if by_job else None
+        if job is None:
+            forget_task(state, state.tasks[task_of(key)])
+            budget -= 1
+        elif count := _purge_job(state, job.id, budget):
+            budget -= count
+        else:  # a job from a corrupt backup can count tasks that have no record
+            state.forget_job(job)
+            budget -= 1
+    return budget
+
+
+def _evict_over_count(state: State, budget: int) -> None:
+    indexes, settings = state.indexes, state.settings
     if indexes.ended_count > settings.tasks_kept:
         for _, keys in sorted(
             indexes.ended_by_owner.items()

@@ -947,7 +947,7 @@ class Settings(SparseRecord):
         max_inline_result_bytes: maximum size of a result that is stored in the task's record. Larger ones are blobs.
         request_retention_ms: how long a request id is remembered. An older id is refused if the client says its age.
         tasks_kept: how many ended tasks of each owner keep their records.
-        tasks_kept_ms: how long an ended task keeps its record.
+        tasks_kept_ms: how long a finished task is kept, counted from the end of its job and the job's retries.
         max_attempts_kept: how many attempts the record of a task keeps.
         crash_limit: a task fails after this many crashes of its worker process or node.
         lease_ms: how long an executor may run its attempts without a renewal by the leader.

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from raftd.base.formats import BASE_FORMAT
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.dates import Dates
+from raftd.scheduler.state.expiry import ExpiryIndex
 from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of, task_of, tasks_under
 from raftd.scheduler.state.members import Genesis, MemberRecord
 from raftd.scheduler.state.model import (
@@ -133,6 +134,7 @@ class State:
         "blobs",
         "cluster_time_ms",
         "dates",
+        "expiry",
         "format",
         "genesis",
         "indexes",
@@ -178,6 +180,7 @@ class State:
         self.blob_names: dict[str, BlobName] = {}
         self.arrays: dict[int, LargeArray] = {}
         self.indexes = Indexes(self.settings.ageing_ms)
+        self.expiry = ExpiryIndex(self.jobs, self.tasks)
 
     @property
     def cluster_id(self) -> int:
@@ -240,7 +243,9 @@ class State:
         self.indexes.add_task(task)
         for key in blobs_of(task):
             self.indexes.use_blob(key)
-        if not task.state.terminal:
+        if task.state.terminal:
+            self.expiry.add_task(task)
+        else:
             self.indexes.inputs.count(task, +1)
 
     def add_similar(self, tasks: Sequence[Task], packed: Sequence[PackedTask] = ()) -> None:
@@ -264,6 +269,7 @@ class State:
         self.tasks.put(new.id, new)
         self.indexes.add_task(new)
         if new.state.terminal:
+            self.expiry.add_task(new)
             self.indexes.inputs.count(old, -1)
         elif new.spec is not old.spec or new.values != old.values:
             self.indexes.inputs.count(old, -1)
@@ -283,6 +289,7 @@ class State:
         self.indexes.remove_task(old)
         self.tasks.put(new.id, new)
         self.indexes.add_task(new)
+        self.expiry.amend_task(old, new)
 
     def in_place_of(self, task_id: int) -> Task | None:
         """Return a task, or the newest retry that has replaced it. None if one of these records was deleted."""
@@ -314,6 +321,7 @@ class State:
     def forget_task(self, task: Task) -> None:
         """Delete the record of an ended task."""
         self.indexes.remove_task(task)
+        self.expiry.remove_task(task)
         self.tasks.remove(task.id)
         self._release_blobs(blobs_of(task))
 
@@ -325,6 +333,7 @@ class State:
                 self.indexes.count_job(old, -1)
             self.indexes.count_job(job, +1)
         self.jobs.put(job.id, job)
+        self.expiry.put_job(old, job)
         was_unfinished = old is not None and old.is_unfinished
         if job.is_unfinished and not was_unfinished:
             self.indexes.unfinished_jobs.add(job.id)
@@ -337,6 +346,7 @@ class State:
         self.arrays.pop(job.id, None)
         self._release_blobs([blob_key(one.digest) for one in job.returned])
         self.indexes.count_job(job, -1)
+        self.expiry.remove_job(job)
         self.jobs.remove(job.id)
         if job.is_unfinished:
             self.indexes.unfinished_jobs.remove(job.id)
@@ -528,6 +538,7 @@ class State:
             state.put_blob_name(name)
         for array in frozen.arrays:
             state.add_large_array(array)
+        state.expiry.refresh()
         return state
 
 

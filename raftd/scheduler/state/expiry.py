@@ -1,0 +1,135 @@
+"""The order in which finished tasks reach the age limit (``Settings.tasks_kept_ms``).
+
+Tasks expire in *groups*: all tasks of a job, or one task without a job. A group is identified by its first task id.
+A job *pins* the other groups that hold its retries and its reused tasks. The age of a group counts from its own end or
+from the end of the last job that pins it, whichever is later. Pins are not transitive.
+
+So the end of a job moves one key per group, however many tasks the groups have. Like all indexes, this one is not
+stored: its order depends only on the records.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from collections import Counter
+from typing import Literal
+
+from raftd.scheduler.state.indexes import OrderedKeys, task_key
+from raftd.scheduler.state.model import MAX_TIME_MS, Job, Task
+from raftd.scheduler.state.tables import Table, TaskTable
+
+
+class ExpiryIndex:
+    """Groups of tasks, sorted by the time from which their age counts.
+
+    Attributes:
+        queue: one ``task_key(time, group)`` per job and per finished task without a job. Call ``refresh`` first.
+    """
+
+    def __init__(self, jobs: Table[Job], tasks: TaskTable) -> None:
+        self.queue: OrderedKeys[int] = OrderedKeys()
+        self._jobs = jobs
+        self._tasks = tasks
+        self._job_starts: list[tuple[int, int]] = []  # (first task id, job id), sorted
+        self._reused: dict[int, set[int]] = {}  # job id -> groups of its reused tasks
+        self._pins: dict[int, Counter[int]] = {}  # job id -> reference count per pinned group
+        self._pinned_by: dict[int, set[int]] = {}  # group -> job ids
+        self._postponed: dict[int, int] = {}  # group -> its key, if a pin has moved it
+        self._stale: set[int] = set()  # groups whose pins may have changed
+
+    def add_task(self, task: Task) -> None:
+        """Add a finished task."""
+        if task.job_id is None:
+            self._enqueue(task.id, task.finished_at_ms)
+        for job_id in task.counts_in:
+            self._count_pin(job_id, self._group_of(task.id), +1)
+
+    def remove_task(self, task: Task) -> None:
+        """Remove a finished task."""
+        if task.job_id is None:
+            self._dequeue(task.id, task.finished_at_ms)
+        for job_id in task.counts_in:
+            self._count_pin(job_id, self._group_of(task.id), -1)
+
+    def amend_task(self, old: Task, new: Task) -> None:
+        """Update a task whose state has not changed. It may count in another job now."""
+        if new.state.terminal:
+            self.remove_task(old)
+            self.add_task(new)
+
+    def put_job(self, old: Job | None, job: Job) -> None:
+        """Add or update a job. Jobs must be added in the order of their ids."""
+        if old is None:
+            insort(self._job_starts, (job.first_task_id, job.id))
+            self._enqueue(job.first_task_id, _end_ms(job))
+        elif _end_ms(old) != _end_ms(job):
+            self._dequeue(job.first_task_id, _end_ms(old))
+            self._enqueue(job.first_task_id, _end_ms(job))
+            self._stale.update(self._pins.get(job.id, ()))
+        if job.reused and job.id not in self._reused:  # ``Job.reused`` is set only once
+            self._reused[job.id] = {self._group_of(reused.task_id) for reused in job.reused}
+            for group in self._reused[job.id]:
+                self._count_pin(job.id, group, +1)
+
+    def remove_job(self, job: Job) -> None:
+        """Remove a job whose tasks were all removed."""
+        del self._job_starts[bisect_right(self._job_starts, (job.first_task_id, job.id)) - 1]
+        self._dequeue(job.first_task_id, _end_ms(job))
+        self._stale.update(self._pins.get(job.id, ()))
+        for group in self._reused.pop(job.id, ()):
+            self._count_pin(job.id, group, -1)
+
+    def refresh(self) -> None:
+        """Move the groups whose pins have changed. This is deferred because one entry can change them many times."""
+        while self._stale:
+            group = self._stale.pop()
+            if (job := self.job_of(group)) is not None:
+                end_ms = _end_ms(job)
+            elif (task := self._tasks.get(group)) is not None and task.state.terminal:
+                end_ms = task.finished_at_ms
+            else:
+                continue
+            jobs = filter(None, map(self._jobs.get, self._pinned_by.get(group, ())))
+            latest_ms = max([end_ms, *map(_end_ms, jobs)])
+            self._dequeue(group, end_ms)
+            self.queue.add(key := task_key(latest_ms, group))
+            if latest_ms > end_ms:
+                self._postponed[group] = key
+
+    def job_of(self, task_id: int) -> Job | None:
+        """Return the job that a task belongs to, even if the task's record was evicted."""
+        position = bisect_right(self._job_starts, (task_id + 1, 0))
+        job = self._jobs[self._job_starts[position - 1][1]] if position else None
+        return job if job is not None and task_id in job.task_ids else None
+
+    def _group_of(self, task_id: int) -> int:
+        job = self.job_of(task_id)
+        return task_id if job is None else job.first_task_id
+
+    def _enqueue(self, group: int, end_ms: int) -> None:
+        self.queue.add(task_key(end_ms, group))
+        if group in self._pinned_by:
+            self._stale.add(group)
+
+    def _dequeue(self, group: int, end_ms: int) -> None:
+        self.queue.remove(self._postponed.pop(group, task_key(end_ms, group)))
+
+    def _count_pin(self, job_id: int, group: int, by: Literal[1, -1]) -> None:
+        pins = self._pins.pop(job_id, None) or Counter()
+        job_ids = self._pinned_by.pop(group, set())
+        pins[group] += by
+        if pins[group]:
+            job_ids.add(job_id)
+        else:
+            del pins[group]
+            job_ids.remove(job_id)
+        if pins:
+            self._pins[job_id] = pins
+        if job_ids:
+            self._pinned_by[group] = job_ids
+        self._stale.add(group)
+
+
+def _end_ms(job: Job) -> int:
+    """Return when a job and its retries finished, or the end of time if they have not."""
+    return MAX_TIME_MS if job.is_unfinished else job.finished_at_ms
