@@ -7,6 +7,7 @@ The methods for operators are in `administration`.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
@@ -41,6 +42,8 @@ from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import new_needs
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 ListRequest = TypeVar("ListRequest", bound=pb.ListRequest | pb.ListJobsRequest)
@@ -125,7 +128,8 @@ class AsyncClient(Caller, FileTransfers):
     async def submit(self, submission: m.Submission, *others: Never) -> m.Accepted:
         """Submit one task, or one array of tasks; return its id or ids.
 
-        Submissions that are made at the same time share one request and one log entry.
+        Submissions that are made at the same time share one request and one log entry. Logs a warning if an array has
+        more tasks than the cluster keeps (`Accepted.note`).
 
         Raises:
             InvalidRequest, Rejected: the cluster refused it.
@@ -137,6 +141,8 @@ class AsyncClient(Caller, FileTransfers):
         [accepted] = await self._submit_many([submission], None)
         if isinstance(accepted, Exception):
             raise accepted
+        if accepted.note:
+            log.warning("%s", accepted.note)
         return accepted
 
     async def submit_many(
@@ -691,6 +697,7 @@ class AsyncClient(Caller, FileTransfers):
                 break
         if len(found) < job.total:  # a shorter list could look like a success
             message = f"{job_id} has ended, but the cluster keeps only {len(found)} of its {job.total} tasks"
+            message += f": the others were never created, {errors.EVICTED}"
             raise errors.TaskNotFound(message, f"wait_job({job_id!r}), which returns the counts")
         if on_ended is not None:
             for task in found.values():

@@ -278,7 +278,7 @@ class Accepted(Record):
         task_ids: the tasks of that job, in the order of their indices or positions.
         duplicate: whether this request id was accepted before. Then these are the ids of the first submission.
         revived: of a retry, the new tasks for those that were cancelled because of the failure.
-        note: of a retry, why it has left out some tasks; else empty.
+        note: a warning, if a retry has skipped tasks or the job has more tasks than ``tasks_kept``; else empty.
     """
 
     request_id: str
@@ -502,6 +502,7 @@ class Job(Answer):
         graph: whether its tasks depend on each other.
         paused: whether some or all of its unfinished tasks are paused.
         reused_count: how many of `total` it reuses, as a job of ``--resume`` or of a retry.
+        evicted_count: how many of `total` were evicted or purged, with their results. Always 0 in `Client.jobs`.
         args: the arguments of an array, with their placeholders. `Client.jobs` leaves them out.
         read: how fresh this answer is.
         title: its name, or else the program and the arguments of its tasks.
@@ -531,6 +532,7 @@ class Job(Answer):
     usage: Usage | None = None
     paused: bool = False
     reused_count: int = 0
+    evicted_count: int = 0
 
     @property
     def task_ids(self) -> tuple[str, ...]:

@@ -153,7 +153,7 @@ def blob(found: BlobStat) -> Data:
 def job(found: Job) -> Data:
     """Return a job with the number of its tasks in each state."""
     return {
-        **record(found, first_task_id="", args="", read=""),
+        **record(found, first_task_id="", args="", evicted_count="", read=""),
         "name": found.name or None,
         "kind": found.kind or None,
         "max_failures": found.max_failures or None,

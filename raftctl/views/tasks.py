@@ -33,6 +33,7 @@ from raftctl.client.placeholders import from_utf8
 from raftctl.views import data, failures, resources, style
 from raftctl.views.reasons import Failures, group, more_memory
 from raftd.base.cron import date_text
+from raftd.errors import EVICTED
 from raftd.scheduler.state.resources import MIB, format_memory
 
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
@@ -286,6 +287,7 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
             ("tasks", f"{found.total} ({span})" if span else str(found.total)),
             ("progress", style.bar(found.ended / found.total if found.total else 1.0)),
             ("states", counts),
+            ("evicted", evicted(found) if found.evicted_count else None),
             ("paused", f"until `raftctl resume {found.job_id}`" if found.paused else None),
             ("failures", _lines(failures.groups(failed))),
             ("max failures", str(found.max_failures) if found.max_failures else None),
@@ -295,6 +297,11 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
             *_usage(found.usage, " in one task", " in all"),
         ]
     )
+
+
+def evicted(found: Job) -> str:
+    """Return how many results of a job are gone, and why."""
+    return f"the results of {found.evicted_count} of {found.total} tasks were {EVICTED}"
 
 
 def _usage(usage: Usage | None, peak_of: str = "", time_of: str = "") -> list[tuple[str, str]]:

@@ -89,7 +89,7 @@ _JOB = Mirror(
         "retry_of",
         "priority",
     ],
-    only_message=["graph", "reused_count", "title", "args"],
+    only_message=["graph", "reused_count", "title", "args", "evicted_count"],
 )
 _EXPLANATION = Mirror(
     Explanation,

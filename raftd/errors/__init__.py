@@ -169,6 +169,10 @@ class NotFound(RaftdError):
     exit_code = ExitCode.NOT_FOUND
 
 
+EVICTED = "purged, or evicted by the setting tasks_kept, tasks_kept_ms or max_queue_memory_bytes"
+"""Why a finished task can be missing, for messages. The cluster does not record which cause applied."""
+
+
 class TaskNotFound(NotFound):
     """No task has this id. The records of ended tasks are deleted after some time."""
 

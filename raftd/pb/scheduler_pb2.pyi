@@ -1152,7 +1152,7 @@ class Accepted(_message.Message):
     """of a retry: the new tasks for those that were cancelled because of the failure"""
     revived_count: _builtins.int
     note: _builtins.str
-    """of a retry: why it has left out some tasks"""
+    """a warning: a retry has skipped tasks, or the job exceeds tasks_kept"""
     def __init__(
         self,
         *,
@@ -1952,6 +1952,7 @@ class Job(_message.Message):
     USAGE_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     REUSED_COUNT_FIELD_NUMBER: _builtins.int
+    EVICTED_COUNT_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1980,6 +1981,8 @@ class Job(_message.Message):
     paused: _builtins.bool
     """some or all of its unfinished tasks are paused"""
     reused_count: _builtins.int
+    evicted_count: _builtins.int
+    """its own and reused tasks that were evicted or purged; only GetJob sets it"""
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of an array, with their placeholders; ListJobs leaves them out"""
@@ -2014,10 +2017,11 @@ class Job(_message.Message):
         usage: Global___Usage | None = ...,
         paused: _builtins.bool = ...,
         reused_count: _builtins.int = ...,
+        evicted_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "paused", b"paused", "pending", b"pending", "reused_count", b"reused_count", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "cancelled", b"cancelled", "changed_index", b"changed_index", "evicted_count", b"evicted_count", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "paused", b"paused", "pending", b"pending", "reused_count", b"reused_count", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -53,7 +53,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
 )
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Refused, Reply
+from raftd.scheduler.state.replies import Accepted, Refused, Reply
 from raftd.scheduler.state.room import other_pythons
 from raftd.scheduler.state.values import fill, has_placeholder
 from raftd.services import owners
@@ -148,7 +148,9 @@ class Submissions(MemberService):
         refused = await self._check_state((command,))
         (reply,) = await self._propose((command,), refused, size, remaining_s(context))
         reply = self._explained(reply, [task.spec.kind for task in command.tasks])
-        return pb.SubmitGraphResponse(reply=encode_submit_reply(graph.request_id, reply))
+        return pb.SubmitGraphResponse(
+            reply=encode_submit_reply(graph.request_id, self._warn_of_eviction(reply))
+        )
 
     async def retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
         """Submit ended tasks again, as new tasks.
@@ -170,7 +172,7 @@ class Submissions(MemberService):
         replies = await self._propose(wanted, refused, 128 * len(wanted), remaining_s(context))
         return pb.RetryResponse(
             replies=[
-                encode_submit_reply(command.request_id, reply)
+                encode_submit_reply(command.request_id, self._warn_of_eviction(reply))
                 for command, reply in zip(wanted, replies, strict=True)
             ]
         )
@@ -292,8 +294,24 @@ class Submissions(MemberService):
             command, reply = next(following)
             if isinstance(reply, Refused):
                 reply = self._explained(reply, [command.spec.kind])
+            elif command.array is not None:
+                reply = self._warn_of_eviction(reply)
             response.replies.append(encode_submit_reply(command.request_id, reply))
         return response
+
+    def _warn_of_eviction(self, reply: Reply) -> Reply:
+        """Add a note to the reply if the accepted job has more tasks than the cluster keeps."""
+        state = self._member.state
+        if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
+            return reply
+        total, kept = job.total + len(job.reused), state.settings.tasks_kept
+        if total <= kept:
+            return reply
+        note = (
+            f"j{job.id} has {total} tasks, but the cluster keeps only your last {kept} finished tasks, so its first "
+            f"results will be evicted; to keep them: raftctl settings tasks_kept={total + kept}"
+        )
+        return replace(reply, note=f"{reply.note}; {note}".removeprefix("; "))
 
     def _explained(self, reply: Reply, kinds: Iterable[str]) -> Reply:
         """Add advice to the refusal of an unknown task kind.

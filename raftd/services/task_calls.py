@@ -25,7 +25,7 @@ from raftd.codec.api import (
     encode_task,
 )
 from raftd.codec.mirror import parse_id
-from raftd.errors import InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
+from raftd.errors import EVICTED, InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
 from raftd.node.history import (
     EVERYTHING,
     Follower,
@@ -217,21 +217,24 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         await self._until_current(request.options, context)
         job = self._member.state.jobs.get(job_id)
         if job is None:
-            raise JobNotFound(f"there is no job j{job_id}")
+            raise JobNotFound(
+                f"there is no job j{job_id}{_eviction_hint(job_id, self._member.state.next_job_id)}"
+            )
         lists_ids = request.with_task_ids and (job.reused or job.last_retry_id)
         return pb.GetJobResponse(
-            job=self._encode_job(job, with_args=True),
+            job=self._encode_job(job, detailed=True),
             read=self._view.read_info(request.options.stale),
             reused=map(REUSED.to_message, job.reused if request.with_reused else ()),
             task_ids=job_progress.current_task_ids(self._member.state, job) if lists_ids else (),
         )
 
-    def _encode_job(self, job: Job, *, with_args: bool = False) -> pb.Job:
+    def _encode_job(self, job: Job, *, detailed: bool = False) -> pb.Job:
         state = self._member.state
         spec = owners.shown_spec(job_progress.spec_of(state, job))
         message = encode_job(job_progress.with_retries(state, job), state.dates, spec)
-        if with_args and job.kind:  # in a list, they could exceed the size of a message
-            message.args.extend(spec.args)
+        if detailed:  # too large and too slow for a list of jobs
+            message.args.extend(spec.args if job.kind else ())
+            message.evicted_count = job_progress.evicted_count(state, job)
         return message
 
     @served
@@ -334,7 +337,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
                     f"t{task_id} is pending in j{job.id}; there is more to see when earlier tasks have ended",
                     try_=f"raftctl job info j{job.id}",
                 )
-        raise TaskNotFound(f"there is no task t{task_id}")
+        raise TaskNotFound(f"there is no task t{task_id}{_eviction_hint(task_id, state.next_task_id)}")
 
     # --- streams ------------------------------------------------------------------------------------------------
 
@@ -467,3 +470,7 @@ def subjects_in(request: pb.WatchRequest) -> frozenset[Subject]:
         if not request.without_tasks:
             subjects.add(job_tasks_subject(job_id))
     return frozenset(subjects or {EVERYTHING})
+
+
+def _eviction_hint(missing_id: int, next_id: int) -> str:
+    return f": it may have been {EVICTED}" if 0 < missing_id < next_id else ""

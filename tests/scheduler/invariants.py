@@ -471,7 +471,9 @@ def expiry_derived(state: State, tasks: Tasks) -> None:
     for job in jobs:
         needed = [reused.task_id for reused in job.reused]
         needed += [task.id for task in finished if job.id in task.counts_in]
-        groups = [next((j.first_task_id for j in jobs if task_id in j.task_ids), task_id) for task_id in needed]
+        groups = [
+            next((j.first_task_id for j in jobs if task_id in j.task_ids), task_id) for task_id in needed
+        ]
         for group in times.keys() & {job.first_task_id, *groups}:
             times[group] = max(times[group], MAX_TIME_MS if job.is_unfinished else job.finished_at_ms)
     state.expiry.refresh()

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import example, given, settings
 from msgspec.structs import replace
 
-from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.base.formats import FORMAT
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.reads.job_progress import current_task_ids
 from raftd.scheduler.rules.machine import OutOfOrder, StateMachine
 from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, SetSettings
@@ -74,7 +74,10 @@ def test_no_task_expires_before_a_job_that_counts_it(seed: int, length: int) -> 
             continue  # these may delete any finished task
         deleted = {task_id for task_id in before if task_id not in state.tasks}
         for job in state.jobs.values():
-            if job.is_unfinished or state.cluster_time_ms - job.finished_at_ms <= state.settings.tasks_kept_ms:
+            if (
+                job.is_unfinished
+                or state.cluster_time_ms - job.finished_at_ms <= state.settings.tasks_kept_ms
+            ):
                 assert deleted.isdisjoint(current_task_ids(state, job))
 
 

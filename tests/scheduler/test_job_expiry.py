@@ -39,7 +39,9 @@ def assert_expire_together(world: SchedulerWorld, task_ids: list[int]) -> None:
 
 def resume(world: SchedulerWorld, reused_id: int) -> None:
     """Submit a job with one new task and one reused task."""
-    world.accept(submission(world.new_request_id(), NOOP, ArraySpec(1, 1, reused=(ReusedTask(reused_id, 0),))))
+    world.accept(
+        submission(world.new_request_id(), NOOP, ArraySpec(1, 1, reused=(ReusedTask(reused_id, 0),)))
+    )
 
 
 @pytest.mark.parametrize("shape", ["array", "large array", "graph"])

@@ -303,7 +303,7 @@ class NamedMap:
     def _end(self, index: int, task: Task | None) -> None:
         future = self._open.pop(index)
         if task is None:
-            why = "its record was deleted, or the job was cancelled before its task was created"
+            why = f"its task was cancelled before it was created, {errors.EVICTED}"
             text = f"call {index} of the map {self._name} has no result: {why}"
             self._calls.fail(future, errors.TaskNotFound(text, "run this call again, under a new name"))
             return

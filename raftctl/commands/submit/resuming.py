@@ -38,7 +38,13 @@ from raftctl.client.program.surroundings import surroundings_digest
 from raftctl.commands.submit.sending import RESUME_ID, for_waiting, print_ids, send
 from raftctl.commands.submit.shell_values import words_like
 from raftctl.commands.waiting.downloads import Downloads
-from raftctl.commands.waiting.messages import note_problems, say_continues, submitted_text, timed_out
+from raftctl.commands.waiting.messages import (
+    note_problems,
+    say_continues,
+    submitted_text,
+    timed_out,
+    warn_accepted,
+)
 from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplete
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.discovery import last
@@ -310,6 +316,7 @@ async def resume(
             output.emit(asked, None, [], lambda: "")
         else:
             print_ids(asked, [accepted], as_list=False)
+            warn_accepted(asked, [accepted])
         await note_problems(asked, client, submitted)
         return
     downloads.earlier, downloads.done = found.indexes, {task.task_id for task in found.done}

@@ -15,7 +15,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import in_batches, is_new
 from raftctl.client.models import Accepted, Graph, Job, Submission
 from raftctl.commands.waiting.downloads import Downloads
-from raftctl.commands.waiting.messages import note_dates, note_problems, submitted_text
+from raftctl.commands.waiting.messages import note_dates, note_problems, submitted_text, warn_accepted
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
@@ -33,6 +33,7 @@ async def submit_and_return(
     """Submit work, and print its ids and why it cannot start. Return the ids. Arguments and errors: see `send`."""
     accepted = await send(asked, client, work, request_id)
     submitted = _first_tasks(work, accepted)
+    warn_accepted(asked, accepted)
     note_dates(asked, submitted)
     await note_problems(asked, client, submitted)
     return _ids(accepted)
@@ -62,6 +63,8 @@ async def submit_and_wait(
     accepted = await send(asked, client, work, request_id, prints_ids=not (follow or asked.machine))
     if follow:
         output.say(asked, submitted_text(accepted[0]))
+    else:  # a command that follows the job fetches each result before it is evicted
+        warn_accepted(asked, accepted)
     ids, ended = _ids(accepted), []
     try:
         submitted = _first_tasks(work, accepted)

@@ -16,7 +16,7 @@ from raftctl.cli.options import Invocation
 from raftctl.cli.running import stop_when_stdout_closes
 from raftctl.client import names
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import JobNotFound, Rejected
+from raftctl.client.errors import JobNotFound, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.wire import refuse_hidden, refuse_schedule
 from raftctl.commands.task.affected import cancel_everything, show_affected, show_cancelled, show_paused
@@ -34,7 +34,7 @@ from raftctl.commands.waiting.following import follow_several
 from raftctl.commands.waiting.messages import submitted_text
 from raftctl.commands.waiting.printing import print_output, print_several, with_last_runs
 from raftctl.commands.waiting.progress import say_paused
-from raftctl.commands.waiting.reading import read_each, read_tasks, refuse_missing
+from raftctl.commands.waiting.reading import describe_missing, read_each, read_tasks, refuse_missing
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_named
 from raftctl.errors import CliError, UsageError
 
@@ -171,10 +171,15 @@ async def result(
             raise CliError(
                 f"{task.task_id} has no result yet: it is {task.state}", f"raftctl wait {task.task_id}"
             )
-    if into:
-        await save_outputs(asked, client, tasks, into)
-    else:
-        await print_results(asked, client, tasks)
+    try:
+        if into:
+            await save_outputs(asked, client, tasks, into)
+        else:
+            await print_results(asked, client, tasks)
+    except TaskFailed:
+        if missing := describe_missing(task_ids, tasks):
+            output.print_error(f"warning: {missing}")
+        raise
     refuse_missing(task_ids, tasks)
 
 

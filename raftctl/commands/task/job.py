@@ -78,7 +78,11 @@ async def _emit(asked: Invocation, client: AsyncClient, ids: list[str], found: S
             failures = await failures_of(client, one)
             values.append(
                 views.data.job(one)
-                | {"args": list(one.args), "failures": [views.data.failures(why) for why in failures]}
+                | {
+                    "args": list(one.args),
+                    "evicted_count": one.evicted_count,
+                    "failures": [views.data.failures(why) for why in failures],
+                }
             )
             details.append(views.tasks.job(one, now_ms(one.read), failures))
     output.emit(asked, output.one_or_all(values), ids, lambda: views.tasks.below_each_other(details))

@@ -12,7 +12,7 @@ from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
-from raftctl.client.models import Accepted, Explanation, NodeRow, Submission, TaskState, now_ms
+from raftctl.client.models import Accepted, Explanation, Job, NodeRow, Submission, TaskState, now_ms
 from raftctl.discovery.cluster_record import HOST
 from raftctl.errors import CliError, system_error
 from raftctl.views import resources
@@ -61,6 +61,19 @@ def say_continues(asked: Invocation, ids: Sequence[str]) -> None:
     shown = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
     verb = "continues" if len(ids) == 1 else "continue"
     output.say(asked, f"{shown} {verb} in the cluster; to cancel: raftctl cancel {shown}")
+
+
+def warn_accepted(asked: Invocation, accepted: Iterable[Accepted]) -> None:
+    """Print the cluster's warnings about submissions. They announce lost results, so ``-q`` does not hide them."""
+    for reply in accepted:
+        if reply.note:
+            output.print_error(asked.with_cluster_option(f"warning: {reply.note}"))
+
+
+def warn_evicted(job: Job) -> None:
+    """Warn if results of a job are gone, even with ``-q``."""
+    if job.evicted_count:
+        output.print_error(f"warning: {job.job_id}: {views.tasks.evicted(job)}")
 
 
 def note_dates(asked: Invocation, submitted: Iterable[tuple[Submission, str]]) -> None:

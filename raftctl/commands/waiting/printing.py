@@ -22,6 +22,7 @@ from raftctl.client.names import last_run
 from raftctl.client.reads.task_output import stdout_in_record
 from raftctl.client.wire import refuse_hidden
 from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.waiting.messages import warn_evicted
 from raftctl.commands.waiting.reading import read_each
 from raftctl.commands.waiting.transcript import streams_in_files
 from raftctl.errors import CliError
@@ -143,6 +144,7 @@ async def print_several(
     for ident in ids:
         if is_job(ident):
             tasks = [task async for task in client.tasks(states=states, job_id=ident)]
+            warn_evicted(await client.job(ident))
         else:
             tasks = [await client.task(ident)]
         refuse_hidden(*tasks)

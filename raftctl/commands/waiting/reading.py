@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 from raftctl.base.text import count_of
 from raftctl.cli.running import task_group
 from raftctl.client.async_client import PAGE_COUNT, READS_AT_ONCE, AsyncClient
-from raftctl.client.errors import TaskNotFound
+from raftctl.client.errors import EVICTED, TaskNotFound
 from raftctl.client.models import Task
 
 T = TypeVar("T")
@@ -26,11 +26,15 @@ async def read_tasks(client: AsyncClient, task_ids: Sequence[str], *, stale: boo
 
 def refuse_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> None:
     """Raise TaskNotFound if `read_tasks` has left out tasks. Call it after you have printed the others."""
+    if message := describe_missing(task_ids, tasks):
+        raise TaskNotFound(message, "raftctl settings")
+
+
+def describe_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> str:
+    """Return a message about the ids that are not among `tasks`; empty if there are none."""
     found = {task.task_id for task in tasks}
-    if missing := [task_id for task_id in task_ids if task_id not in found]:
-        raise TaskNotFound(
-            f"{these_have(missing)} no record: it was deleted, or has not been created", "raftctl task list"
-        )
+    missing = [task_id for task_id in task_ids if task_id not in found]
+    return f"{these_have(missing)} no record: not created yet, {EVICTED}" if missing else ""
 
 
 def these_have(task_ids: Sequence[str]) -> str:

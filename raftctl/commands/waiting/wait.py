@@ -18,11 +18,18 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
 from raftctl.commands.waiting.downloads import Downloads
 from raftctl.commands.waiting.following import follow_task, transcript_of, watching
-from raftctl.commands.waiting.messages import after_submission, note_problems, say_continues, timed_out
+from raftctl.commands.waiting.messages import (
+    after_submission,
+    note_problems,
+    say_continues,
+    timed_out,
+    warn_evicted,
+)
 from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplete
 from raftctl.commands.waiting.progress import showing_progress
+from raftctl.commands.waiting.reading import refuse_missing
 from raftctl.views.reasons import Failures, group, more_memory
-from raftd.errors import ExitCode, RaftdError
+from raftd.errors import ExitCode, RaftdError, TaskNotFound
 
 JOBS_AT_ONCE = 16
 """How many jobs are watched at the same time. Each needs a stream of its own."""
@@ -147,6 +154,7 @@ async def _watch(
             ended[job_id] = job = await client.wait_job(job_id)
         if not is_silent:
             await _summarize(asked, client, job, output.show)
+        warn_evicted(job)
 
     async with showing_progress(asked, client, ids, ended), task_group() as watches:
         for ident in ids:
@@ -178,10 +186,14 @@ async def _follow(
         return
     async with showing_progress(asked, client, ids, ended):
         task_ids = (await client.job(ident)).task_ids
-        _, incomplete = await print_when_ended(asked, client, task_ids, ident, downloads)
+        printed, incomplete = await print_when_ended(asked, client, task_ids, ident, downloads)
     ended[ident] = job = await client.wait_job(ident)
     await _summarize(asked, client, job, partial(output.say, asked))
     refuse_incomplete(incomplete)
+    if job.succeeded == job.total:
+        refuse_missing(task_ids, printed)
+    elif len(printed) < len(task_ids):  # the failure decides the exit code
+        warn_evicted(job)
 
 
 async def _summarize(asked: Invocation, client: AsyncClient, job: Job, show: Callable[[str], None]) -> None:
@@ -223,13 +235,19 @@ async def failures_of(client: AsyncClient, job: Job) -> list[Failures]:
 
 
 async def emit_tasks(asked: Invocation, client: AsyncClient, ended: Sequence[Task | Job]) -> None:
-    """Print the tasks that `wait_for` has returned, and the tasks of the jobs, if ``-o`` asks for data."""
+    """Print the tasks that `wait_for` has returned, and the tasks of the jobs, if ``-o`` asks for data.
+
+    Raises:
+        TaskNotFound: all tasks have succeeded, but some were evicted. The others were printed.
+    """
     if not asked.machine:
         return
     tasks: dict[str, Task] = {}
+    incomplete: list[str] = []
     for one in ended:
         found = [one] if isinstance(one, Task) else [task async for task in client.tasks(job_id=one.job_id)]
         if isinstance(one, Job) and len(found) < one.total:
+            incomplete.append(one.job_id)
             output.say(
                 asked, f"note: the cluster keeps only {len(found)} of the {one.total} tasks of {one.job_id}"
             )
@@ -237,6 +255,12 @@ async def emit_tasks(asked: Invocation, client: AsyncClient, ended: Sequence[Tas
     output.emit(
         asked, output.one_or_all([views.data.task(task) for task in tasks.values()]), tasks, lambda: ""
     )
+    if incomplete:
+        exit_if_failed(ended)
+        jobs = " ".join(incomplete)
+        raise TaskNotFound(
+            f"the task list of {jobs} is incomplete", f"raftctl job wait {jobs}, which needs only the counts"
+        )
 
 
 def exit_if_failed(ended: Sequence[Task | Job]) -> None:

@@ -52,6 +52,11 @@ def with_retries(state: State, job: Job) -> Job:
     )
 
 
+def evicted_count(state: State, job: Job) -> int:
+    """Return how many of a job's own and reused tasks were evicted or purged."""
+    return job.forgotten + sum(reused.task_id not in state.tasks for reused in job.reused)
+
+
 def _is_paused(state: State, job: Job) -> bool:
     return bool(tasks_under(state.indexes.paused, job.id, limit=1))
 

@@ -118,4 +118,5 @@ def test_a_wait_says_if_the_records_of_some_tasks_are_gone(shell: Shell) -> None
     shell("cancel", "j1")
     shell("task", "purge", "t2")
     ran = shell("wait", "j1", "-o", "name")
-    assert (ran.out, ran.err) == ("t3\n", "note: the cluster keeps only 1 of the 2 tasks of j1\n")
+    assert (ran.code, ran.out) == (ExitCode.TASK_FAILED, "t3\n")
+    assert "only 1 of the 2 tasks of j1" in ran.err

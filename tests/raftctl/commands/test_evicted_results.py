@@ -1,0 +1,93 @@
+"""Commands and the SDK report evicted results, name the setting, and fail if they cannot deliver all results."""
+
+import io
+import pickle
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftctl import ArrayRange, Client, Submission, TaskNotFound
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.harness.cluster import ThreadedCluster
+
+DEADLINE_S = 20
+
+
+@pytest.fixture
+def job(shell: Shell, cluster: ThreadedCluster) -> None:
+    """Submit j1 with three tasks and finish two. The end of t3 evicts t1."""
+    shell("settings", "tasks_kept=2")
+    shell("submit", "shell", "--array", "1-3", "--out", "*.txt", "--", "echo", "{}")
+    for task_id in ("t1", "t2"):
+        cluster.end(task_id, files={f"{task_id}.txt": b""})
+
+
+@pytest.mark.parametrize("command", ["submit noop", "run -d -q", "run -d --name sweep --resume"])
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_detached_job_above_the_count_limit_gets_a_warning(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, command: str, count: int
+) -> None:
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+    shell("settings", "tasks_kept=2")
+    ran = shell(*command.split(), "--array", f"1-{count}", *(["echo", "{}"] if "run" in command else []))
+    assert ran.code == 0
+    assert ("tasks_kept" in ran.err) == (count > 2)
+
+
+@pytest.mark.usefixtures("job")
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        ("wait j1", 0),
+        ("job info j1", 0),
+        ("logs j1", 0),
+        ("logs -f j1", ExitCode.NOT_FOUND),
+        ("wait j1 -o json", ExitCode.NOT_FOUND),
+        ("result j1", ExitCode.NOT_FOUND),
+        ("result t1", ExitCode.NOT_FOUND),
+    ],
+)
+def test_commands_name_the_setting(shell: Shell, cluster: ThreadedCluster, command: str, code: int) -> None:
+    cluster.end("t3")
+    ran = shell(*command.split())
+    assert ran.code == code
+    assert "tasks_kept" in ran.out + ran.err
+
+
+@pytest.mark.usefixtures("job")
+def test_a_failure_does_not_hide_evicted_results(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    cluster.end("t3", pb.TASK_STATE_FAILED)
+    ran = shell("result", "j1", "--into", str(tmp_path / "out"))
+    assert ran.code == ExitCode.TASK_FAILED
+    assert "tasks_kept" in ran.err
+    assert [path.name for path in (tmp_path / "out").iterdir()] == ["t2.txt"]
+
+
+@pytest.mark.usefixtures("job")
+def test_reused_tasks_count_in_the_warning_and_as_evicted(shell: Shell, cluster: ThreadedCluster) -> None:
+    assert shell("job", "info", "j1", "-o", "json").value["evicted_count"] == 0
+    cluster.end("t3", pb.TASK_STATE_FAILED)
+    assert "tasks_kept" in shell("retry", "j1", "--failed").err
+    cluster.end("t4")
+    assert shell("job", "info", "j2", "-o", "json").value["evicted_count"] == 2
+
+
+def test_the_sdk_names_the_setting(cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture) -> None:
+    with Client(cluster.endpoints) as client:
+        client.with_options(name="vec").map(abs, [1, 2])
+        client.admin.set_settings({"tasks_kept": 1})
+        for task_id in ("t1", "t2"):
+            cluster.end(task_id, inline=pickle.dumps(task_id))
+        evicted, kept = client.futures("vec")
+        assert kept.result(DEADLINE_S) == "t2"
+        with pytest.raises(TaskNotFound, match="tasks_kept"):
+            evicted.result(DEADLINE_S)
+        with pytest.raises(TaskNotFound, match="tasks_kept"):
+            client.wait("j1")
+        client.submit(Submission("noop", array=ArrayRange(1, 2)))
+        assert "tasks_kept" in caplog.text
