@@ -684,9 +684,9 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
     def add(self, key: K, count: int = 1) -> None:
         """Add a key, or this many consecutive integers from ``key`` on. None of them may be in the set."""
         self._count += count
-        if count == 1 and self._blocks and self._lasts[-1] < key and len(self._blocks[-1]) < 2 * _BLOCK:
-            self._blocks[-1].append(key)  # most keys are times or ids, and so the highest so far
-            self._lasts[-1] = key
+        if count == 1 and self._blocks and (block := self._blocks[-1])[0] < key and len(block) < 2 * _BLOCK:
+            insort(block, key)  # most keys are times or ids, and so among the highest so far
+            self._lasts[-1] = block[-1]
             return
         if not self._blocks:
             self._blocks.append([])
