@@ -28,20 +28,18 @@ _HELP_GROUPS = {
     "Environment": "--cwd --env --inherit-env --project",
 }
 
+_SOURCES_OF_WORK = frozenset(("--array", "--each-line", "--each-row", "--file", "--stdin", "--cron"))
+"""Options whose earlier value would be lost work. For other options the last value wins, so wrappers can override."""
+
 
 class TaskCommand(typer.core.TyperCommand):
     """A command that has the options of a task. Its help lists them in groups."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Reject a repeated single-value option, of which the parser would silently keep the last value."""
+        """Reject a repeated source of work, of which the parser would silently keep the last value."""
         _, _, given = self.make_parser(ctx).parse_args(list(args))
         for option, count in Counter[Any](given).items():
-            # Global options expose no value. They can be overridden, for example after a shell alias.
-            if (
-                count > 1
-                and option.expose_value
-                and not (option.multiple or option.is_flag or ctx.resilient_parsing)
-            ):
+            if count > 1 and _SOURCES_OF_WORK.intersection(option.opts) and not ctx.resilient_parsing:
                 raise UsageError(
                     f"{option.opts[0]} can be given only once",
                     "remove one; for all combinations of several lists, repeat --each NAME=A,B,C",

@@ -101,7 +101,7 @@ def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -
         ("--array 1-2 --array=3-4 noop", "--array can be given only once"),
         ("--each-line a --each-line b noop {}", "--each-line can be given only once"),
         ("--each-row a noop {x} --each-row b", "--each-row can be given only once"),
-        ("--cpus 1 --slots 2 noop", "--cpus can be given only once"),
+        ("--stdin a --stdin b noop", "--stdin can be given only once"),
         ("shell gzip ::: a b", "GNU parallel"),
         ("--each lr=1 --each lr=2 noop {lr}", "--each lr is there twice"),
         ("--each lr=1 --array 1-2 noop {lr}", "--array cannot be combined"),
