@@ -17,7 +17,6 @@ from __future__ import annotations
 import errno
 import hashlib
 import json
-import os
 import tarfile
 from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -27,6 +26,7 @@ from typing import Annotated, BinaryIO
 
 import msgspec
 
+from raftd.base.filesystem import RealFileSystem
 from raftd.base.formats import BASE_FORMAT, check_format
 from raftd.base.reading import decode, open_input
 from raftd.base.replacing import replacing
@@ -262,7 +262,7 @@ def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
     Args:
         cluster_id: 16 hex digits.
     """
-    if not os.path.lexists(path):
+    if not RealFileSystem().exists(str(path)):
         return
     what = "is not a backup"
     if path.is_file():  # reading a pipe would block

@@ -201,7 +201,12 @@ class RealFileSystem:
             return file.read()
 
     def exists(self, path: str) -> bool:
-        return os.path.lexists(path)
+        # Not ``os.path.lexists``, which reports a file as missing after any error.
+        try:
+            os.lstat(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
 
     def listdir(self, path: str) -> list[str]:
         return sorted(wait_for_descriptor(lambda: os.listdir(path)))
@@ -250,6 +255,10 @@ _DAMAGE = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
 
 class DamagedFileSystem(RealFileSystem):
     """Reads what is left on a damaged disk. Every change fails, so that nothing can be damaged further."""
+
+    def exists(self, path: str) -> bool:
+        """Treat a file whose metadata is unreadable as missing."""
+        return os.path.lexists(path)
 
     def read(self, path: str) -> bytes:
         """Return the content of a file. Blocks that the disk cannot read are filled with ones.

@@ -146,7 +146,7 @@ class Outbox:
         if store_id not in self._copied:
             try:
                 self._copied[store_id] = self._file(store_id).stat().st_mtime_ns
-            except FileNotFoundError:
+            except OSError:  # sending output twice is harmless
                 self._copied[store_id] = 0
         copied_ns = self._copied[store_id]
         return copied_ns if copied_ns < self._logs.latest_ended_ns else None

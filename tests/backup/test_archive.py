@@ -12,6 +12,7 @@ from raftd import __version__
 from raftd.backup.archive import (
     About,
     check_backup,
+    check_replaceable,
     create_backup,
     encode_about,
     encode_end,
@@ -21,6 +22,7 @@ from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.blobs.ref import ref_of
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
+from tests.read_errors import fail_stat
 from tests.scheduler.world import SchedulerWorld
 
 ABOUT = About("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
@@ -89,3 +91,12 @@ def test_a_directory_is_refused_before_anything_is_written(tmp_path: Path) -> No
     for path in (tmp_path, Path(".")):
         with pytest.raises(IsADirectoryError), create_backup(path):
             raise AssertionError("the backup has begun")
+
+
+def test_a_read_error_does_not_make_a_file_replaceable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "thesis").write_text("not a backup")
+    fail_stat(monkeypatch, "thesis")
+    with pytest.raises(OSError, match="Input/output error"):
+        check_replaceable(tmp_path / "thesis", ABOUT.cluster_id, "")

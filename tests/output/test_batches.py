@@ -9,6 +9,7 @@ import pytest
 from raftd.errors import InvalidRequest, LogsGone
 from raftd.output.batches import BATCH_BYTES, Batch, CopyStore, Outbox
 from raftd.output.streams import AttemptLogs, OutputStore
+from tests.read_errors import fail_stat
 
 OTHER = 0xB
 LIMIT = 2 * BATCH_BYTES
@@ -189,3 +190,12 @@ async def test_output_that_is_handed_over_never_pushes_out_other_output(
             await copies.store(batch.read(), is_handed_over=is_handed_over)
         copies = copy_store(tmp_path, kept_count=2) if restarts else copies
         assert {output.key[0] for output in copies.outputs()} == kept
+
+
+def test_output_is_sent_again_if_the_progress_file_is_unreadable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logs = own_logs(tmp_path)
+    write(logs, 1, b"text")
+    fail_stat(monkeypatch, f"copied-to-{OTHER:016x}")
+    assert Outbox(logs).copied_ns(OTHER) == 0

@@ -18,14 +18,16 @@ from raftd.storage.directory import (
     init_directory,
     init_worker,
 )
-from raftd.storage.identity import Identity, replace_file
+from raftd.storage.identity import CONDEMNED_FILE, Identity, replace_file
 from raftd.storage.refusals import (
     AlreadyInitialised,
     Condemned,
     DamagedLog,
     DataDirectoryLocked,
     NotInitialised,
+    StorageFailed,
 )
+from tests.read_errors import fail_stat
 from tests.threads import races
 
 W1 = Identity(0xC1, 0xAB, "w1", worker=True)
@@ -105,3 +107,15 @@ def test_overlapping_writes_of_the_members_do_not_collide(tmp_path: Path) -> Non
         for race in races(replace_file):
             race.run(lambda: directory.remember(MEMBERS[:1]), lambda: directory.remember(MEMBERS))
             assert directory.nodes() == MEMBERS
+
+
+def test_a_read_error_does_not_hide_that_a_store_is_banned(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    init_worker(str(tmp_path), W1, b"key")
+    directory = WorkerDirectory.open(str(tmp_path))
+    directory.condemn("two processes use this store")
+    directory.close()
+    fail_stat(monkeypatch, CONDEMNED_FILE)
+    with pytest.raises(StorageFailed):
+        WorkerDirectory.open(str(tmp_path))
