@@ -44,7 +44,7 @@ from raftd.base.pace import MAX_FRAME_BYTES
 from raftd.base.stalls import Watched, note_progress, unless_stalled
 from raftd.blobs.disk import FREE_SPACE
 from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Frames, LocalBlobs, Piece, in_groups, is_small
-from raftd.blobs.ref import ContentMismatch, NotEnoughReplicas
+from raftd.blobs.ref import BlobUnreadable, ContentMismatch, NotEnoughReplicas
 from raftd.blobs.round import Limits, Round, has_majority
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, Unavailable
 from raftd.scheduler.reads.copies import majority_of
@@ -362,6 +362,7 @@ class Blobs:
             errors = await self._get_pinned(list(missing.values()))
         except RaftdError as error:
             errors = dict.fromkeys(missing, error)
+        errors |= {ref: BlobUnreadable(ref.digest) for ref in errors if self.local.is_unreadable(ref.digest)}
         recorded = (one.ref.digest for one in group if one.ref in errors and self._name in one.holders)
         if (lost := [digest for digest in recorded if self.local.stat(digest) is None]) and self._drop:
             log.warning(
@@ -380,7 +381,9 @@ class Blobs:
             return {}
         blobs, errors = await self._pull(group)
         await self.local.write(blobs)
-        return errors
+        # Read them back, as ``pin`` does for a file. Otherwise a disk that can only write would stay a holder.
+        readable = {ref for ref, _ in await self.local.load(ref.digest for ref, _ in blobs)}
+        return errors | {ref: BlobUnreadable(ref.digest) for ref, _ in blobs if ref not in readable}
 
     async def hold_on(self, name: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Call ``hold`` on any member. Raises ``RaftdError`` if it does not answer, or makes no progress."""
@@ -498,7 +501,7 @@ class Blobs:
 
     async def _open_here(self, digest: str) -> Frames:
         if not (blobs := await self.local.load([digest])):
-            raise BlobNotFound(f"the copy of blob {digest[:12]} on this node was damaged")
+            raise BlobNotFound(f"the copy of blob {digest[:12]} on this node is corrupt or unreadable")
         return await self.local.open(blobs[0])
 
     async def _intact(self, digest: str, verify: Callable[[str], Awaitable[T]]) -> T:
@@ -516,6 +519,7 @@ class Blobs:
         Raises ``BlobNotFound`` if no node has the blob, ``PeerUnreachable`` if a node that may have it does not
         respond, ``BadDigest``, ``DiskFull``, ``StorageError``.
         """
+        await self.local.retry_unreadable([digest])
         if self.local.stat(digest) is None:
             await self._shared(digest, partial(self._find, digest))
 

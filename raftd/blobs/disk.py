@@ -7,11 +7,14 @@ These functions block; see ``local`` for coroutines.
     BLOBS/pinned/DIGEST      replicas that the cluster relies on; never evicted
     BLOBS/cache/DIGEST       copies for local use; if they need too much space, the least recently used are deleted
     BLOBS/temp/N             uploads in progress; removed at startup
-    BLOBS/quarantine/DIGEST  damaged copies, kept for inspection until the next start, or until the disk is full
+    BLOBS/quarantine/DIGEST  corrupt copies, kept for inspection until the next start, or until the disk is full
 
 The directory of a file says whether the blob is pinned, so this is known after a restart. An upload is verified and
 synced before its file gets its final name, and is acknowledged after the directory was synced too. A blob is verified
 again each time before it is read.
+
+A file is *corrupt* if its bytes have the wrong digest, and *unreadable* if reading it fails. A read error may be
+transient, so an unreadable file stays where it is. ``stat`` hides it until it has been verified again.
 
 A cached copy that gets pinned also keeps its old name until the next start: a task may be about to open that path.
 """
@@ -20,6 +23,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import logging
 import os
 import shutil
 import sys
@@ -41,6 +45,7 @@ from raftd.blobs.ref import (
     FRAME_BYTES,
     SMALL_BYTES,
     BlobCorrupt,
+    BlobUnreadable,
     ContentMismatch,
     check_content,
     check_digest,
@@ -49,6 +54,8 @@ from raftd.blobs.ref import (
 )
 from raftd.errors import BlobNotFound, DiskFull, RaftdError, StorageError, Unavailable
 from raftd.scheduler.state.model import BlobRef
+
+log = logging.getLogger(__name__)
 
 DEFAULT_CACHE_BYTES = 1024**3
 SPARE_BYTES = 64 * 1024 * 1024
@@ -72,6 +79,7 @@ class _Held:
     size_bytes: int
     pinned: bool
     used_ms: int
+    is_unreadable: bool = False
 
 
 def _monotonic_ms() -> int:
@@ -202,8 +210,9 @@ class Upload:
             check_content(ref, self._expected_digest, self._expected_bytes)
             try:
                 self._sync(self._fd)
-                os.close(self._fd)
-                self._fd = None
+                # Even a failed close frees the descriptor, and another thread may reuse it before ``abort``.
+                fd, self._fd = self._fd, None
+                os.close(fd)
                 self._publish(self._path, ref, pinned)
             except OSError as error:
                 raise write_error(f"storing blob {ref.digest[:12]}", error) from error
@@ -227,16 +236,25 @@ class Download:
     Args:
         file: the open, unbuffered file. ``close`` closes it.
         digest: the expected digest.
-        damaged: called with the digest and the inode of the file if the blob is damaged.
+        damaged: called with the digest and the inode of the file if the blob is corrupt.
+        unreadable: called with the digest and the error if a read fails.
 
     Raises:
-        BlobCorrupt: the bytes have another digest, or cannot be read.
+        BlobCorrupt: the bytes have another digest.
+        BlobUnreadable: the bytes cannot be read.
     """
 
-    def __init__(self, file: BinaryIO, digest: str, damaged: Callable[[str, int], None]) -> None:
+    def __init__(
+        self,
+        file: BinaryIO,
+        digest: str,
+        damaged: Callable[[str, int], None] = lambda *_: None,
+        unreadable: Callable[[str, OSError], None] = lambda *_: None,
+    ) -> None:
         self._file = file
         self._digest = digest
         self._damaged = damaged
+        self._unreadable = unreadable
         self._lock = threading.Lock()
         self._hash = Hash()
         self._left_bytes = 0
@@ -259,8 +277,8 @@ class Download:
                 note_progress()
             self._file.seek(0)
         except OSError as error:
-            # An unreadable sector is damage too: another node can replace the copy.
-            raise self._corrupt() from error
+            self._unreadable(self._digest, error)
+            raise BlobUnreadable(self._digest) from error
         if found.digest() != self._digest:
             raise self._corrupt()
 
@@ -269,14 +287,15 @@ class Download:
         return BlobCorrupt(self._digest)
 
     def read(self, size_bytes: int = FRAME_BYTES) -> bytes:
-        """Return the next frame, or no bytes at the end. Close the file after the last one. Raises ``BlobCorrupt``."""
+        """Return the next frame, or no bytes at the end. The last frame closes the file. Raises like the class."""
         with self._lock:
             if self._file.closed:
                 return b""
             try:
                 frame = self._file.read(min(size_bytes, self._left_bytes))
             except OSError as error:
-                raise self._corrupt() from error
+                self._unreadable(self._digest, error)
+                raise BlobUnreadable(self._digest) from error
             self._hash.update(frame)
             self._left_bytes -= len(frame)
             # Return the last frame only after the whole file was verified again.
@@ -308,10 +327,10 @@ def open_left(path: Path, digest: str) -> Download | None:
 
     Return None if there is no intact copy.
     """
-    for folder in ("pinned", "cache"):
+    for folder in ("pinned", "cache", "quarantine"):
         try:
-            return Download(FileIO(path / folder / digest, "rb"), digest, lambda *_: None)
-        except (OSError, BlobCorrupt):
+            return Download(FileIO(path / folder / digest, "rb"), digest)
+        except (OSError, BlobNotFound):
             continue
     return None
 
@@ -328,6 +347,7 @@ class DiskBlobs:
         clock_ms: returns monotonic milliseconds, to know which copies were used recently.
         spare_bytes: how much of the disk must stay free.
         free_bytes: returns the free space of the disk.
+        open_file: opens a blob file for unbuffered reading.
     """
 
     def __init__(
@@ -340,11 +360,13 @@ class DiskBlobs:
         clock_ms: Callable[[], int] = _monotonic_ms,
         spare_bytes: int = SPARE_BYTES,
         free_bytes: Callable[[Path], int] = lambda path: shutil.disk_usage(path).free,
+        open_file: Callable[[Path], BinaryIO] = FileIO,
     ) -> None:
+        self._open_file = open_file
         self._free_bytes = free_bytes
         self._spare_bytes = spare_bytes
         self.damage_count = 0
-        """How many damaged or missing files were found."""
+        """How many corrupt, unreadable or missing files were found."""
         self.max_blob_bytes = max_blob_bytes
         self._sync = sync
         self._cache_limit_bytes = cache_limit_bytes
@@ -356,7 +378,7 @@ class DiskBlobs:
         self._lock = threading.RLock()
         """Held during disk operations, which can take long. So the event loop must not wait for this lock."""
         self._held: dict[str, _Held] = {}
-        """The blobs on this node, by digest. Reading it needs no lock: only `_note` changes it, one entry at a time."""
+        """The blobs on this node, by digest. Reading it needs no lock: it changes one entry at a time."""
         self._cached: dict[str, None] = {}
         """Unpinned blobs, least recently used first."""
         self.cached_bytes = 0
@@ -440,7 +462,7 @@ class DiskBlobs:
     def open(self, digest: str) -> Download:
         """Open a blob for reading. The whole blob is verified before this returns.
 
-        Raises ``BlobNotFound`` if the blob is not on this node or was damaged, ``BadDigest``, ``StorageError``.
+        Raises ``BlobNotFound`` if the blob is missing, corrupt or unreadable, ``BadDigest``, ``StorageError``.
         """
         download, place = self._open(digest)
         self._touch(digest, place)
@@ -458,13 +480,28 @@ class DiskBlobs:
                 raise _not_here(digest)
             place = self._place(digest, held.pinned)
             try:
-                file = FileIO(place, "rb")
+                file = self._open_file(place)
             except FileNotFoundError:
                 self._set_aside(digest, None)
                 raise _not_here(digest) from None
             except OSError as error:
-                raise storage_error(f"reading blob {digest[:12]}", error) from error
-        return Download(file, digest, self._set_aside), place
+                if is_exhausted(error):
+                    raise storage_error(f"reading blob {digest[:12]}", error) from error
+                self._record_read(digest, error)
+                raise BlobUnreadable(digest) from error
+        download = Download(file, digest, self._set_aside, self._record_read)
+        self._record_read(digest, None)
+        return download, place
+
+    def _record_read(self, digest: str, error: OSError | None) -> None:
+        """Mark a file as unreadable after an error, or as readable after it was verified."""
+        with self._lock:
+            if (held := self._held.get(digest)) is None:
+                return
+            self._held[digest] = replace(held, is_unreadable=error is not None)
+            if error is not None and not held.is_unreadable:
+                log.warning("cannot read blob %s; keeping it to retry later: %s", digest[:12], error)
+                self.damage_count += 1
 
     def read(self, digest: str) -> Iterator[bytes]:
         """Yield the frames (pieces) of a blob. Raises like ``open``."""
@@ -485,9 +522,17 @@ class DiskBlobs:
             return self._place(digest, held.pinned)
 
     def stat(self, digest: str) -> BlobStat | None:
-        """Return the size of a blob and whether it is pinned; None if it is not on this node. Does not block."""
+        """Return the size of a blob and whether it is pinned; None if it is missing or unreadable. Does not block."""
         held = self._held.get(check_digest(digest))
-        return BlobStat(BlobRef(digest, held.size_bytes), held.pinned) if held else None
+        return (
+            BlobStat(BlobRef(digest, held.size_bytes), held.pinned)
+            if held and not held.is_unreadable
+            else None
+        )
+
+    def is_unreadable(self, digest: str) -> bool:
+        """Return whether the last read of a blob's file failed. Does not block."""
+        return (held := self._held.get(digest)) is not None and held.is_unreadable
 
     def idle(self, for_ms: int) -> Iterable[tuple[str, int]]:
         """Return the blobs that were not used for this long, each with the time of its last use. Does not block."""
@@ -495,7 +540,7 @@ class DiskBlobs:
         return [(digest, one.used_ms) for digest, one in self._held.copy().items() if one.used_ms <= until_ms]
 
     def list(self) -> list[BlobStat]:
-        """Return every blob on this node, sorted by digest. Does not block."""
+        """Return every blob on this node, readable or not, sorted by digest. Does not block."""
         held = self._held.copy()
         return [
             BlobStat(BlobRef(digest, held[digest].size_bytes), held[digest].pinned) for digest in sorted(held)
@@ -569,8 +614,9 @@ class DiskBlobs:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
         for directory in (self._pinned, self._cache, self._temp, self._quarantine):
             directory.mkdir(exist_ok=True, mode=0o700)
-        for leftover in (*self._temp.iterdir(), *self._quarantine.iterdir()):
+        for leftover in self._temp.iterdir():
             leftover.unlink()
+        self._empty_quarantine()
         sync_directory(path.parent)
         sync_directory(path)
         # An earlier process may have crashed before it synced this directory. Without this, a power failure could still
@@ -596,6 +642,24 @@ class DiskBlobs:
                 (self._cache / digest).unlink()
             self._note(digest, held)
         self._evict(self._cache_limit_bytes)
+
+    def _empty_quarantine(self) -> None:
+        """Delete corrupt and replaced files, and pin the rest: 0.4.0 also quarantined files after a read error."""
+        replaced = set(os.listdir(self._pinned))
+        for file in self._quarantine.iterdir():
+            if file.name in replaced or self._is_corrupt(file):
+                file.unlink()
+                continue
+            with suppress(FileNotFoundError):  # a cached copy is newer, and has never failed
+                os.replace(self._cache / file.name, file)
+            os.replace(file, self._pinned / file.name)
+
+    def _is_corrupt(self, file: Path) -> bool:
+        try:
+            Download(self._open_file(file), file.name).close()
+        except (OSError, BlobNotFound) as error:
+            return isinstance(error, BlobCorrupt)
+        return False
 
     def _touch(self, digest: str, place: Path) -> None:
         with self._lock:
@@ -660,7 +724,7 @@ class DiskBlobs:
                     return
 
     def _set_aside(self, digest: str, inode: int | None) -> None:
-        """Forget a copy that is damaged or missing, and move a damaged file to quarantine.
+        """Forget a copy that is corrupt or missing, and move a corrupt file to quarantine.
 
         ``inode`` identifies the damaged file; it is None if the file is missing.
         """

@@ -261,6 +261,8 @@ class LocalBlobs:
 
     async def load(self, digests: Iterable[str]) -> list[Blob]:
         """Return those of these blobs that are here. Small ones are read and verified; large ones are not."""
+        digests = list(digests)
+        await self.retry_unreadable(digests)
         here = [stat.ref for digest in digests if (stat := self.stat(digest)) is not None]
         small = [ref for ref in here if is_small(ref)]
         found = await asyncio.to_thread(self._load_small, small) if small else []
@@ -309,7 +311,7 @@ class LocalBlobs:
         return self.disk.path(digest)
 
     def stat(self, digest: str) -> BlobStat | None:
-        """Return the size of a blob and whether it is pinned; None if it is not on this node."""
+        """Return the size of a blob and whether it is pinned; None if it is missing or unreadable."""
         size_bytes = self.packs.size_bytes(check_digest(digest))
         return self.disk.stat(digest) if size_bytes is None else BlobStat(BlobRef(digest, size_bytes), True)
 
@@ -320,8 +322,17 @@ class LocalBlobs:
 
     # --- checking and deleting ------------------------------------------------------------------------------------
 
+    def is_unreadable(self, digest: str) -> bool:
+        """Return whether a read error may be hiding a replica of this blob."""
+        return self.packs.is_unreadable(check_digest(digest)) or self.disk.is_unreadable(digest)
+
+    async def retry_unreadable(self, digests: Iterable[str]) -> None:
+        """Verify those of these blobs that were unreadable. The intact ones count again."""
+        for digest in filter(self.is_unreadable, digests):
+            await self.is_intact(digest)
+
     async def is_intact(self, digest: str) -> bool:
-        """Read all of a blob, without using it. A damaged blob counts as missing from now on."""
+        """Read all of a blob, without using it. A corrupt or unreadable blob counts as missing afterwards."""
         return await asyncio.to_thread(self._is_intact, digest)
 
     def _is_intact(self, digest: str) -> bool:
@@ -346,7 +357,7 @@ class LocalBlobs:
 
     @property
     def damage_count(self) -> int:
-        """How many damaged or missing copies were found since the start."""
+        """How many corrupt, unreadable or missing copies were found since the start."""
         return self.disk.damage_count + self.packs.damage_count
 
     async def delete(self, copies: Sequence[Copy]) -> None:

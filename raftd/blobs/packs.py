@@ -13,6 +13,9 @@ Nothing is overwritten. To delete a blob, it is only removed from the list in me
 needed, the needed blobs are copied to the current pack, and the file is removed. A restart can bring deleted blobs
 back, but the cluster knows which blobs it needs, so they are deleted again.
 
+A read error deletes nothing (see ``disk``): an unreadable blob keeps its pack from being removed, and a pack that
+cannot be loaded at startup is retried by ``verify_next``.
+
 These functions block; see ``local`` for coroutines. docs/internals/decisions/storage.md gives the reasons.
 """
 
@@ -23,7 +26,7 @@ import re
 import struct
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from zlib import crc32
 
 from msgspec import Struct
@@ -61,6 +64,7 @@ class Place(Struct, frozen=True, gc=False):
     offset: int
     size_bytes: int
     renewed_count: int = 0
+    is_unreadable: bool = False
 
 
 class _Pack:
@@ -104,17 +108,19 @@ class Packs:
         self._directory = directory
         self._pack_bytes = pack_bytes
         self._read_only = read_only
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         """Held while blobs are written. Reading needs no lock."""
         self._places: dict[bytes, Place] = {}
         self._packs: dict[int, _Pack] = {}
+        self._unloaded: list[int] = []
+        """The packs that could not be read since startup. Their contents are unknown."""
         self._file: File | None = None
         """The current pack; None if the next blobs begin a new one."""
         self._offset = 0
         self._number = 0
         self._verified = 0
         self.damage_count = 0
-        """How many damaged blobs were found."""
+        """How many corrupt, unreadable or missing blobs were found."""
         try:
             self._load()
         except OSError as error:
@@ -125,9 +131,14 @@ class Packs:
         return self._places.get(bytes.fromhex(digest))
 
     def size_bytes(self, digest: str) -> int | None:
-        """Return the size of a blob, or None if it is not here. Does not block."""
+        """Return the size of a blob, or None if it is missing or unreadable. Does not block."""
         place = self.place(digest)
-        return None if place is None else place.size_bytes
+        return None if place is None or place.is_unreadable else place.size_bytes
+
+    def is_unreadable(self, digest: str) -> bool:
+        """Return whether the last read of a blob failed, or it may be in an unloaded pack. Does not block."""
+        place = self.place(digest)
+        return bool(self._unloaded) if place is None else place.is_unreadable
 
     def places(self) -> list[tuple[str, Place]]:
         """Return the digests of all blobs, and where they are. Does not block."""
@@ -158,7 +169,7 @@ class Packs:
     def read(self, digests: Iterable[str]) -> dict[str, bytes]:
         """Return the bytes of those blobs that are here and intact, by digest.
 
-        A damaged blob counts as missing from now on, so that it is fetched from another node.
+        A corrupt blob counts as missing from now on, and an unreadable one until a read succeeds.
         """
         found: dict[str, bytes] = {}
         wanted: dict[int, list[tuple[bytes, Place]]] = {}
@@ -171,37 +182,50 @@ class Packs:
         return found
 
     def _read_from(self, number: int, places: Sequence[tuple[bytes, Place]]) -> dict[str, bytes]:
-        try:
-            file = self._fs.open_read(self._path(number))
-        except FileNotFoundError:
-            moved = [key.hex() for key, place in places if not self._lose(key, place)]
-            return self.read(moved) if moved else {}
         found = {}
-        try:
+        with ExitStack() as stack:
+            file = None
             for key, place in sorted(places, key=lambda one: one[1].offset):
                 try:
+                    file = file or stack.enter_context(closing(self._fs.open_read(self._path(number))))
                     data = file.pread(place.size_bytes, place.offset)
-                except OSError:
-                    data = b""  # an unreadable sector is damage, too
-                if len(data) == place.size_bytes and digest_of(data) == key.hex():
+                except FileNotFoundError:
+                    data = None
+                except OSError as error:
+                    self._record_read(key, number, error)
+                    continue
+                if data is not None and digest_of(data) == key.hex():
                     found[key.hex()] = data
+                    if place.is_unreadable:
+                        self._record_read(key, number, None)
                 elif not self._lose(key, place):
                     found.update(self.read([key.hex()]))
-        finally:
-            file.close()
         return found
 
+    def _record_read(self, key: bytes, number: int, error: OSError | None) -> None:
+        """Mark a blob in this pack as unreadable after an error, or as readable after it was verified."""
+        with self._lock:
+            place = self._places.get(key)
+            if place is None or place.pack != number or place.is_unreadable == (error is not None):
+                return
+            self._places[key] = replace(place, is_unreadable=error is not None)
+            if error is not None:
+                log.warning("cannot read blob %s; keeping it to retry later: %s", key.hex()[:12], error)
+                self.damage_count += 1
+
     def _lose(self, key: bytes, place: Place) -> bool:
-        """Forget a damaged blob. Return False if it has moved in the meantime, so that it can be read again."""
-        if self._places.get(key) is not place:
-            return False
-        log.warning("blob %s in %s is damaged", key.hex()[:12], self._path(place.pack))
-        self.forget([(key.hex(), place)])
-        self.damage_count += 1
+        """Delete a corrupt blob. Return False if it has moved in the meantime, so that it can be read again."""
+        with self._lock:
+            if self._places.get(key) is not place:
+                return False
+            self.forget([(key.hex(), place)])
+            self.damage_count += 1
+        log.warning("blob %s in %s is corrupt", key.hex()[:12], self._path(place.pack))
         return True
 
     def verify_next(self) -> None:
-        """Read all blobs of the next pack. Damaged ones count as missing afterwards."""
+        """Retry the unloaded packs, and ``read`` all blobs of the next pack. Only one thread may do this at a time."""
+        self._load_packs()
         numbers = sorted({place.pack for place in self._places.copy().values()})
         if numbers:
             self._verified = next((number for number in numbers if number > self._verified), numbers[0])
@@ -211,11 +235,11 @@ class Packs:
     # --- deleting -----------------------------------------------------------------------------------------------
 
     def renew(self, digest: str) -> bool:
-        """Let a blob count as stored again, so that ``forget`` keeps it. Return whether it is here."""
+        """Let a blob count as stored again, so that ``forget`` keeps it. Return whether it is here and readable."""
         with self._lock:
             if (place := self.place(digest)) is not None:
                 self._places[bytes.fromhex(digest)] = replace(place, renewed_count=place.renewed_count + 1)
-        return place is not None
+        return place is not None and not place.is_unreadable
 
     def forget(self, blobs: Iterable[tuple[str, Place]]) -> None:
         """Delete blobs, except those that were stored again since ``places`` returned these places."""
@@ -228,23 +252,20 @@ class Packs:
 
     def reclaim(self) -> None:
         """Remove all packs of which less than half is needed, after copying what is needed. Raises like ``put``."""
-        while (pack := self._take_unneeded()) is not None:
+        with self._lock:
+            packs = [pack for pack in self._packs.values() if pack.is_mostly_unneeded]
+            if self._packs.get(self._number) in packs:
+                self.close()
+        for pack in packs:
             for part in self._needed_in(pack.number):
                 self.put(self.read(part), 0)  # borrow the log's reserve, or a full disk could free nothing
             with self._lock:
-                assert not pack.needed_bytes, "all of its blobs were copied"
+                if pack.needed_bytes:  # some blobs were unreadable; the next call retries them
+                    continue
                 del self._packs[pack.number]
             for path in (self._index_path(pack.number), self._path(pack.number)):
                 with suppress(FileNotFoundError):
                     self._fs.unlink(path)
-
-    def _take_unneeded(self) -> _Pack | None:
-        """Return a pack to remove, or None. Nothing more is written to it."""
-        with self._lock:
-            pack = next((one for one in self._packs.values() if one.is_mostly_unneeded), None)
-            if pack is not None and pack.number == self._number:
-                self.close()
-            return pack
 
     def _needed_in(self, number: int) -> Iterator[list[str]]:
         """Yield the digests of the blobs in a pack, in parts of about ``COPIED_BYTES``."""
@@ -354,24 +375,39 @@ class Packs:
             self._number = int(name[1])
             if self._number not in packs and not self._read_only:
                 self._fs.unlink(self._index_path(self._number))
-        for number in sorted(packs):
-            self._load_pack(number)
+        self._unloaded = sorted(packs)
+        self._load_packs()
+
+    def _load_packs(self) -> None:
+        for number in self._unloaded.copy():
+            try:
+                self._load_pack(number)
+            except FileNotFoundError:
+                log.warning("%s is missing", self._path(number))
+            except OSError as error:
+                log.warning("cannot read %s; keeping it to retry later: %s", self._path(number), error)
+                continue
+            self._unloaded.remove(number)
 
     def _load_pack(self, number: int) -> None:
-        pack = self._packs[number] = _Pack(number)
+        pack = _Pack(number)
         needs_index = False
         try:
             pack.written_bytes, places = _decode_index(number, self._fs.read(self._index_path(number)))
-        except (FileNotFoundError, StorageError):
+        except (OSError, StorageError):
             places = dict(_scan(number, self._fs.read(self._path(number))))
             pack.written_bytes = sum(_HEADER_BYTES + place.size_bytes for place in places.values())
             needs_index = not self._read_only
         if needs_index:
             self._sync(number)
-        for digest, place in places.items():
-            self._add(digest, place)
-        if needs_index:
-            self._write_index(pack)
+        with self._lock:
+            self._packs[number] = pack
+            for digest, place in places.items():
+                # The newest replica wins, because it may have replaced a corrupt one.
+                if self._places.get(digest, place).pack <= number:
+                    self._add(digest, place)
+            if needs_index:
+                self._write_index(pack)
 
     def _sync(self, number: int) -> None:
         """Make the blobs in a pack durable. An earlier process may have written them without syncing them."""

@@ -18,6 +18,8 @@ SMALL_BYTES = 256 * 1024
 """The maximum size of a small blob. Small blobs are in ``packs``, and larger ones have a file of their own."""
 DEFAULT_MAX_BLOB_BYTES = 4 * 1024**3
 MAX_NAME_BYTES = 255
+UNREADABLE = "is unreadable on this node"
+"""Part of the wire format: the leader looks for this text in the failures of a ``Hold`` RPC."""
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
@@ -48,6 +50,16 @@ class BlobCorrupt(BlobNotFound):
     def __init__(self, digest: str) -> None:
         super().__init__(
             f"the copy of blob {digest[:12]} on this node was damaged and was moved to quarantine"
+        )
+
+
+class BlobUnreadable(BlobNotFound):
+    """Reading this node's replica failed. It stays on disk, and counts as missing until a read succeeds."""
+
+    def __init__(self, digest: str) -> None:
+        super().__init__(
+            f"blob {digest[:12]} {UNREADABLE}",
+            try_="check the node's disk; the node's log has the read error",
         )
 
 

@@ -23,6 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from raftd.base.pauses import until_next_multiple_s
+from raftd.blobs.ref import UNREADABLE
 from raftd.errors import InvalidChange, NotLeader, RaftdError
 from raftd.leader.blob_upkeep import CHECK_S, Repair
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
@@ -178,7 +179,7 @@ class _Check:
         while True:
             last = self._repair
             await self._find_lacking()
-            if not self._lacking:
+            if not self._lacking and not await self._recover_unrecorded():
                 return
             digests = {record.ref.digest for record in self._lacking}
             if was_silent - self._repair.silent.keys():  # an operator has just started a member
@@ -219,6 +220,29 @@ class _Check:
                 self._repair, self._lacking, self._voters = repair, lacking, voters
                 return
 
+    async def _recover_unrecorded(self) -> bool:
+        """Ask the member for the blobs without a reachable holder, and return whether it has any.
+
+        A read error takes a member off the holders, although it may have the last intact replica.
+
+        Raises:
+            InvalidChange: such a replica is still unreadable.
+        """
+        state, name, silent = self._member.state, self._name, self._repair.silent
+        if name in silent or not self._is_member():
+            return False
+        repair = Repair(self._member, [name], 1, {})
+        repair.silent = dict(silent)
+        parts = select(state, lambda record: {name, *silent}.issuperset(record.holders))
+        records = [record async for part in parts for record in part]
+        await repair.run(records)
+        digests = [record.ref.digest for record in records]
+        if name in repair.silent:
+            raise self._refusal(digests, repair)
+        if unreadable := [digest for digest in digests if UNREADABLE in repair.reason(digest)]:
+            raise self._refusal(unreadable, repair)
+        return any(name in record.holders for record in filter(None, map(state.blob, digests)))
+
     def _is_meant(self, record: BlobRecord) -> bool:
         return self._name in record.holders or (record.last_removed == self._name and not self._is_member())
 
@@ -236,6 +260,11 @@ class _Check:
             return InvalidChange(
                 f"{name} does not answer, and no other voter can verify a copy of {blobs}",
                 try_=f"start {name}, and repeat the command; if these blobs may be lost: {force}",
+            )
+        if UNREADABLE in repair.reason(digests[0]):
+            return InvalidChange(
+                f"{name} cannot hand over {blobs}: {repair.reason(digests[0])}",
+                try_=f"check that node's disk, and repeat the command; if these blobs may be lost: {force}",
             )
         return InvalidChange(
             f"without {name}, {blobs} would have too few copies: {repair.reason(digests[0])}",

@@ -23,6 +23,7 @@ from raftd.blobs.local import Copy, LocalBlobs, in_groups
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
 from raftd.node.member import Member
+from raftd.scheduler.reads.copies import counted_voters, lacking_blobs
 from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
 from raftd.scheduler.state.commands import ForgetBlobs
 from raftd.scheduler.state.model import BlobRecord, FencingToken
@@ -148,11 +149,22 @@ class Cleanup:
     async def _unneeded_of(self, copies: Iterable[Copy]) -> list[Copy]:
         unneeded = []
         for number, copy in enumerate(copies):
-            if not is_needed_on(self._member.state, copy[0], self._member.local.name):
+            if not self._is_needed(copy[0]):
                 unneeded.append(copy)
             if number % CHECKED_AT_ONCE == 0:
                 await asyncio.sleep(0)
         return unneeded
+
+    def _is_needed(self, digest: str) -> bool:
+        state = self._member.state
+        if is_needed_on(state, digest, self._member.local.name):
+            return True
+        if (record := state.blob(digest)) is None:
+            return False
+        # A read error takes a node off the holders. Its replica may still be the one from which the blob is repaired.
+        return record.holders in lacking_blobs(
+            state, counted_voters(state, self._member.cluster_clock.now_ms())
+        )
 
     async def restore_missing(self) -> None:
         """Fetch blobs that this node should have and does not have. If that fails, take it off their holders."""

@@ -33,6 +33,7 @@ from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
+from tests.read_errors import FlakyFile
 from tests.scheduler.world import SchedulerWorld
 
 if TYPE_CHECKING:
@@ -45,22 +46,34 @@ async def stream(frames: Iterable[bytes]) -> AsyncIterator[bytes]:
 
 
 class FakeFiles(RealFileSystem):
-    """The file system of a node whose disk can be full.
+    """The file system of a node whose disk can be full or unreadable. The arguments return whether it is."""
 
-    Args:
-        is_full: returns whether it is.
-    """
-
-    def __init__(self, is_full: Callable[[], bool] = lambda: False) -> None:
+    def __init__(
+        self, is_full: Callable[[], bool] = lambda: False, is_unreadable: Callable[[], bool] = lambda: False
+    ) -> None:
         self._is_full = is_full
+        self._is_unreadable = is_unreadable
+
+    def open_read(self, path: str) -> Any:
+        return FlakyFile(self._is_unreadable, path)
+
+    def read(self, path: str) -> bytes:
+        with FlakyFile(self._is_unreadable, path) as file:
+            return file.read()
 
     def available_bytes(self, path: str) -> int:
         return SPARE_BYTES if self._is_full() else super().available_bytes(path)
 
 
-def local_blobs(path: Path, is_full: Callable[[], bool] = lambda: False, **options: Any) -> LocalBlobs:
+def local_blobs(
+    path: Path,
+    is_full: Callable[[], bool] = lambda: False,
+    is_unreadable: Callable[[], bool] = lambda: False,
+    **options: Any,
+) -> LocalBlobs:
     """Return a blob store in this directory. The options are those of ``DiskBlobs``."""
-    return LocalBlobs(DiskBlobs(path, **options), Packs(FakeFiles(is_full), f"{path}/packs"))
+    disk = DiskBlobs(path, open_file=partial(FlakyFile, is_unreadable), **options)
+    return LocalBlobs(disk, Packs(FakeFiles(is_full, is_unreadable), f"{path}/packs"))
 
 
 async def hold(local: LocalBlobs, data: bytes) -> BlobRef:
@@ -77,12 +90,12 @@ class FakeNetwork:
         self._path = path
         self.full: set[str] = set()
         """Nodes whose disk is full."""
-        self.nodes = {
-            name: local_blobs(
-                path / name, partial(self._is_full, name), sync=partial(self._sync, name), clock_ms=clock_ms
-            )
-            for name in names
-        }
+        self.unreadable: set[str] = set()
+        """Nodes on which reading a file fails."""
+        self._clock_ms = clock_ms
+        self.nodes: dict[str, LocalBlobs] = {}
+        for name in names:
+            self.start(name)
         self.cut: set[str] = set()
         """Nodes that cannot be reached; calls to them fail at once."""
         self.paused: set[str] = set()
@@ -95,6 +108,16 @@ class FakeNetwork:
         self.pulls: list[str] = []
         self.pull_gate = asyncio.Event()
         self.pull_gate.set()
+
+    def start(self, name: str) -> None:
+        """Open the blob store of a node, as a new process would."""
+        self.nodes[name] = local_blobs(
+            self._path / name,
+            partial(self._is_full, name),
+            lambda: name in self.unreadable,
+            sync=partial(self._sync, name),
+            clock_ms=self._clock_ms,
+        )
 
     def _is_full(self, name: str) -> bool:
         return name in self.full

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import random
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from raftd.errors import DiskFull, RaftdError, StorageError
 from tests.blobs.fakes import FakeFiles
 from tests.sim.disk import Choose, SimulatedCrash, SimulatedDisk
 from tests.support import EFFORT
+from tests.threads import frequent_thread_switches
 
 BIT_STEP = max(1, 41 // EFFORT)
 PACK_BYTES = 4 * SECTOR_BYTES
@@ -309,3 +311,41 @@ def test_a_full_disk_can_still_free_the_space_of_deleted_blobs(tmp_path: Path) -
     packs.close()
     assert list(packs.read([ref_of(kept).digest]).values()) == [kept]
     assert sum(path.stat().st_size for path in (tmp_path / "packs").iterdir()) < len(deleted)
+
+
+def test_compaction_keeps_a_pack_until_all_of_its_blobs_are_copied() -> None:
+    disk = SimulatedDisk()
+    packs = opened(disk)
+    put(packs, b"in the bad sector")
+    put(packs, b"readable", bytes(PACK_BYTES))
+    forget(packs, [bytes(PACK_BYTES)])
+    disk.is_unreadable = lambda offset: offset < SECTOR_BYTES
+    packs.reclaim()
+    disk.is_unreadable = lambda _: False
+    packs.reclaim()
+    assert names(disk) == ["0000000002.pack"]
+    assert_has(opened(disk), [b"in the bad sector", b"readable"])
+
+
+def test_an_unreadable_index_is_rebuilt_from_its_pack(tmp_path: Path) -> None:
+    put(Packs(FakeFiles(), str(tmp_path), pack_bytes=1), b"data")
+    index = tmp_path / "0000000001.index"
+    index.unlink()
+    index.symlink_to(index)
+    assert_has(Packs(FakeFiles(), str(tmp_path)), [b"data"])
+
+
+def test_compaction_survives_concurrent_renewals_of_corrupt_blobs() -> None:
+    disk = SimulatedDisk()
+    packs = opened(disk)
+    blobs = [b"%d" % number for number in range(200)]
+    put(packs, *blobs, bytes(20_000))
+    forget(packs, [bytes(20_000)])
+    disk.overwrite("/packs/0000000001.pack", bytes(20_000), 0)
+    with frequent_thread_switches(), ThreadPoolExecutor(1) as threads:
+        compaction = threads.submit(packs.reclaim)
+        for digest, _ in packs.places():
+            for _ in range(100):
+                packs.renew(digest)
+        compaction.result()
+    assert (names(disk), packs.damage_count) == ([], len(blobs))

@@ -90,7 +90,8 @@ async def test_an_unused_blob_is_deleted_everywhere_also_on_a_node_that_was_down
 async def test_a_replica_that_the_directory_does_not_count_is_deleted(tmp_path: Path, data: bytes) -> None:
     scene = Scene(tmp_path)
     await scene.put(data)
-    scene.directory.note(ref_of(data), "n2")
+    scene.directory.note(ref_of(data), "n2", "n3")
+    scene.directory.elect("n1", "n2", "n3")
     await scene.clean("n1")
     assert scene.network.holders(data) == {"n2"}
 
@@ -122,7 +123,8 @@ async def test_a_recorded_file_is_kept_longer_but_a_check_for_damage_is_no_use(t
     """A node with little data checks each copy more often than once in the time for which it keeps unused ones."""
     scene = Scene(tmp_path, idle_ms=IDLE_MS)
     await hold(scene.network.nodes["n2"], LARGE)
-    scene.directory.note(ref_of(LARGE), "n1")
+    scene.directory.note(ref_of(LARGE), "n1", "n3")
+    scene.directory.elect("n1", "n2", "n3")
     for _ in range(IDLE_MS // INTERVAL_MS + 1):
         assert scene.network.holders(LARGE) == {"n2"}
         await scene.clean("n2", 1)

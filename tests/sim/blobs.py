@@ -28,6 +28,7 @@ from raftd.node.member import Member
 from raftd.scheduler.state.commands import Command, DropCopies, ForgetBlobs, RecordBlob
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replies import Recorded, Reply
+from tests.read_errors import FlakyFile
 from tests.sim.disk import SimulatedDisk
 from tests.sim.network import Host
 
@@ -47,6 +48,7 @@ class BlobDisk:
     Attributes:
         local: the blobs as the last process of the node has opened them.
         is_lost: whether the disk is lost for good.
+        is_unreadable: whether reading a blob fails with EIO.
     """
 
     def __init__(self, path: Path, clock_ms: Callable[[], int]) -> None:
@@ -56,6 +58,8 @@ class BlobDisk:
         self._packs.mkdir("/blobs")
         self._packs.fsync_dir("/")
         self.is_lost = False
+        self.is_unreadable = False
+        self._packs.is_unreadable = lambda _: self.is_unreadable
         self.local = self.open()
 
     def open(self) -> LocalBlobs:
@@ -65,6 +69,7 @@ class BlobDisk:
             sync=lambda _: None,
             clock_ms=self._clock_ms,
             free_bytes=lambda _: self._packs.available_bytes("/blobs"),
+            open_file=lambda path: FlakyFile(lambda: self.is_unreadable, path),
         )
         self.local = LocalBlobs(files, Packs(self._packs, "/blobs/packs"))
         return self.local

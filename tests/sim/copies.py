@@ -19,6 +19,7 @@ class Copies:
     """Checks the invariants when an entry is applied for the first time, and after each change of a blob store.
 
     - BlobsKept: what a task refers to has holders, and each holder has its copy, unless a fault has destroyed it.
+      Read errors may take all holders off the record, but the blob must stay intact on some disk.
     - BlobsHandedOver: when a member gives up its vote, a majority of the remaining voters has intact copies of its
       blobs. If it may not have answered, one is enough.
     """
@@ -51,6 +52,9 @@ class Copies:
             blob_key(one.ref.digest) for one in self.records if one.holders
         }
         lost -= {blob_key(digest) for _, digest in self._destroyed_at_s}
+        if "unreadable blobs" in self._world.plan.faults:
+            names = [machine.name for machine in self._world.machines]
+            lost = {key for key in lost if not self._intact(f"{key:064x}", names)}
         for node in state.nodes.values() if lost else ():
             for task_id in (*node.occupants, *(one for queue in node.reserved for one in queue)):
                 # An attempt names a blob before it stores it.
@@ -66,7 +70,8 @@ class Copies:
         for record in self.records:
             digest = record.ref.digest
             for name in record.holders:
-                is_missing = self._world.by_name(name).blob_disk.local.stat(digest) is None
+                local = self._world.by_name(name).blob_disk.local
+                is_missing = local.stat(digest) is None and not local.is_unreadable(digest)
                 if is_missing and (name, digest) not in self._destroyed_at_s:
                     self._world.checks.fail("BlobsKept", f"{name} has deleted its copy of blob {digest}")
         count = sum(host.blobs.local.total()[0] for host in self._world.hosts)

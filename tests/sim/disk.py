@@ -82,10 +82,13 @@ class SimulatedFile:
 class SimulatedReadableFile:
     """A file of a ``SimulatedDisk`` that is open for reading; it stays readable after its name is removed."""
 
-    def __init__(self, inode: Inode) -> None:
+    def __init__(self, disk: SimulatedDisk, inode: Inode) -> None:
+        self._disk = disk
         self._inode = inode
 
     def pread(self, length: int, offset: int) -> bytes:
+        if self._disk.is_unreadable(offset):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
         return bytes(self._inode.volatile[offset : offset + length])
 
     def close(self) -> None:
@@ -111,6 +114,7 @@ class SimulatedDisk:
         crash_at: the machine stops before this step, counted from 0; None for never.
         fail_at: steps that fail, and their errno.
         fail_on: called for every step with (operation, path); returns the errno to fail with, or 0.
+        is_unreadable: called for every ``pread`` with its offset; returns whether it fails.
         trace: every step, for error messages.
         free_bytes: free space; None for no limit. Removing a file frees its space at once.
     """
@@ -121,6 +125,7 @@ class SimulatedDisk:
         self.crash_at: int | None = None
         self.fail_at: dict[int, int] = {}
         self.fail_on: Callable[[str, str], int] | None = None
+        self.is_unreadable: Callable[[int], bool] = lambda _: False
         self.trace: list[tuple[str, str]] = []
         self.free_bytes: int | None = None
         self.locks: set[str] = set()
@@ -140,7 +145,7 @@ class SimulatedDisk:
         return SimulatedFile(self, path, self._inode(path))
 
     def open_read(self, path: str) -> SimulatedReadableFile:
-        return SimulatedReadableFile(self._inode(path))
+        return SimulatedReadableFile(self, self._inode(path))
 
     def read(self, path: str) -> bytes:
         return bytes(self._inode(path).volatile)

@@ -62,6 +62,7 @@ class Faults:
             "slow disk": lambda: self._slow((20, 300), self._random.choice((0.5, 3.0))),
             "stalled disk": lambda: self._slow((2_500, 6_000), 1.0),
             "stop": self._stop,
+            "unreadable blobs": self._fail_blob_reads,
             "wall jump": self._wall_jump,
         }
         """Faults that happen at one moment. The other kinds last for the whole run."""
@@ -104,6 +105,7 @@ class Faults:
             machine.set_disk_errno({})
             machine.disk.free_bytes = None
             machine.blob_disk.set_full(False)
+            machine.blob_disk.is_unreadable = False
             machine.supervisor.late_s = 0
             if machine.host is not None and machine.host.process.paused:
                 machine.host.process.resume()
@@ -253,6 +255,17 @@ class Faults:
         disk = self._machine().blob_disk
         disk.set_full(True)
         self._world.later(self._random.choice((0.1, 0.3, 2.0)), lambda: disk.set_full(False))
+
+    def _fail_blob_reads(self) -> None:
+        """Make blob reads fail for a while on one machine, or sometimes on all of them."""
+        machines = list(self._world.machines) if self._random.random() < 0.15 else [self._machine()]
+
+        def set_unreadable(is_unreadable: bool) -> None:
+            for machine in machines:
+                machine.blob_disk.is_unreadable = is_unreadable
+
+        set_unreadable(True)
+        self._world.later(self._random.choice((0.1, 0.3, 2.0)), lambda: set_unreadable(False))
 
     def _damage_blob(self) -> None:
         """Flip a bit in one copy of a blob, or sometimes in all of them."""

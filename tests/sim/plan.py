@@ -50,7 +50,7 @@ FAULTS = (
 """All kinds of faults that a seed can draw. It draws only some of them, because many kinds at once hide bugs that need
 only a few. The kinds "long cut" and "cut from leader" occur only in runs that concentrate on them."""
 
-FAULTS_OF_COPIES = ("damaged blob", "lost disk", "members", "no room for blobs")
+FAULTS_OF_COPIES = ("damaged blob", "lost disk", "members", "no room for blobs", "unreadable blobs")
 """The faults of runs with the focus "lost copies"."""
 
 FOCUSES = (
