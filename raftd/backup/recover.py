@@ -22,7 +22,7 @@ from raftd.backup.make import Backups
 from raftd.backup.remains import StoreRemains, read_store
 from raftd.backup.salvage import START
 from raftd.base.filesystem import DamagedFileSystem
-from raftd.blobs.disk import open_left
+from raftd.blobs.download import open_left
 from raftd.blobs.local import Frames
 from raftd.blobs.packs import Packs
 from raftd.codec.contents import NO_OP, content_of

@@ -28,7 +28,8 @@ from typing import NamedTuple, Self, TypeAlias, TypeVar
 
 from raftd.base.pace import Pace
 from raftd.base.stalls import note_progress
-from raftd.blobs.disk import BlobStat, DiskBlobs, Download, Upload
+from raftd.blobs.disk import BlobStat, DiskBlobs, Upload
+from raftd.blobs.download import Download
 from raftd.blobs.packs import Packs, Place
 from raftd.blobs.ref import FRAME_BYTES, SMALL_BYTES, ContentMismatch, check_content, check_digest, ref_of
 from raftd.errors import BlobNotFound

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.disk import DiskBlobs, open_left
+from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.download import open_left
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.errors import BlobNotFound, DiskFull, InvalidChange, StorageError
 from raftd.leader.blob_upkeep import Repair
