@@ -82,7 +82,7 @@ async def test_a_lost_blob_returns_when_its_replicas_are_readable_again(
             cluster.network.start(name)
         await cluster.clean()
     await cluster.repair()
-    assert len(cluster.holders) == 0
+    assert set(cluster.holders) == set()
     cluster.network.unreadable.clear()
     await cluster.clean()
     await cluster.repair()
