@@ -471,11 +471,18 @@ def expiry_derived(state: State, tasks: Tasks) -> None:
     for job in jobs:
         needed = [reused.task_id for reused in job.reused]
         needed += [task.id for task in finished if job.id in task.counts_in]
+        needed += [original.first_task_id for original in jobs if original.id == job.retry_of]
         groups = [
             next((j.first_task_id for j in jobs if task_id in j.task_ids), task_id) for task_id in needed
         ]
         for group in times.keys() & {job.first_task_id, *groups}:
             times[group] = max(times[group], MAX_TIME_MS if job.is_unfinished else job.finished_at_ms)
+    starts = {(job.id, True): job.first_task_id for job in jobs}
+    starts |= {(task_id, False): task_id for task_id in tasks}
+    for task in finished:  # a task that a retry would requeue outlives its dependencies
+        group = starts[task.job_id, True] if task.job_id else task.id
+        if task.revivable and any(starts.get((d.target, d.job), group) < group for d in task.after):
+            times[group] = MAX_TIME_MS
     state.expiry.refresh()
     expected = sorted(task_key(time_ms, group) for group, time_ms in times.items())
     _require(list(state.expiry.queue) == expected, "ExpiryDerived", "expected the times {}", times)

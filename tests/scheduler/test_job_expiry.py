@@ -141,3 +141,45 @@ def test_a_job_that_lost_tasks_in_a_corrupt_backup_still_expires(world: Schedule
     world.state.forget_task(world.task(1))
     assert tasks_after(world, KEPT_MS + 1) == []
     assert not len(world.state.jobs)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_stages_cancelled_early_in_a_long_job_are_requeued(world: SchedulerWorld, restart: bool) -> None:
+    world.submit_array(2)
+    world.accept(submission("stage 2", NOOP, ArraySpec(0, 0), after=(Dependency(1, False),)))
+    world.submit_after(Dependency(2, True))
+    world.run(1, AttemptOutcome.FAILED)
+    if restart:
+        world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
+    assert tasks_after(world, 2 * KEPT_MS) == [1, 2, 3, 4]
+    world.run(2)
+    world.accept(resubmission("retry", 1))
+    for task_id in (5, 6, 7):
+        assert world.queue() == [task_id]
+        world.run(task_id)
+
+
+def test_cancelled_stages_expire_with_their_dependency(world: SchedulerWorld) -> None:
+    world.submit_array(2)
+    world.submit_after(Dependency(1, True))
+    world.submit_after(Dependency(3, False))
+    world.run(1, AttemptOutcome.FAILED)
+    world.run(2, AttemptOutcome.FAILED)
+    world.accept(resubmission("retry", 1))  # not enough to requeue them
+    tasks_after(world, 2 * KEPT_MS)
+    world.run(5)
+    assert_expire_together(world, [1, 2, 3, 4, 5])
+
+
+def test_a_stopped_large_array_lives_as_long_as_its_retry() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_array=1))
+    world.submit_array(6)
+    world.run(1)
+    world.cancel_job(1)
+    *others, last = world.accept(job_resubmission("retry", 1, failed_only=True)).task_ids
+    for task_id in others:
+        world.run(task_id)
+    assert 1 in tasks_after(world, 2 * KEPT_MS)
+    world.run(last)
+    assert 1 in tasks_after(world, KEPT_MS)
+    assert tasks_after(world, 1) == []

@@ -48,8 +48,8 @@ def forget_old(state: State, commands_count: int, created_count: int) -> None:
 def _expire(state: State, budget: int) -> int:
     """Delete records that have exceeded the age limit, and return the remaining budget."""
     by_job = state.format >= 7  # format 6 counts from the end of each task
-    state.expiry.refresh()
     while budget:
+        state.expiry.refresh()  # a deletion can release other groups
         key = state.expiry.queue.first if by_job else state.indexes.first_ended
         if key is None or state.cluster_time_ms - order_of(key) <= state.settings.tasks_kept_ms:
             break

@@ -1,10 +1,13 @@
 """The order in which finished tasks reach the age limit (``Settings.tasks_kept_ms``).
 
 Tasks expire in *groups*: all tasks of a job, or one task without a job. A group is identified by its first task id.
-A job *pins* the other groups that hold its retries and its reused tasks. The age of a group counts from its own end or
-from the end of the last job that pins it, whichever is later. Pins are not transitive.
+A job *pins* the other groups that hold its retries and its reused tasks, and the job that it retries. The age of a
+group counts from its own end or from the end of the last job that pins it, whichever is later. Pins are not transitive.
 
-So the end of a job moves one key per group, however many tasks the groups have. Like all indexes, this one is not
+A retry requeues the dependents that the failure cancelled (``Task.revivable``), so their group does not expire before
+their dependencies. Only dependencies on earlier groups count, which rules out cycles.
+
+The end of a job moves one key per group, however many tasks the groups have. Like all indexes, this one is not
 stored: its order depends only on the records.
 """
 
@@ -14,8 +17,8 @@ from bisect import bisect_right, insort
 from collections import Counter
 from typing import Literal
 
-from raftd.scheduler.state.indexes import OrderedKeys, task_key
-from raftd.scheduler.state.model import MAX_TIME_MS, Job, Task
+from raftd.scheduler.state.indexes import Indexes, OrderedKeys, dependency_key, task_key
+from raftd.scheduler.state.model import MAX_TIME_MS, Dependency, Job, Task
 from raftd.scheduler.state.tables import Table, TaskTable
 
 
@@ -26,35 +29,42 @@ class ExpiryIndex:
         queue: one ``task_key(time, group)`` per job and per finished task without a job. Call ``refresh`` first.
     """
 
-    def __init__(self, jobs: Table[Job], tasks: TaskTable) -> None:
+    def __init__(self, jobs: Table[Job], tasks: TaskTable, indexes: Indexes) -> None:
         self.queue: OrderedKeys[int] = OrderedKeys()
         self._jobs = jobs
         self._tasks = tasks
+        self._indexes = indexes
         self._job_starts: list[tuple[int, int]] = []  # (first task id, job id), sorted
-        self._reused: dict[int, set[int]] = {}  # job id -> groups of its reused tasks
+        self._sources: dict[int, set[int]] = {}  # job id -> groups that it reuses or retries
+        self._edges: dict[int, set[int]] = {}  # group -> keys of the dependencies that keep it
         self._pins: dict[int, Counter[int]] = {}  # job id -> reference count per pinned group
         self._pinned_by: dict[int, set[int]] = {}  # group -> job ids
-        self._postponed: dict[int, int] = {}  # group -> its key, if a pin has moved it
-        self._stale: set[int] = set()  # groups whose pins may have changed
+        self._postponed: dict[int, int] = {}  # group -> its key, if a pin or an edge has moved it
+        self._stale: set[int] = set()  # groups whose pins or edges may have changed
 
     def add_task(self, task: Task) -> None:
-        """Add a finished task."""
+        """Add a finished task. Its dependencies must be added first."""
         if task.job_id is None:
             self._enqueue(task.id, task.finished_at_ms)
         for job_id in task.counts_in:
             self._count_pin(job_id, self._group_of(task.id), +1)
+        if task.revivable:
+            group = self._group_of(task.id)
+            for dependency in task.after:
+                if self._exists_before(dependency, group):
+                    key = dependency_key(dependency.target, dependency.job, task.id)
+                    self._edges.setdefault(group, set()).add(key)
+                    self._stale.add(group)
 
     def remove_task(self, task: Task) -> None:
         """Remove a finished task."""
-        if task.job_id is None:
-            self._dequeue(task.id, task.finished_at_ms)
-        for job_id in task.counts_in:
-            self._count_pin(job_id, self._group_of(task.id), -1)
+        self._unindex(task)
+        self._release_dependents(task.id, False)
 
     def amend_task(self, old: Task, new: Task) -> None:
         """Update a task whose state has not changed. It may count in another job now."""
         if new.state.terminal:
-            self.remove_task(old)
+            self._unindex(old)
             self.add_task(new)
 
     def put_job(self, old: Job | None, job: Job) -> None:
@@ -66,18 +76,19 @@ class ExpiryIndex:
             self._dequeue(job.first_task_id, _end_ms(old))
             self._enqueue(job.first_task_id, _end_ms(job))
             self._stale.update(self._pins.get(job.id, ()))
-        if job.reused and job.id not in self._reused:  # ``Job.reused`` is set only once
-            self._reused[job.id] = {self._group_of(reused.task_id) for reused in job.reused}
-            for group in self._reused[job.id]:
-                self._count_pin(job.id, group, +1)
+        if job.reused and not (old and old.reused):  # ``Job.reused`` is set only once
+            self._pin_sources(job, {self._group_of(reused.task_id) for reused in job.reused})
+        if job.retry_of and (original := self._jobs.get(job.retry_of)):
+            self._pin_sources(job, {original.first_task_id})
 
     def remove_job(self, job: Job) -> None:
         """Remove a job whose tasks were all removed."""
         del self._job_starts[bisect_right(self._job_starts, (job.first_task_id, job.id)) - 1]
         self._dequeue(job.first_task_id, _end_ms(job))
         self._stale.update(self._pins.get(job.id, ()))
-        for group in self._reused.pop(job.id, ()):
+        for group in self._sources.pop(job.id, ()):
             self._count_pin(job.id, group, -1)
+        self._release_dependents(job.id, True)
 
     def refresh(self) -> None:
         """Move the groups whose pins have changed. This is deferred because one entry can change them many times."""
@@ -90,7 +101,7 @@ class ExpiryIndex:
             else:
                 continue
             jobs = filter(None, map(self._jobs.get, self._pinned_by.get(group, ())))
-            latest_ms = max([end_ms, *map(_end_ms, jobs)])
+            latest_ms = MAX_TIME_MS if group in self._edges else max([end_ms, *map(_end_ms, jobs)])
             self._dequeue(group, end_ms)
             self.queue.add(key := task_key(latest_ms, group))
             if latest_ms > end_ms:
@@ -106,9 +117,40 @@ class ExpiryIndex:
         job = self.job_of(task_id)
         return task_id if job is None else job.first_task_id
 
+    def _unindex(self, task: Task) -> None:
+        if task.job_id is None:
+            self._dequeue(task.id, task.finished_at_ms)
+        for job_id in task.counts_in:
+            self._count_pin(job_id, self._group_of(task.id), -1)
+        for dependency in task.after:
+            self._remove_edge(dependency.target, dependency.job, task.id)
+
+    def _exists_before(self, dependency: Dependency, group: int) -> bool:
+        if dependency.job:
+            return dependency.target in self._jobs and self._jobs[dependency.target].first_task_id < group
+        return dependency.target in self._tasks and dependency.target < group
+
+    def _release_dependents(self, target: int, is_job: bool) -> None:
+        if self._edges:
+            for task_id in self._indexes.dependents_of(target, is_job, revivable=True):
+                self._remove_edge(target, is_job, task_id)
+
+    def _remove_edge(self, target: int, is_job: bool, task_id: int) -> None:
+        if edges := self._edges.get(group := self._group_of(task_id)):
+            edges.discard(dependency_key(target, is_job, task_id))
+            if not edges:
+                del self._edges[group]
+                self._stale.add(group)
+
+    def _pin_sources(self, job: Job, groups: set[int]) -> None:
+        sources = self._sources.setdefault(job.id, set())
+        for group in groups - sources:
+            sources.add(group)
+            self._count_pin(job.id, group, +1)
+
     def _enqueue(self, group: int, end_ms: int) -> None:
         self.queue.add(task_key(end_ms, group))
-        if group in self._pinned_by:
+        if group in self._pinned_by or group in self._edges:
             self._stale.add(group)
 
     def _dequeue(self, group: int, end_ms: int) -> None:

@@ -180,7 +180,7 @@ class State:
         self.blob_names: dict[str, BlobName] = {}
         self.arrays: dict[int, LargeArray] = {}
         self.indexes = Indexes(self.settings.ageing_ms)
-        self.expiry = ExpiryIndex(self.jobs, self.tasks)
+        self.expiry = ExpiryIndex(self.jobs, self.tasks, self.indexes)
 
     @property
     def cluster_id(self) -> int:
