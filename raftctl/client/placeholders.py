@@ -37,13 +37,15 @@ _BY_PREFIX = (
     (r"@", r"u|upstream|push|yesterday|\d[\w. ]+ago"),  # git: topic@{upstream}
     (r"(HEAD|stash|main|master|\s)@", r"-?\d+"),  # git: HEAD@{1}, but not user@{1}
     (r"\w\^", r"commit|tree|tag"),  # git: v1^{commit}
-    (r"[/\d$!] ?", r"\s*[sy]([/|#]).*\1.*\1.*"),  # sed: /a/{s/b/c/}
+    (r"\bsed (?s:.*)[/\d$!] ?", r"\s*([sy]([/|#]).*\2.*\2.*|/.*/!?[dp])"),  # sed: /a/{s/b/c/}
+    # A statement after a block header: if (a) { stop() }, but not $(pwd){basename(f)}
+    (r"((?<!\$)\([^()]*\)|=>|\b(BEGIN|END|else|try))\s*", r'\s*([\w.]+\(|\w+\s+[$@"]).*'),
     (r"jsonpath=.*", r'(range )?[."].*|end'),  # kubectl
     (r"\\([a-zA-Z]{2,}\*?|[pPxN])(\[[^]]*\]|\{[^{}]*\})*", r".*"),  # LaTeX: \frac{a}{b}; regex: \p{Lu}
     (r"[])]|\\[dDsSwW]", r"\d+"),  # regex: [0-9]{3}
     (r"[a-zA-Z.]", r"[1-9]\d+"),  # regex: GA{10}; too large for a positional placeholder
-    (r"[(|^][a-zA-Z.]|[\s'\"]\.", r"[2-9]"),  # regex: ^a{2} and .{4}, but not R{2} or out.{2}
-    (r"(grep|rg|sed) (-\S+ )*['\"]?[^\s'\"]*([a-zA-Z.]|/ )", r"[2-9]"),  # regex: grep -E ab{2}
+    (r"[(|^][-#a-zA-Z.]|[\s'\"]\.", r"[2-9]"),  # regex: ^a{2} and .{4}, but not R{2} or out.{2}
+    (r"\b(\w?grep|rg|sed) (-\S+ )*['\"]?[^\s'\"]*([a-zA-Z.]|/ )", r"[2-9]"),  # regex: grep -E ab{2}
     (r"\{", r"[- ]*((\w+ )*[.$].*|end|else)[- ]*"),  # Go template: {{json .Config}}
 )
 """Syntax that is recognized by what precedes it: patterns for the text before and between the braces."""
@@ -53,12 +55,13 @@ _PREFIX_CHARS = 100
 _CODE = r"""(?xs) \s* (
       \Z | \{.*\}\s*\Z                                                     # nested braces are classified separately
     | \\?["'].*["']\s*[:,] | \(.*\)\s*: | \*\*\w                           # {"a": 1}  {(.k): .v}  {**d}
-    | (\w+,\s*)*\w+: ( \.[a-zA-Z_] | ["'[($] | true|false | \w+,\s*\w+: )  # {a:.b}  {a:1,b:2}, but not {f:1}
-    | (\w+,\s*)*\w+:\s+ ( \.?[a-zA-Z_${"'[(] | [\d.]+\s*(,|\Z) )           # {a: 1}, but not {n: 5d}
+    | (\w+,\s*)*[\w$][-\w.]*: (
+          \s*( \.[a-zA-Z_] | ["'[({$] | true|false|null | [-\w.]+,\s*\w+: )  # {a:.b}  {a:1,b:2}, but not {f:1}
+        | \s+( [a-zA-Z_] | -?[\d.]+(e-?\d+)?\s*(,|\Z) ) )                  # {a: 1}, but not {n: 5d}
     | (printf?|say|getline|return) (\Z|[\s("$>]) | (next|nextfile|break|continue|exit(\W+\d+\)?)?)\s*\Z
     | (if|for|while|g?sub|split|system|srand|close|cat|console\.\w+)\s*\(  # but not {basename(f)}
     | (my|delete|const|let)\s | \w.*\sfor\s.+\sin\s
-    | (?!\w+=[\w.]+\Z(?<=[a-z])) [a-zA-Z_$][\w$]*(\[.*\]|\{.*\})?          # an assignment, but not {f=default}
+    | (?!\w+=[\w.]+\Z(?<=[a-z])) [a-zA-Z_$@][\w$.]*(\[.*\]|\{.*\})?        # an assignment, but not {f=default}
         \s* ( \+\+ | -- | ([-+*/.]?=|<-)\s*[-\w$"'(~![>] )
     | \+\+[\w$] | \w+\[\$ | \$\(NF | \$\w+\s*[-+*<>=!]                       # {++n}  {seen[$1]}  {$a <=> $b}
     | \\[a-z]{2}                                                           # LaTeX: {\bf a}
@@ -108,8 +111,7 @@ def _find_unknown_braces(text: str, names: tuple[str, ...]) -> Iterator[tuple[in
             opened.append(token)
         elif token[0] == "}" and opened:
             start, end = opened.pop().start(), token.end()
-            prefix, content = text[max(0, start - _PREFIX_CHARS) : start], text[start + 1 : end - 1]
-            if not _is_other_syntax(prefix, content, names):
+            if not _is_other_syntax(text, start, end, names):
                 yield start, end
         elif token[0] == "}" and text[token.start() - 1].isalnum():
             yield text.rfind(" ", 0, token.start()) + 1, token.end()
@@ -118,14 +120,19 @@ def _find_unknown_braces(text: str, names: tuple[str, ...]) -> Iterator[tuple[in
             yield unclosed.span()
 
 
-def _is_other_syntax(prefix: str, content: str, names: tuple[str, ...]) -> bool:
-    """Return whether a brace pair is on the allowlist, given the text before and between the braces."""
+def _is_other_syntax(text: str, start: int, end: int, names: tuple[str, ...]) -> bool:
+    """Return whether the brace pair ``text[start:end]`` is on the allowlist."""
+    prefix, content = text[max(0, start - _PREFIX_CHARS) : start], text[start + 1 : end - 1]
+    if prefix.endswith("$") and (variable := re.match(r"(\w+)[%#/]", content)) and variable[1] in names:
+        # Parameters are not shell variables: ${f%.fq} is empty unless the script sets f.
+        return bool(re.search(rf"""[\s;&('"]{variable[1]}[=\s;]""", text))
     for before, between in _BY_PREFIX:
         if re.fullmatch(between, content, re.DOTALL) and re.search(rf"(?:{before})\Z", prefix):
             return True
-    if any(re.match(rf"{re.escape(name)}([,./]|:\S)", content) for name in names if name):
+    if any(re.match(rf"{re.escape(name)}([,./]|:\S|: -\d+\Z)", content) for name in names if name):
         return False  # {f,} and {f:.fq} resemble brace expansion and jq, but try to transform the value f
-    return bool(re.fullmatch(_EXPANSION, content) or re.match(_CODE, content))
+    is_file_stem = re.compile(r"\.\w+\b(?!\()").match(text, end)  # {next}.txt is not awk
+    return bool(re.fullmatch(_EXPANSION, content) or (re.match(_CODE, content) and not is_file_stem))
 
 
 def validate_separators(args: Sequence[str]) -> None:

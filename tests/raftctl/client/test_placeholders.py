@@ -24,7 +24,7 @@ UNKNOWN_WORDS = r"""
 {@(.+)_\d$} {@(\d{1,2})} {f@(.+);} {?} {dept} {Depth} {dept.} {depth..} {./} {größe} {next-id} {print_dir} {{sample}}
 {{f}} {.ext} {.tar.gz} user@{host} user@{1} ^{word} a\t{word} $dir{word} $dir/{word} $(pwd){word} {f.bak out/f}.bak
 {a,{word}} ${x:-{word}}
-{f:.fq=.fa} {f=a.txt} {s/a/b/}
+{f:.fq=.fa} {f=a.txt} {s/a/b/} out/{next}.txt {name:.fq}.fa {split(f)}.fa ${f%.fq}.fastq ${f/a/b} ${f##*/}
 """
 
 UNKNOWN_COMMANDS = r"""
@@ -32,6 +32,10 @@ echo {= s/a{2}/b/ =}
 echo {= $_ = uc; s/a/b/ =}
 echo {=1 s/a/b/; =}
 echo { depth }
+mv {f} {s/fq/fa/}
+mv processed out{2}
+align --org R{2}.fq
+echo $(pwd) {basename(f)}
 echo {Sample Id}
 echo {next id}
 echo {exit code}
@@ -67,6 +71,13 @@ jq '{name,id:.x}' '{name, n: .x}' '{a:$x}' '{a:true}' '{"a":"}"}'
 perl -e 'map { $_*2 } @a' 'while(<>){chomp; print}' 'sort {$a<=>$b}' 'END{say $n}' '{a => 1}'
 sed -E 's/ {2}/x/' '/a/{s|a|b|;p}' '$!{N;D}'
 find {f} -exec rm {} +
+sh -c 'f={f}; mv $f ${f%.fq}.fastq; for n in *; do echo ${n#a}; done'
+train '{lr: 1e-3}' '{shift: -1}' '{wd:0.1,eps:0.2}' '{batch-size: 8}' '{net.act: relu}' '{a:{b:null}}' '{$set: {a: 1}}'
+Rscript -e 'if (a) { write.csv(x) } else { stop("x") }' '{my.x <- 3}'
+node -e 'try { run() } catch (e) { process.exit(1) }' 'xs.map(x => { fs.rmSync(x) })'
+perl -ne 'if (/a/) {push @a, $_}' 'BEGIN{undef $/}' 'if ($x) {die "no"}' '{@a=split}'
+python -c 'print({"a": 1}.items())'
+sed -n '/a/,/b/{//!p}' '/a/,/b/{/b/d}' '/^-{3}/d'
 python -c "d = {'a': 1}; s = {1, 2}; e = {k: v for k, v in x}; g = {**d}; h = {x for x in y}; i = {1: 2}"
 node -e 'xs.map(x => { console.log(x) })' 'function f() { return 1 }' '{a:1,b:2}'
 Rscript -e 'for (i in 1:3) { x <- i }' 'if (a) { cat(i) }' 'pkg:::hidden()'
