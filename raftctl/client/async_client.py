@@ -100,7 +100,7 @@ class AsyncClient(Caller, FileTransfers):
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections. Futures that have not ended fail with `ClientClosed`; their tasks continue."""
+        """Close the connections. Unfinished futures fail with `ClientClosed`; only accepted tasks continue."""
         self._save_last()
         await self._maps.close()
         await self._calls.close()

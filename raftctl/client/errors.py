@@ -13,7 +13,7 @@
     │   └── TaskCancelled               also a concurrent.futures.CancelledError
     ├── WaitTimedOut                    the task continues                                   exit 124
     ├── ResultUnreadable                a result cannot be unpickled in this process         exit 1
-    ├── ClientClosed                    the client was closed first; the task continues      exit 1
+    ├── ClientClosed                    the client was closed first; accepted tasks continue exit 1
     ├── PathRefused                     a file of a task would leave the chosen directory    exit 1
     └── BlobDamaged                     the bytes do not match the blob's digest             exit 1
 """
@@ -65,7 +65,7 @@ class ResultUnreadable(RaftdError):
 
 
 class ClientClosed(RaftdError):
-    """The client was closed before the call ended. Its task continues."""
+    """The client was closed before the call ended. A call with a ``task_id`` continues; others may not run."""
 
 
 class WaitTimedOut(RaftdError):

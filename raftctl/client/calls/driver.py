@@ -539,4 +539,9 @@ class Calls:
 def _closed_before(submitted: Call | Request) -> errors.ClientClosed:
     if isinstance(submitted, Request):
         return errors.ClientClosed("the client was closed before the cluster had answered")
-    return errors.ClientClosed(f"the client was closed before {submitted.future.task_id or 'a call'} ended")
+    if task_id := submitted.future.task_id:
+        return errors.ClientClosed(f"the client was closed before {task_id} ended")
+    return errors.ClientClosed(
+        "the client was closed before the cluster acknowledged a call, so it may not run",
+        "wait for the result before closing the client, or use a map with name=",
+    )

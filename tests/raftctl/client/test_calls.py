@@ -761,6 +761,19 @@ def test_closing_fails_calls_that_have_not_ended(cluster: ThreadedCluster, slots
     assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
 
 
+def test_closing_during_an_upload_reports_that_the_call_may_not_run(
+    cluster: ThreadedCluster, slots: Functions
+) -> None:
+    cluster.nodes["n1"].hangs.add("BlobPut")
+    with Client(cluster.endpoints) as client:
+        future = client.call(len, bytes(2 * FRAME_BYTES))
+        wait_until(lambda: cluster.asked("BlobPut"), DEADLINE_S, "its argument is being uploaded")
+    assert not cluster.tasks
+    assert not future.task_id
+    with pytest.raises(errors.ClientClosed, match="may not run"):
+        future.result(DEADLINE_S)
+
+
 def test_closing_fails_calls_whose_results_are_being_downloaded(
     cluster: ThreadedCluster, slots: Functions
 ) -> None:
