@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from raftd.backup import archive
-from raftd.backup.make import Backups
+from raftd.backup.create import Backups
 from raftd.blobs.ref import ref_of
 from raftd.codec.snapshot import encode_snapshot
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import RecordBlob
 from raftd.scheduler.state.model import encode
 from raftd.scheduler.state.replicated import FrozenState, State

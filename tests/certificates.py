@@ -15,8 +15,8 @@ from typing import cast
 from msgspec.structs import replace
 
 from raftd.security.certificates import Signer, create_key, create_signer, issue, public_key
-from raftd.security.encryption import Encryption, Owner
 from raftd.security.join_file import MEMBER, JoinFile, write
+from raftd.security.tls import Encryption, Owner
 from raftd.transport.channels import LocalNode
 
 TOKEN = "open sesame"

@@ -33,7 +33,7 @@ class Record(Struct, frozen=True):
     promises that ``dataclasses.replace`` and ``dataclasses.asdict`` work, so they have the attributes that these read.
 
     A module of records does not contain ``from __future__ import annotations``. Otherwise, the types of the fields are
-    strings, and `raftd.codec.mirror` must compile each of them before it can convert the first record.
+    strings, and `raftd.wire.proto_mapper` must compile each of them before it can convert the first record.
     """
 
     __dataclass_fields__ = _OfDataclass()

@@ -18,7 +18,7 @@ from raftctl.discovery import defaults
 from raftctl.discovery.choice import JOIN_FILE, choosing_variable, chosen_address, resolve_cluster
 from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S
 from raftctl.errors import UsageError
-from raftd.base.options import build_options
+from raftd.base.cli_options import build_options
 from raftd.errors import ExitCode
 
 _COMMAND = r"\braftctl (?=[a-z])(?!cluster (up|down|list|use)\b)"

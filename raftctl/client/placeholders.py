@@ -13,7 +13,7 @@ from itertools import pairwise, product
 from raftctl.client.errors import InvalidRequest
 from raftd.scheduler.state.file_names import from_utf8
 from raftd.scheduler.state.model import MAX_KIND_CHARS, ArraySpec
-from raftd.scheduler.state.values import PARTS, any_of, fill, label_of, placeholders
+from raftd.scheduler.state.placeholders import PARTS, any_of, fill, label_of, placeholders
 
 __all__ = [
     "MAX_KIND_CHARS",

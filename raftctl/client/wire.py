@@ -18,11 +18,11 @@ from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
 from raftctl.client.names import validate_name
 from raftctl.client.placeholders import refuse_escape, validate_braces, validate_separators
 from raftd.base import cron
-from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import Needs
 from raftd.scheduler.state.resources import check_max_running, new_needs
+from raftd.wire.proto_mapper import Mirror
 
 # The module `surroundings` adds the environment to the message in another way, so that its values are not in the log.
 _SUBMISSION = Mirror(

@@ -1,7 +1,7 @@
 """Cuts between the nodes of a local cluster: which pairs a fault cuts, their file, and how they are shown.
 
 A cut is a pair of node names: messages from the first node to the second are dropped. All cuts of a cluster are in one
-file, which every node reads (`raftd.transport.cuts`).
+file, which every node reads (`raftd.transport.partitions`).
 """
 
 import json

@@ -34,8 +34,8 @@ from raftctl.discovery.process import ProcessState
 from raftctl.errors import UsageError
 from raftd import __version__
 from raftd.base.addresses import DEFAULT_PORT
+from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import NODE_STOP_S, check_name, is_loopback
-from raftd.base.reading import decode, read_small
 from raftd.errors import ConfigError, Remedy
 from raftd.security import join_file
 

@@ -13,8 +13,8 @@ from raftctl.cluster.join_files import Backup
 from raftctl.discovery.cluster_files import OldCluster
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
+from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import default_slots
-from raftd.base.reading import decode, read_small
 from raftd.errors import ExitCode
 
 DEFAULT_SIZE = 3

@@ -10,8 +10,8 @@ from raftctl.base.record import Record
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, write_json
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftd.base import capacity
+from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import labels_in
-from raftd.base.reading import decode, read_small
 from raftd.errors import InvalidRequest
 from raftd.scheduler.state import resources
 from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL

@@ -15,7 +15,7 @@ from typing import BinaryIO
 import msgspec
 
 from raftctl.errors import CliError, naming_file
-from raftd.base.reading import decode, open_input
+from raftd.base.bounded_read import decode, open_input
 
 COMPRESSION = 6
 """A higher level needs much more time for the history of a large cluster, and saves little."""

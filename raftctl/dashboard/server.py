@@ -31,7 +31,7 @@ from raftctl.dashboard.pickle_text import describe
 from raftctl.dashboard.state import job_row
 from raftctl.dashboard.task_lists import Data, Filter, TaskLists, read_filter
 from raftctl.views import data, resources
-from raftd.base.reading import decode
+from raftd.base.bounded_read import decode
 
 ELIGIBILITIES = ("ready", "cordoned", "draining")
 LONGEST_BODY_BYTES = 1024 * 1024

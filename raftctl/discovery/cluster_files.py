@@ -51,7 +51,7 @@ from raftctl.discovery.process import (
 )
 from raftctl.errors import CliError
 from raftd.base import last_error
-from raftd.base.reading import decode, read_small
+from raftd.base.bounded_read import decode, read_small
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode, Remedy
 from raftd.security import join_file

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftctl.errors import UsageError
-from raftd.base.reading import decode, read_small
+from raftd.base.bounded_read import decode, read_small
 from raftd.base.replacing import replacing
 
 NAMES = ("cluster", "output", "timeout")

@@ -13,7 +13,7 @@ from raftctl.discovery.choice import JOIN_FILE, chosen_address, chosen_join_file
 from raftctl.discovery.cluster_files import load_endpoints, local_nodes
 from raftctl.discovery.endpoints import Endpoints, start_elsewhere
 from raftctl.errors import CliError, UsageError
-from raftd.base.reading import read_small
+from raftd.base.bounded_read import read_small
 from raftd.security import join_file
 
 

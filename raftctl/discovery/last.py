@@ -20,7 +20,7 @@ from pathlib import Path
 from raftctl.discovery.choice import state_home
 from raftctl.discovery.process import identify
 from raftctl.errors import CliError
-from raftd.base.reading import read_small
+from raftd.base.bounded_read import read_small
 from raftd.base.replacing import replacing
 
 _LEADER = "_leader"

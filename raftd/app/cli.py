@@ -28,8 +28,8 @@ from typer.core import TyperCommand, TyperOption
 
 from raftd import __version__
 from raftd.base import last_error
+from raftd.base.cli_options import build_options
 from raftd.base.config import HOW_TO_JOIN, SETTINGS, load
-from raftd.base.options import build_options
 from raftd.errors import (
     ConfigError,
     NameTaken,

@@ -11,10 +11,11 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 
-from raftd.app.network_wait import keep_trying
+from raftd.app.startup_retry import keep_trying
 from raftd.base.config import Config
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
+from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state.members import Member
 from raftd.security.certificates import (
     is_later,
@@ -24,11 +25,10 @@ from raftd.security.certificates import (
     public_key,
     validity_of,
 )
-from raftd.security.encryption import Encryption, Owner, key_id
 from raftd.security.join_file import JoinFile, read
-from raftd.services.signing_keys import sign_own
-from raftd.services.tokens import InvitationToken
-from raftd.slot.kernel import boottime_ms
+from raftd.security.tls import Encryption, Owner, key_id
+from raftd.services.admin.signing_keys import sign_own
+from raftd.slot.syscalls import boottime_ms
 from raftd.storage.identity import Identity
 from raftd.storage.key_files import (
     TRUSTED_FILE,
@@ -37,9 +37,9 @@ from raftd.storage.key_files import (
     write_certificate,
     write_trusted,
 )
-from raftd.transport.caller import Caller
 from raftd.transport.channels import LocalNode, RemoteNode, hex_id
-from raftd.transport.member_calls import WorkerCredentials, join_cluster, renew_certificate
+from raftd.transport.member_client import WorkerCredentials, join_cluster, renew_certificate
+from raftd.transport.peer_client import Caller
 
 log = logging.getLogger(__name__)
 

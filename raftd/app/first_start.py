@@ -29,12 +29,12 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from raftd.app.credentials import member_node
-from raftd.app.earlier_starts import ask_members
+from raftd.app.rollback_check import ask_members
 from raftd.base.config import Config, parse_member
 from raftd.security.join_file import JoinFile
+from raftd.storage.errors import LostStore
 from raftd.storage.identity import Identity
-from raftd.storage.refusals import LostStore
-from raftd.storage.starts import Start
+from raftd.storage.start_history import Start
 from raftd.transport.channels import RemoteNode
 
 log = logging.getLogger(__name__)

@@ -8,49 +8,49 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from raftd.app.components import Fatal, Parts
 from raftd.app.credentials import keep_renewed, read_member_file
-from raftd.app.parts import Fatal, Parts
-from raftd.backup.make import Backups
+from raftd.backup.create import Backups
 from raftd.base.config import Config, parse_member
 from raftd.blobs.cluster import Blobs
-from raftd.leader.blob_upkeep import Upkeep
-from raftd.leader.departures import Departures
+from raftd.leader.blob_repair import Upkeep
+from raftd.leader.decommission import Departures
 from raftd.leader.leadership import Leadership
-from raftd.leader.member_changes import MemberChanges
+from raftd.leader.membership import MemberChanges
 from raftd.monitoring.measurements import Measurements
 from raftd.monitoring.raft_events import RaftEvents
 from raftd.monitoring.trace import TraceWriter
 from raftd.node.applier import Applier
-from raftd.node.blob_cleanup import Cleanup
 from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
+from raftd.node.blob_gc import Cleanup
+from raftd.node.change_feed import AwaitedTasks, History
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.comparison import Comparison
-from raftd.node.history import AwaitedTasks, History
-from raftd.node.member import Member, MemberLeaderWatch
-from raftd.node.member_views import Members
-from raftd.node.node import Node
-from raftd.node.own_membership import OwnMembership
-from raftd.node.slow_votes import SlowVotes
-from raftd.node.snapshotting import Snapshots, load_initial_state
+from raftd.node.consistency_check import Comparison
+from raftd.node.member_context import Member, MemberLeaderWatch
+from raftd.node.member_directory import Members
+from raftd.node.membership_monitor import OwnMembership
+from raftd.node.raft_node import Node
+from raftd.node.slow_elections import SlowVotes
+from raftd.node.snapshots import Snapshots, load_initial_state
 from raftd.node.startup import load_core
-from raftd.output.batches import CopyStore
+from raftd.output.replicas import CopyStore
 from raftd.raft.ready import Transition
 from raftd.raft.types import NodeId
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.rpc.server import ServerHost, Services
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.model import BlobRef
-from raftd.services.admin_calls import AdminService
-from raftd.services.blob_calls import BlobsService
-from raftd.services.callers import MemberCallers
-from raftd.services.consensus_calls import ConsensusService
+from raftd.services.admin.service import AdminService
+from raftd.services.admin.signing_keys import SigningKeys
+from raftd.services.blobs import BlobsService
+from raftd.services.consensus import ConsensusService
 from raftd.services.forwarding import Forwarder
-from raftd.services.server import ServerHost, Services
-from raftd.services.serving_member import ServingMember
-from raftd.services.signing_keys import SigningKeys
-from raftd.services.task_calls import SchedulerService
+from raftd.services.member_service import ServingMember
+from raftd.services.revocation import MemberCallers
+from raftd.services.scheduler.service import SchedulerService
 from raftd.storage.directory import DataDirectory
-from raftd.storage.thread import StorageThread
+from raftd.storage.writer_thread import StorageThread
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_calls import PeerCalls
+from raftd.transport.member_client import PeerCalls
 from raftd.transport.network import Network
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 from raftd.transport.snapshot_sender import SnapshotSender

@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from raftd.app import worker_settings
-from raftd.app.founding import open_member, open_worker
-from raftd.app.network_wait import wait_for_network
-from raftd.app.parts import Fatal
+from raftd.app import worker_defaults
+from raftd.app.bootstrap import open_member, open_worker
+from raftd.app.components import Fatal
+from raftd.app.startup_retry import wait_for_network
 from raftd.base import capacity, last_error
 from raftd.base.config import Config
-from raftd.base.descriptors import raise_limit
+from raftd.base.fd_limits import raise_limit
 from raftd.errors import (
     ConfigError,
     InvalidRequest,
@@ -43,9 +43,9 @@ from raftd.errors import (
 from raftd.monitoring.json_log import JsonFormatter
 from raftd.scheduler.state.resources import PYTHON_LABEL, check_labels
 from raftd.security.join_file import WORKER, JoinFile
-from raftd.slot.kernel import boottime_ms, leave_out_sleep
+from raftd.slot.syscalls import boottime_ms, leave_out_sleep
 from raftd.storage.directory import DataDirectory, WorkerDirectory
-from raftd.storage.refusals import EntryFailed
+from raftd.storage.errors import EntryFailed
 from raftd.tasks.builtin import PYTHON_VERSION
 
 if TYPE_CHECKING:
@@ -99,13 +99,13 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
 async def _serve_worker(given: Config, joined: JoinFile, moved: bool) -> None:
     """Run a worker. Begin again if another worker has been faster to take its ports or its name."""
     signals = _Signals()  # before there is a directory to delete
-    name, ends_ms = given.name, worker_settings.ends_ms(given)
+    name, ends_ms = given.name, worker_defaults.ends_ms(given)
     until_ms = min(boottime_ms() + (given.idle_timeout or math.inf), ends_ms or math.inf)
     finding = asyncio.ensure_future(wait_for_network(given, joined, until_ms))
     if await _is_stopped(finding, signals.first):
         return
     for tries_left in reversed(range(WORKER_TRIES)):
-        with worker_settings.for_start(replace(finding.result(), name=name, ends_ms=ends_ms)) as config:
+        with worker_defaults.for_start(replace(finding.result(), name=name, ends_ms=ends_ms)) as config:
             opening = asyncio.ensure_future(open_worker(config, joined, until_ms, moved=moved))
             if await _is_stopped(opening, signals.first):
                 return
@@ -117,7 +117,7 @@ async def _serve_worker(given: Config, joined: JoinFile, moved: bool) -> None:
             except NameTaken as error:
                 if not (config.temporary and tries_left):
                     raise
-                name = worker_settings.with_suffix(given.name)
+                name = worker_defaults.with_suffix(given.name)
                 log.info("%s, so this one is called %s", error.message, name)
             else:
                 return

@@ -11,26 +11,26 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from raftd.app.components import Fatal, Parts
 from raftd.app.credentials import accept_invitation, keep_renewed, renew_worker
-from raftd.app.parts import Fatal, Parts
+from raftd.base.backoff import until_next_multiple_s
 from raftd.base.config import Config
 from raftd.base.durations import format_duration
-from raftd.base.pauses import until_next_multiple_s
 from raftd.blobs.cluster import Blobs
 from raftd.errors import RaftdError
-from raftd.node.blob_cleanup import WorkerCleanup
 from raftd.node.blob_directory import RemoteDirectory
+from raftd.node.blob_gc import WorkerCleanup
+from raftd.rpc.server import ServerHost, Services
 from raftd.security.certificates import is_later
 from raftd.security.join_file import read, read_again
-from raftd.services.server import ServerHost, Services
-from raftd.services.serving import ServingNode
-from raftd.services.worker_calls import WorkerCalls
-from raftd.slot.kernel import boottime_ms
+from raftd.services.context import ServingNode
+from raftd.services.worker import WorkerCalls
+from raftd.slot.syscalls import boottime_ms
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.key_files import read_own, read_trusted
 from raftd.transport.admission import LogOnce
-from raftd.transport.discovery import Discovery
-from raftd.transport.member_calls import member_reports
+from raftd.transport.leader_discovery import Discovery
+from raftd.transport.member_client import member_reports
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 
 log = logging.getLogger(__name__)

@@ -26,9 +26,9 @@ from typing import Annotated, BinaryIO
 
 import msgspec
 
+from raftd.base.bounded_read import decode, open_input
 from raftd.base.filesystem import RealFileSystem
 from raftd.base.formats import BASE_FORMAT, check_format
-from raftd.base.reading import decode, open_input
 from raftd.base.replacing import replacing
 from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
 

@@ -1,7 +1,7 @@
 """Make a backup from what is left of a cluster after a majority of its disks is lost. Nothing on the disks is changed.
 
-``raftd.backup.choice`` puts the logs together. The result is applied to the newest intact snapshot, and becomes a
-backup like that of a running cluster (``raftd.backup.make``). A new cluster can be made from it. If an entry cannot be
+``raftd.backup.log_merge`` puts the logs together. The result is applied to the newest intact snapshot, and becomes a
+backup like that of a running cluster (``raftd.backup.create``). A new cluster can be made from it. If an entry cannot be
 applied, the backup has the state before this entry.
 """
 
@@ -17,30 +17,30 @@ from pathlib import Path
 from typing import Any
 
 from raftd.backup.archive import Checked, check_replaceable, complete, create_backup
-from raftd.backup.choice import ChosenLog, choose_log
-from raftd.backup.make import Backups
-from raftd.backup.remains import StoreRemains, read_store
-from raftd.backup.salvage import START
+from raftd.backup.create import Backups
+from raftd.backup.log_merge import ChosenLog, choose_log
+from raftd.backup.salvage_log import START
+from raftd.backup.salvage_store import StoreRemains, read_store
 from raftd.base.filesystem import DamagedFileSystem
 from raftd.blobs.download import open_left
 from raftd.blobs.local import Frames
 from raftd.blobs.packs import Packs
-from raftd.codec.contents import NO_OP, content_of
 from raftd.codec.entries import decode_batch
+from raftd.codec.entry_summary import NO_OP, content_of
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import ConfigError, StorageError, UnknownFormat, WrongIdentity
-from raftd.node.snapshotting import InitialState, committed_state
+from raftd.node.snapshots import InitialState, committed_state
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, Entry, EntryType
 from raftd.scheduler.reads import queries
 from raftd.scheduler.state.commands import Submit, SubmitGraph
 from raftd.scheduler.state.indexes import blob_key, blobs_of
 from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.placeholders import array_title
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.values import array_title
 from raftd.storage.directory import BLOBS_DIRECTORY, LOCK_FILE, check_initialised, take_lock
+from raftd.storage.errors import EntryFailed
 from raftd.storage.identity import Identity, read_identity
-from raftd.storage.refusals import EntryFailed
 from raftd.storage.snapshot_files import MAX_BLOCK_BYTES, open_snapshot
 
 SHOWN = 20
@@ -388,7 +388,7 @@ class _Blobs:
         self.missing: set[int] = set()
 
     async def open_group(self, group: Sequence[BlobRecord]) -> list[Frames]:
-        """See ``raftd.backup.make.OpenGroup``."""
+        """See ``raftd.backup.create.OpenGroup``."""
         return [frames for record in group if (frames := self._open(record.ref)) is not None]
 
     def _open(self, ref: BlobRef) -> Frames | None:

@@ -28,7 +28,7 @@ from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, SMALL_BYTES, check_content, 
 from raftd.codec.snapshot import decode_frozen, decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import BlobRef
 from raftd.scheduler.state.replicated import FrozenState

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Cancel, Header, Purge
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import FrozenState, State

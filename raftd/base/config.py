@@ -19,8 +19,8 @@ from msgspec import Meta
 
 from raftd.base import capacity
 from raftd.base.addresses import DEFAULT_PORT, MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
+from raftd.base.bounded_read import decode, read_small
 from raftd.base.durations import parse_duration_ms
-from raftd.base.reading import decode, read_small
 from raftd.errors import ConfigError
 
 ENVIRONMENT_PREFIX = "RAFTD_"
@@ -72,7 +72,7 @@ class Config(msgspec.Struct, frozen=True):
         temporary: this is a worker without ``--data-dir``. Its directory is deleted at its end.
         any_host: this is a worker without ``--listen``. It listens on the address from which it reaches the members.
         any_port: this is a worker without ``--listen`` and ``--advertise``. It takes other ports if its own are in use.
-        ends_ms: when this worker ends by itself (``raftd.slot.kernel.boottime_ms``); 0 means never.
+        ends_ms: when this worker ends by itself (``raftd.slot.syscalls.boottime_ms``); 0 means never.
         error_file: where the node writes the error that ends it (``raftd.base.last_error``).
     """
 

@@ -17,7 +17,7 @@ import time
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
-from raftd.base.descriptors import wait_for_descriptor
+from raftd.base.fd_limits import wait_for_descriptor
 
 _FS_IOC_GETVERSION = 0x8008_7601 if sys.maxsize > 1 << 32 else 0x8004_7601
 _LOCK_WAIT_S = 1.0

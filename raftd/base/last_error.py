@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from raftd.base.reading import decode, read_small
+from raftd.base.bounded_read import decode, read_small
 from raftd.errors import RaftdError, Remedy
 
 

@@ -10,8 +10,8 @@ An attempt stores a blob in three steps:
 2. A majority of the voters writes the blob to disk.
 3. The log records these holders. From then on, the leader replaces the copies of holders that leave the cluster.
 
-All other callers skip the first step. The copies are renewed during the second one (``raftd.blobs.round``), and the
-caller must record the holders right after it (``raftd.node.blob_cleanup``).
+All other callers skip the first step. The copies are renewed during the second one (``raftd.blobs.quorum_write``), and the
+caller must record the holders right after it (``raftd.node.blob_gc``).
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from typing import BinaryIO, Protocol, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
-from raftd.base.pace import MAX_FRAME_BYTES
-from raftd.base.stalls import Watched, note_progress, unless_stalled
+from raftd.base.frame_size import MAX_FRAME_BYTES
+from raftd.base.stall_detection import Watched, note_progress, unless_stalled
 from raftd.blobs.disk import FREE_SPACE
 from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Frames, LocalBlobs, Piece, in_groups, is_small
+from raftd.blobs.quorum_write import Limits, Round, has_majority
 from raftd.blobs.ref import BlobUnreadable, ContentMismatch, NotEnoughReplicas
-from raftd.blobs.round import Limits, Round, has_majority
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, Unavailable
-from raftd.scheduler.reads.copies import majority_of
+from raftd.scheduler.reads.blob_replication import majority_of
 from raftd.scheduler.rules.blob_records import STORE_AGAIN
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 

@@ -37,9 +37,9 @@ from io import FileIO
 from pathlib import Path
 from typing import BinaryIO
 
-from raftd.base.descriptors import is_exhausted
 from raftd.base.digests import Hash
-from raftd.base.stalls import note_progress
+from raftd.base.fd_limits import is_exhausted
+from raftd.base.stall_detection import note_progress
 from raftd.blobs.download import Download
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,

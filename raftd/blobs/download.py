@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from raftd.base.digests import Hash
-from raftd.base.stalls import note_progress
+from raftd.base.stall_detection import note_progress
 from raftd.blobs.ref import FRAME_BYTES, BlobCorrupt, BlobUnreadable
 from raftd.errors import BlobNotFound
 

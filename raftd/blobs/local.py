@@ -26,8 +26,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple, Self, TypeAlias, TypeVar
 
-from raftd.base.pace import Pace
-from raftd.base.stalls import note_progress
+from raftd.base.frame_size import Pace
+from raftd.base.stall_detection import note_progress
 from raftd.blobs.disk import BlobStat, DiskBlobs, Upload
 from raftd.blobs.download import Download
 from raftd.blobs.packs import Packs, Place

@@ -13,7 +13,7 @@ from raftd.errors import BlobNotFound, InvalidArguments, InvalidRequest, Payload
 from raftd.scheduler.state.model import BlobRef
 
 FRAME_BYTES = 256 * 1024
-"""The size of the pieces in which a node reads a blob, unless ``raftd.base.pace`` chooses another one."""
+"""The size of the pieces in which a node reads a blob, unless ``raftd.base.frame_size`` chooses another one."""
 SMALL_BYTES = 256 * 1024
 """The maximum size of a small blob. Small blobs are in ``packs``, and larger ones have a file of their own."""
 DEFAULT_MAX_BLOB_BYTES = 4 * 1024**3

@@ -12,7 +12,6 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from raftd.base.measured import Measured
-from raftd.codec.mirror import Mirror, parse_id
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.reads import job_progress
@@ -40,6 +39,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
+from raftd.scheduler.state.placeholders import fill_all, fill_one, task_args, task_title
 from raftd.scheduler.state.replies import (
     Accepted,
     ClusterChanged,
@@ -58,7 +58,7 @@ from raftd.scheduler.state.resources import (
     PYTHON_LABEL,
     check_max_running,
 )
-from raftd.scheduler.state.values import fill_all, fill_one, task_args, task_title
+from raftd.wire.proto_mapper import Mirror, parse_id
 
 TOKEN = Mirror(FencingToken, pb.FencingToken)
 BLOB = Mirror(BlobRef, pb.BlobRef)
@@ -353,7 +353,7 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
             stderr=task.spec.stderr and fill_one(task.spec.stderr, task),
         ),
         request_id=as_chosen(task.request_id),
-        hidden=not task.request_id,  # all tasks have one, until ``raftd.services.owners.shown`` removes it
+        hidden=not task.request_id,  # all tasks have one, until ``raftd.services.ownership.shown`` removes it
         title=task_title(task),
         env_names=[name for name, _ in task.spec.env if name != SURROUNDINGS_VARIABLE],
         state=task.state.public_state,

@@ -5,9 +5,9 @@ A receiver ignores fields that it does not know, but refuses an unknown value of
 
 from __future__ import annotations
 
-from raftd.codec.mirror import Mirror
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Hello
+from raftd.wire.proto_mapper import Mirror
 
 _HELLO = Mirror(Hello, pb.Hello, only_record=["name", "store_id"])
 _ASSIGNMENT = Mirror(Assignment, pb.Assignment, only_record=["payload_ref"])

@@ -14,7 +14,7 @@ import msgspec
 
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT, check_format, release_name
-from raftd.codec.released import check_known
+from raftd.codec.released_formats import check_known
 from raftd.errors import UnknownFormat
 from raftd.raft.membership import ChangeKind, ConfChange, MemberChange
 from raftd.scheduler.state.commands import (

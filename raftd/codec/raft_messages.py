@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.codec.mirror import Mirror
 from raftd.errors import UnknownFormat
 from raftd.pb import consensus_pb2 as pb
 from raftd.raft.messages import (
@@ -20,6 +19,7 @@ from raftd.raft.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
+from raftd.wire.proto_mapper import Mirror
 
 ANNOUNCEMENT = Mirror(InstallSnapshot, pb.InstallSnapshot)
 """Converts the message that is sent before the data of a snapshot."""

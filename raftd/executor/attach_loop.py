@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raftd.base.pauses import GrowingPause, until_next_multiple_s
+from raftd.base.backoff import GrowingPause, until_next_multiple_s
 from raftd.errors import (
     DiskFull,
     IncarnationLost,
@@ -29,7 +29,7 @@ from raftd.errors import (
     Unavailable,
     VersionTooOld,
 )
-from raftd.executor.executor_config import (
+from raftd.executor.config import (
     AttachStream,
     AttachTransport,
     Clock,

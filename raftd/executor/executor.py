@@ -18,19 +18,19 @@ from raftd.errors import (
     VersionTooOld,
 )
 from raftd.executor.attach_loop import AttachLoop
-from raftd.executor.executor_config import (
+from raftd.executor.config import (
     AttachTransport,
     BlobStore,
     ExecutorConfig,
     LeaderWatch,
     NextIncarnation,
 )
-from raftd.executor.memory import OomMonitor
+from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_link import Results
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SupervisorClient
-from raftd.output.streams import OutputStore
-from raftd.slot.kernel import boottime_ms
+from raftd.output.store import OutputStore
+from raftd.slot.syscalls import boottime_ms
 from raftd.slot.work_dirs import remove_trees
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from raftd.executor.slot_states import Attempt
 from raftd.slot.frames import Owner
-from raftd.slot.kernel import ProcessId, is_running
+from raftd.slot.syscalls import ProcessId, is_running
 
 _Place = tuple[int, Owner]
 """A slot, and the owner of an interpreter. A slot has at most one interpreter for each owner."""

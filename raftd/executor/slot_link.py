@@ -18,14 +18,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from raftd.base.descriptors import is_exhausted
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
+from raftd.base.fd_limits import is_exhausted
 from raftd.errors import RaftdError, Unavailable
-from raftd.executor.executor_config import BlobStore
+from raftd.executor.config import BlobStore
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.output.streams import STDERR, STDOUT, AttemptOutput
+from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.scheduler.state.model import BlobRef
-from raftd.slot import kernel
+from raftd.slot import syscalls
 from raftd.slot.frames import BlobAnswer, Decoder, Frame, OutputPipes, QueueWriter, encode
 
 log = logging.getLogger(__name__)
@@ -140,11 +140,13 @@ class SlotLink:
         for fd, stream in zip(self._received_fds.pop(0), (STDOUT, STDERR), strict=False):
             self._output_pipes.append(_OutputPipe(self, self._owner, fd, stream, pipes))
 
-    def interpreters_of(self, program: str) -> set[kernel.ProcessId]:
+    def interpreters_of(self, program: str) -> set[syscalls.ProcessId]:
         """Return the interpreters of a program in this slot that have not ended."""
         known = [pipe.pipes for pipe in self._output_pipes if pipe.pipes is not None]
         return {
-            one.interpreter for one in known if one.program == program and kernel.is_running(one.interpreter)
+            one.interpreter
+            for one in known
+            if one.program == program and syscalls.is_running(one.interpreter)
         }
 
     def drain_output(self) -> None:
@@ -218,7 +220,7 @@ class _OutputPipe:
     def drain(self) -> None:
         """Read what is in the pipe now; a process may still write."""
         if self.fd >= 0:
-            self._read(kernel.unread_bytes(self.fd))
+            self._read(syscalls.unread_bytes(self.fd))
 
     def close(self) -> None:
         if self._resume is not None:
@@ -236,9 +238,9 @@ class _OutputPipe:
                 fcntl.fcntl(self.fd, _F_SETPIPE_SZ, _PIPE_BYTES)
 
     def _on_readable(self) -> None:
-        size = kernel.unread_bytes(self.fd)
+        size = syscalls.unread_bytes(self.fd)
         if not size:
-            if self._has_ended() and not kernel.unread_bytes(self.fd):
+            if self._has_ended() and not syscalls.unread_bytes(self.fd):
                 self.close()
             return
         if self._link.read():

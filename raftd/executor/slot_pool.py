@@ -16,16 +16,16 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from raftd.executor.attach_loop import AttachLoop
-from raftd.executor.executor_config import Clock, ExecutorConfig
+from raftd.executor.config import Clock, ExecutorConfig
 from raftd.executor.idle_interpreters import IdleInterpreters
-from raftd.executor.memory import OomMonitor
+from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.slot_states import Attempt
-from raftd.executor.stall_watch import StallWatch
+from raftd.executor.stall_monitor import StallWatch
 from raftd.executor.supervisor import Cause
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.output.streams import STDERR, STDOUT, AttemptOutput, OutputStore, last_line, last_lines
+from raftd.output.store import STDERR, STDOUT, AttemptOutput, OutputStore, last_line, last_lines
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.file_names import SURROUNDINGS
 from raftd.scheduler.state.model import AttemptOutcome
@@ -45,9 +45,9 @@ from raftd.slot.frames import (
     StoreBlob,
     owner_of,
 )
-from raftd.slot.kernel import ProcessId, end_interpreters, is_running
+from raftd.slot.resource_limits import describe_status, is_sigkill, limit_error
 from raftd.slot.shared_memory import remove_left
-from raftd.slot.usage import describe_status, is_sigkill, limit_error
+from raftd.slot.syscalls import ProcessId, end_interpreters, is_running
 from raftd.slot.work_dirs import remove_slot_files
 
 log = logging.getLogger(__name__)

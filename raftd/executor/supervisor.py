@@ -34,9 +34,9 @@ from collections import defaultdict, deque
 from enum import IntEnum
 from typing import NoReturn
 
-from raftd.base.pauses import GrowingPause
-from raftd.slot import kernel
-from raftd.slot.kernel import (
+from raftd.base.backoff import GrowingPause
+from raftd.slot import syscalls
+from raftd.slot.syscalls import (
     HASH_SEED,
     LOCK_FD,
     QUEUE_FD,
@@ -57,7 +57,7 @@ RECORD_BYTES = _LAYOUT.size
 FDS_COUNT = 5
 """The number of descriptors in a ``SPAWNED`` record. They have the order of ``supervisor_client.SlotPipes``."""
 
-_QUEUE_TYPE = socket.SOCK_SEQPACKET if kernel.LINUX else socket.SOCK_DGRAM  # macOS has no SOCK_SEQPACKET
+_QUEUE_TYPE = socket.SOCK_SEQPACKET if syscalls.LINUX else socket.SOCK_DGRAM  # macOS has no SOCK_SEQPACKET
 
 GUARD_NAME = "slot-guard"
 
@@ -181,7 +181,7 @@ class SlotProcess:
         self.index = index
         self.serial = serial
         self.pid = pid
-        self.spawned_at_ms = kernel.boottime_ms()
+        self.spawned_at_ms = syscalls.boottime_ms()
         self.status: int | None = None
         self.lease_ms = 0
         self.outlived = False
@@ -257,7 +257,7 @@ class Supervisor:
         self._poll.register(reader, select.POLLIN)
 
     def _timeout_ms(self) -> int:
-        now = kernel.boottime_ms()
+        now = syscalls.boottime_ms()
         bounds = [60_000]
         if any(slot.dying for slot in self._slots):
             bounds.append(self._next_kill_ms - now)
@@ -357,13 +357,13 @@ class Supervisor:
     def _take_lock(self) -> bool:
         """Wait for the lock; return False if raftd has ended meanwhile."""
         self._lock_fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        deadline = kernel.boottime_ms() + _LOCK_TIMEOUT_MS
+        deadline = syscalls.boottime_ms() + _LOCK_TIMEOUT_MS
         while not self._closing:
             try:
                 fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 return True
             except BlockingIOError:
-                if kernel.boottime_ms() >= deadline:
+                if syscalls.boottime_ms() >= deadline:
                     self._kill_leftovers()
             self._wait(_LOCK_POLL_MS)
             self._receive()
@@ -381,7 +381,7 @@ class Supervisor:
     # --- slots ------------------------------------------------------------------------------------------------------
 
     def _start_due_slots(self) -> None:
-        now = kernel.boottime_ms()
+        now = syscalls.boottime_ms()
         for index in [index for index, due in self._start_at_ms.items() if due <= now]:
             del self._start_at_ms[index]
             self._spawn(index)
@@ -422,14 +422,14 @@ class Supervisor:
                 os.close(fd)
 
     def _slot_command(self, index: int) -> list[str]:
-        is_added, counts_sleep = index >= self._own_count, kernel.counts_sleep()
+        is_added, counts_sleep = index >= self._own_count, syscalls.counts_sleep()
         numbers = (self._serial, self._nice, os.getpid(), int(is_added), int(counts_sleep))
         seed = os.environ.get("PYTHONHASHSEED", "")
-        return [sys.executable, "-m", kernel.SLOT_MODULE, *map(str, numbers), seed, self._work]
+        return [sys.executable, "-m", syscalls.SLOT_MODULE, *map(str, numbers), seed, self._work]
 
     def _start_later(self, index: int) -> None:
         if not self._closing:
-            self._start_at_ms[index] = kernel.boottime_ms() + self._start_pauses[index].take()
+            self._start_at_ms[index] = syscalls.boottime_ms() + self._start_pauses[index].take()
 
     def _start_killing(self, slot: SlotProcess, cause: Cause) -> None:
         if not slot.dying:
@@ -452,7 +452,7 @@ class Supervisor:
                     self._start_killing(slot, Cause.ITSELF)
 
     def _check_lease(self) -> None:
-        now = kernel.boottime_ms()
+        now = syscalls.boottime_ms()
         if self._deadline_ms is not None and now >= self._deadline_ms:
             self._deadline_ms = None
             for slot in self._slots:
@@ -464,7 +464,7 @@ class Supervisor:
     def _kill_dying(self) -> None:
         """Send SIGKILL to the process trees of all dying slots, and report the slots whose trees are gone."""
         dying = [slot for slot in self._slots if slot.dying]
-        if not dying or kernel.boottime_ms() < self._next_kill_ms:
+        if not dying or syscalls.boottime_ms() < self._next_kill_ms:
             return
         table = process_table()
         # The orphans of a dying slot become children of this process. So kill all children that are not healthy slots.
@@ -472,16 +472,16 @@ class Supervisor:
         healthy = {slot.pid for slot in self._slots if not slot.dying}
         roots = children(os.getpid(), table) - healthy
         # Kill parents first. Otherwise a slot could still report the death of its child as a crash of the task.
-        in_order = [*roots, *kernel.descendants_in_order(roots, table)]
+        in_order = [*roots, *syscalls.descendants_in_order(roots, table)]
         to_kill = set(in_order)
         update_trees(self._slots, to_kill, table)
         left = to_kill - send_signal(in_order, signal.SIGKILL)
-        if not kernel.LINUX:
+        if not syscalls.LINUX:
             self._kill_groups()
         if left != self._survivors:
             self._kill_pause.reset()
         self._survivors = left
-        self._next_kill_ms = kernel.boottime_ms() + self._kill_pause.take()
+        self._next_kill_ms = syscalls.boottime_ms() + self._kill_pause.take()
         self._reap()
         for slot in dying:
             if slot.status is not None and not slot.tree & left:
@@ -501,7 +501,7 @@ class Supervisor:
         if self._closing or slot.index not in self._wanted:
             return
         # A slot exits with status 0 to be replaced after a task. Only other quick exits are start failures.
-        quick = slot.status != 0 and kernel.boottime_ms() - slot.spawned_at_ms < _QUICK_DEATH_MS
+        quick = slot.status != 0 and syscalls.boottime_ms() - slot.spawned_at_ms < _QUICK_DEATH_MS
         if slot.cause is Cause.ITSELF and quick:
             self._start_later(slot.index)
         else:
@@ -544,7 +544,7 @@ def fork_guard(control_fd: int) -> None:
         os.close(control_fd)
         _guard(child)
     os.setsid()
-    kernel.die_with_parent(signal.SIGKILL)
+    syscalls.die_with_parent(signal.SIGKILL)
     if os.getppid() != guard:
         os._exit(1)
 
@@ -554,8 +554,8 @@ def _guard(supervisor: int) -> NoReturn:
     # would kill the supervisor while raftd still stops the attempts.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    kernel.rename_process(GUARD_NAME)
-    kernel.adopt_orphans()
+    syscalls.rename_process(GUARD_NAME)
+    syscalls.adopt_orphans()
     while os.waitpid(-1, 0)[0] != supervisor:
         continue
     kill_descendants()
@@ -566,7 +566,7 @@ def main(arguments: list[str]) -> int:
     """Run the supervisor. Arguments: ``CONTROL_FD DATA_DIR MARK SLOTS NICE OPEN_FILES COUNTS_SLEEP``."""
     control_fd, directory, mark, slots, nice, open_files, counts_sleep = arguments
     if not int(counts_sleep):
-        kernel.leave_out_sleep()
+        syscalls.leave_out_sleep()
     # If raftd was started with ignored SIGCHLD, this process has inherited that. Then the kernel would reap all
     # children, and the guard could not wait for the supervisor.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -575,7 +575,7 @@ def main(arguments: list[str]) -> int:
         resource.RLIMIT_NOFILE, (int(open_files), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     )
     try:
-        kernel.mark_process(int(mark))
+        syscalls.mark_process(int(mark))
     except ValueError:
         print(
             "raftd supervisor: cannot mark the processes of tasks, because raftd was started with a hard limit "
@@ -585,7 +585,7 @@ def main(arguments: list[str]) -> int:
             file=sys.stderr,
             flush=True,
         )
-    if kernel.LINUX:  # only there, orphans become children of the guard, which can then kill them
+    if syscalls.LINUX:  # only there, orphans become children of the guard, which can then kill them
         fork_guard(int(control_fd))
     control = socket.socket(fileno=fcntl.fcntl(int(control_fd), fcntl.F_DUPFD_CLOEXEC, _FIRST_FREE_FD))
     os.close(int(control_fd))
@@ -595,7 +595,7 @@ def main(arguments: list[str]) -> int:
     while (fd := os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)) < _FIRST_FREE_FD:
         continue
     os.close(fd)
-    kernel.adopt_orphans()
+    syscalls.adopt_orphans()
     Supervisor(control, directory, int(mark), int(slots), int(nice)).run()
     return 0
 

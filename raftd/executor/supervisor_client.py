@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import Protocol
 
 import raftd
-from raftd.base.descriptors import INHERITED_LIMIT
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
+from raftd.base.fd_limits import INHERITED_LIMIT
 from raftd.errors import Unavailable
-from raftd.executor.executor_config import ExecutorConfig
+from raftd.executor.config import ExecutorConfig
 from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, Record, decode
-from raftd.slot import kernel
+from raftd.slot import syscalls
 
 log = logging.getLogger(__name__)
 
@@ -202,7 +202,7 @@ class SupervisorClient:
                 sys.executable, "-m", "raftd.executor.supervisor",
                 str(theirs.fileno()), str(config.node.data_dir.absolute()), str(mark_of(config)),
                 str(config.node.slots), str(config.node.slot_nice), str(INHERITED_LIMIT),
-                str(int(kernel.counts_sleep())),
+                str(int(syscalls.counts_sleep())),
             ]  # fmt: skip
             self._process = subprocess.Popen(
                 command,

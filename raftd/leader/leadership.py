@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from raftd.base.formats import FORMAT
 from raftd.errors import NoLeader, RaftdError
-from raftd.leader import calendar
+from raftd.leader import due_schedules
+from raftd.leader.attach.manager import Sessions
 from raftd.leader.leases import ClientLeases, NodeLeases
-from raftd.leader.sessions import Sessions
-from raftd.node.member import Member
+from raftd.node.member_context import Member
+from raftd.scheduler.planning.fair_share import LastPlan
 from raftd.scheduler.planning.planner import (
     InFlight,
     Observations,
@@ -24,8 +25,7 @@ from raftd.scheduler.planning.planner import (
     place_new_tasks,
     plan,
 )
-from raftd.scheduler.planning.reservations import ReservableSlots, withdrawals
-from raftd.scheduler.planning.turns import LastPlan
+from raftd.scheduler.planning.prefetch import ReservableSlots, withdrawals
 from raftd.scheduler.state.commands import Command, NodeLost, Occupy, OccupyNew
 from raftd.scheduler.state.indexes import order_of
 from raftd.scheduler.state.model import TaskState
@@ -143,7 +143,7 @@ class Leadership:
             if now_ms >= self._next_calendar_ms:
                 self._next_calendar_ms = now_ms + CALENDAR_CHECK_MS
                 busy = self._in_flight.firing | self._in_flight.stopping
-                commands += tuple(calendar.due(state, date_ms, cluster_ms, busy))
+                commands += tuple(due_schedules.due(state, date_ms, cluster_ms, busy))
         self._full_plan_ms = now_ms + (IDLE_LEASE_CHECK_MS if is_idle else LEASE_CHECK_MS)
         wakeup_ms = next_wakeup_ms(state, cluster_ms)
         self._can_be_late = is_idle and wakeup_ms is None

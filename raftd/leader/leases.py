@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 
-from raftd.node.member import Member
+from raftd.node.member_context import Member
 from raftd.scheduler.state.attach import AttemptLease, LeaseBook, LeasePolicy
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import Attempt, FencingToken, Health, Node

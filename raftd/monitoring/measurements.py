@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from raftd.base.histogram import LATENCIES_S, Histogram
-from raftd.node.member import Member
+from raftd.node.member_context import Member
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import NodeId
 from raftd.scheduler.state.model import Task, TaskState

@@ -19,16 +19,16 @@ from raftd import __version__
 from raftd.blobs.local import LocalBlobs
 from raftd.executor.executor import Executor
 from raftd.monitoring.measurements import Measurements
-from raftd.monitoring.metrics_port import counter, gauge, gauges, histograms
+from raftd.monitoring.metrics_server import counter, gauge, gauges, histograms
 from raftd.monitoring.raft_events import RaftEventKind, RaftEvents
-from raftd.node.member import Member
+from raftd.node.member_context import Member
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
-from raftd.scheduler.reads.copies import shortage
+from raftd.scheduler.reads.blob_replication import shortage
 from raftd.scheduler.state.model import TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.security.certificates import validity_of
-from raftd.storage.thread import StorageThread
+from raftd.storage.writer_thread import StorageThread
 
 KINDS_SHOWN = 50
 """Metrics name this many kinds of tasks. All others count as ``OTHER``."""

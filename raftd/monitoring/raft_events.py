@@ -18,7 +18,7 @@ from enum import StrEnum
 from raftd.raft.messages import Message, RequestVoteReply
 from raftd.raft.ready import Transition
 from raftd.raft.types import NO_NODE, Configuration, Event, NodeId, Role
-from raftd.transport.cuts import Cut
+from raftd.transport.partitions import Cut
 
 EVENTS_KEPT = 2_000
 """How many events a node keeps. An election causes about five on each node."""

@@ -20,10 +20,10 @@ from raftd.node.protocols import Received
 from raftd.raft.membership import LEAVE_JOINT, ConfChange, next_configuration
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Configuration, Entry, EntryType, entry_bytes
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Effect, Reply
-from raftd.storage.refusals import EntryFailed
+from raftd.storage.errors import EntryFailed
 
 EffectsListener = Callable[[int, Sequence[Effect]], None]
 """Called on the event loop with the index of an applied entry and the changes (effects) that it has made."""

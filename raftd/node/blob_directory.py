@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
-from raftd.node.member_views import Members
-from raftd.node.node import Node
-from raftd.scheduler.reads.copies import next_voters
+from raftd.node.member_directory import Members
+from raftd.node.raft_node import Node
+from raftd.scheduler.reads.blob_replication import next_voters
 from raftd.scheduler.rules.blob_records import find_blob
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.model import BlobRecord, BlobRef, Health
 from raftd.scheduler.state.replicated import State
-from raftd.transport.discovery import Discovery
+from raftd.transport.leader_discovery import Discovery
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 
 ASK_TIMEOUT_S = 5.0

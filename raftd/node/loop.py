@@ -1,7 +1,7 @@
 """The loop that runs the Raft core: it passes in messages, ticks, proposals and reads, and handles the output.
 
 The output of the core is a ``Ready``: what to write, send and apply. Only this module handles it, in the order that
-``raftd.raft.ready`` defines. Other parts of the process use the subclass ``raftd.node.node.Node``, which has calls such
+``raftd.raft.ready`` defines. Other parts of the process use the subclass ``raftd.node.raft_node.Node``, which has calls such
 as ``propose`` and ``read_barrier``.
 
 Everything runs on the event loop's thread except the storage thread, which reports back through
@@ -21,18 +21,18 @@ from collections.abc import Callable, Sequence
 from raftd.errors import RaftdError, ShuttingDown
 from raftd.node.applier import Applier, ApplyQueue
 from raftd.node.clock import Clock, ClusterClock, Passed, Ticks
+from raftd.node.log_writer import Writes
 from raftd.node.proposals import SHARE_ENTRY_S, Proposal, Proposer, Reads
 from raftd.node.protocols import LeaderDuties, MemberCalls, Peers, Received, Storage
 from raftd.node.role import DiskFailover, LeadershipState
-from raftd.node.snapshotting import Snapshots
-from raftd.node.writes import Writes
+from raftd.node.snapshots import Snapshots
 from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Ready, Status
 from raftd.scheduler.state.commands import Command
 from raftd.scheduler.state.replies import Reply
-from raftd.storage.thread import LogStore
+from raftd.storage.writer_thread import LogStore
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ During this time, the node reports the loss to the leader.
 
 
 class Loop:
-    """Runs the Raft core. The subclass ``raftd.node.node.Node`` adds calls such as ``propose``.
+    """Runs the Raft core. The subclass ``raftd.node.raft_node.Node`` adds calls such as ``propose``.
 
     Args:
         storage: writes the log and the hard state.
@@ -239,7 +239,7 @@ class Loop:
         self._on_fatal(error)
 
     def snapshot_taken(self, snapshot: raft.Snapshot, kept_entries: int, kept_bytes: int) -> None:
-        """See ``raftd.node.snapshotting.Core.snapshot_taken``."""
+        """See ``raftd.node.snapshots.Core.snapshot_taken``."""
         self._raw.snapshot_taken(snapshot)
         self._writes.compact(snapshot.index, kept_entries, kept_bytes)
         self.wake()

@@ -35,9 +35,9 @@ from raftd.raft.membership import InvalidConfChange
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import ReadState
 from raftd.raft.types import ReadContext
-from raftd.scheduler.rules.machine import StateMachine
-from raftd.scheduler.rules.member_rules import check_change
-from raftd.scheduler.rules.merging import submission_count
+from raftd.scheduler.rules.membership import check_change
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.rules.submit_batching import submission_count
 from raftd.scheduler.state.commands import (
     Batch,
     Command,

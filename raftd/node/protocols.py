@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftd.codec.digest import StateDigest
+from raftd.codec.state_digest import StateDigest
 from raftd.errors import RaftdError
 from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
@@ -17,7 +17,7 @@ from raftd.transport.channels import RemoteNode
 
 
 class Storage(Protocol):
-    """The durable log, as the loop uses it (``raftd.storage.thread.StorageThread``)."""
+    """The durable log, as the loop uses it (``raftd.storage.writer_thread.StorageThread``)."""
 
     def submit(
         self,
@@ -60,7 +60,7 @@ class Received:
 
 
 class MemberCalls(Protocol):
-    """Asks other members (``raftd.transport.member_calls.PeerCalls``). All methods raise ``RaftdError``."""
+    """Asks other members (``raftd.transport.member_client.PeerCalls``). All methods raise ``RaftdError``."""
 
     async def read_index(self, leader: raft.NodeId, timeout_s: float) -> int:
         """Return the index that this node must have applied so that its state is up to date."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 from raftd.errors import NotLeader, RaftdError, no_leader
 from raftd.node.protocols import LeaderDuties
 from raftd.raft import types as raft

@@ -6,12 +6,12 @@ import random
 from collections.abc import Callable
 
 from raftd.base.config import Config
-from raftd.node.snapshotting import InitialState
+from raftd.node.snapshots import InitialState
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
 from raftd.raft.types import Config as RaftConfig
 from raftd.storage.directory import DataDirectory
-from raftd.storage.thread import LogStore
+from raftd.storage.writer_thread import LogStore
 
 APPLY_BYTES_PER_TURN = 256 * 1024
 """Committed entries are applied in portions of this size, so that a long replay does not delay heartbeats."""

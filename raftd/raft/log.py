@@ -18,7 +18,7 @@ from raftd.raft.types import (
 
 
 class LogReader(Protocol):
-    """The durable part of the log, kept in memory by the host (``raftd.storage.thread``).
+    """The durable part of the log, kept in memory by the host (``raftd.storage.writer_thread``).
 
     The host adds the entries of each Ready here, at the latest before it calls ``persisted`` for that Ready. If the log
     already has an entry at the index of the first new one, the new entries replace it and everything after it. The

@@ -1,6 +1,6 @@
 """Certificates of the nodes of a cluster: who signs them, what they contain, and when a node needs a new one.
 
-Each cluster has a signing key of its own, which only members have. ``raftd.security.encryption`` explains the names in
+Each cluster has a signing key of its own, which only members have. ``raftd.security.tls`` explains the names in
 a certificate, and uses the certificates.
 
 Keys and certificates are PEM texts, as gRPC and ``ssl`` expect them. This module reads no clock: callers pass the time.
@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftd.errors import InvalidRequest
-from raftd.security.encryption import Owner, key_id, owner_of, pem_parts, signer_name, store_name
+from raftd.security.tls import Owner, key_id, owner_of, pem_parts, signer_name, store_name
 
 MEMBER_LIFETIME = timedelta(days=365)
 WORKER_LIFETIME = timedelta(days=1)
@@ -118,7 +118,7 @@ def valid_keys(trusted: Sequence[str], own: Signer, *received: Signer) -> Signer
 
 
 def is_later(trusted: bytes, other: bytes) -> bool:
-    """Return whether these signing certificates are of a later step than others (``raftd.scheduler.rules.keys``)."""
+    """Return whether these signing certificates are of a later step than others (``raftd.scheduler.rules.key_rotation``)."""
     first, second = ([_begin(one) for one in pem_parts(text)] for text in (trusted, other))
     return (max(first), first[0], min(first)) > (max(second), second[0], min(second))
 

@@ -37,6 +37,7 @@ from zlib import crc32
 import msgspec
 
 from raftd.base.addresses import node_port
+from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import (
     ALLOW_ALL,
     check_name,
@@ -46,7 +47,6 @@ from raftd.base.config import (
     split_reachable_address,
 )
 from raftd.base.formats import BASE_FORMAT, check_format
-from raftd.base.reading import decode, read_small
 from raftd.base.replacing import replacing
 from raftd.errors import ConfigError, RaftdError
 
@@ -59,7 +59,7 @@ CHECKSUM_KEY = "signing_checksum"
 MEMBER = "member"
 WORKER = "worker"
 INVITED_ROLES = (WORKER, "submitter", "viewer", "operator")
-"""The roles of invitations. All except the first are for persons. ``raftd.services.rights`` has their rights."""
+"""The roles of invitations. All except the first are for persons. ``raftd.rpc.permissions`` has their rights."""
 
 _COPY_AGAIN = "copy the file to this machine again"
 

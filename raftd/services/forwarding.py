@@ -28,12 +28,12 @@ from raftd.errors import (
     ShuttingDown,
     no_leader,
 )
-from raftd.node.member_views import Members
-from raftd.node.node import Node
-from raftd.services.grpc_status import Context, OwnCall, leader_pair, remaining_s
-from raftd.services.proved_caller import check_still_allowed, proved_caller
-from raftd.transport.caller import BROKEN_KEY, ERROR_KEY, FORWARDED_KEY, Caller, CallFailed, Purpose
+from raftd.node.member_directory import Members
+from raftd.node.raft_node import Node
+from raftd.rpc.grpc_status import Context, OwnCall, leader_pair, remaining_s
+from raftd.rpc.principal import check_still_allowed, proved_caller
 from raftd.transport.channels import RemoteNode
+from raftd.transport.peer_client import BROKEN_KEY, ERROR_KEY, FORWARDED_KEY, Caller, CallFailed, Purpose
 
 log = logging.getLogger(__name__)
 

@@ -12,14 +12,14 @@ import signal
 from collections.abc import Iterable, Mapping
 from typing import NoReturn
 
-from raftd.slot import kernel
+from raftd.slot import syscalls
 
 _PARENT_CHECK_MS = 1_000
 """How often to check whether the supervisor is alive. macOS sends no signal when a parent process dies."""
 
 _EXIT_CHECK_MS = 50
 
-_MAXRSS_BYTES = 1024 if kernel.LINUX else 1
+_MAXRSS_BYTES = 1024 if syscalls.LINUX else 1
 _INEXACT_BYTES = 2 << 20
 """The kernel's counts of resident memory may be wrong by about this much."""
 
@@ -62,7 +62,7 @@ class Children:
         for number in (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
             signal.signal(number, lambda *_: None)
         signal.signal(signal.SIGTERM, self._on_term)
-        kernel.die_with_parent(signal.SIGTERM)
+        syscalls.die_with_parent(signal.SIGTERM)
         self._exit_if_orphaned()
 
     def release(self) -> None:
@@ -99,10 +99,10 @@ class Children:
         poll = select.poll()
         for fd in (self._wake, *fds, *self.idle.values()):
             poll.register(fd, select.POLLIN)
-        if not kernel.LINUX:
+        if not syscalls.LINUX:
             timeout_ms = _PARENT_CHECK_MS if timeout_ms is None else min(timeout_ms, _PARENT_CHECK_MS)
         if self.exiting:
-            kernel.send_signal(self.exiting, kernel.EXIT_SIGNAL)
+            syscalls.send_signal(self.exiting, syscalls.EXIT_SIGNAL)
             timeout_ms = _EXIT_CHECK_MS if timeout_ms is None else min(timeout_ms, _EXIT_CHECK_MS)
         readable = [fd for fd, _ in poll.poll(timeout_ms)]
         if self._wake in readable:
@@ -113,12 +113,12 @@ class Children:
                 readable.remove(fd)
                 self.ask_to_exit(pid)
         for pid, deadline_ms in list(self.exiting.items()):
-            if kernel.boottime_ms() >= deadline_ms:
+            if syscalls.boottime_ms() >= deadline_ms:
                 # `kill_others` would also find them, but a program may be running.
-                kernel.send_signal(kernel.descendants((pid,), kernel.process_table()), signal.SIGKILL)
+                syscalls.send_signal(syscalls.descendants((pid,), syscalls.process_table()), signal.SIGKILL)
                 self.kill(pid)
                 self._counts_orphans = False
-        if not kernel.LINUX:
+        if not syscalls.LINUX:
             self._exit_if_orphaned()
         return readable
 
@@ -126,7 +126,7 @@ class Children:
         """Let an idle interpreter run its exit handlers, while the slot goes on with other attempts. Idempotent."""
         self.idle.pop(pid, None)
         if pid not in self._statuses:
-            self.exiting.setdefault(pid, kernel.boottime_ms() + self.exit_grace_ms)
+            self.exiting.setdefault(pid, syscalls.boottime_ms() + self.exit_grace_ms)
 
     def count_from_zero(self) -> None:
         """Begin to count what the processes of the next program use."""
@@ -154,7 +154,7 @@ class Children:
             if ended in self.kept:
                 self.exiting.pop(ended, None)
                 # Its children are now those of this process. They must not count as those of a running program.
-                kernel.send_signal((-ended,), signal.SIGKILL)
+                syscalls.send_signal((-ended,), signal.SIGKILL)
                 self._counts_orphans = False
             elif ended == pid or self._counts_orphans:
                 self._count(usage)
@@ -174,16 +174,16 @@ class Children:
         self.exiting.pop(pid, None)
         self.kept.discard(pid)
         if self._statuses.pop(pid, None) is None and _is_child(pid):
-            kernel.send_signal((-pid, pid), signal.SIGKILL)
+            syscalls.send_signal((-pid, pid), signal.SIGKILL)
             _reap(pid)
 
     def others(self, table: Mapping[int, int]) -> set[int]:
         """Return the children that are not in ``kept``. The argument is the process table."""
-        return kernel.children(os.getpid(), table) - self.kept
+        return syscalls.children(os.getpid(), table) - self.kept
 
     def has_others(self) -> bool:
         """Return whether there is a child that ``kill_others`` can kill. Zombies count until they are reaped."""
-        return bool(kernel.children_of_this_process() - self.kept - self._refused)
+        return bool(syscalls.children_of_this_process() - self.kept - self._refused)
 
     def kill_others(self) -> dict[int, str]:
         """Kill everything below this process except the children in ``kept``, and wait until it is gone.
@@ -195,11 +195,11 @@ class Children:
         """
         names: dict[int, str] = {}
         refused = self._refused = set()
-        while to_kill := kernel.children_of_this_process() - self.kept - refused:
-            table = kernel.process_table()
-            tree = to_kill | kernel.descendants(to_kill, table)
-            names |= {pid: name for pid in tree if pid in table and (name := kernel.name_of(pid))}
-            refused |= kernel.send_signal(tree, signal.SIGKILL)
+        while to_kill := syscalls.children_of_this_process() - self.kept - refused:
+            table = syscalls.process_table()
+            tree = to_kill | syscalls.descendants(to_kill, table)
+            names |= {pid: name for pid in tree if pid in table and (name := syscalls.name_of(pid))}
+            refused |= syscalls.send_signal(tree, signal.SIGKILL)
             for pid in to_kill - refused:
                 if (usage := _reap(pid)) is not None and self._counts_orphans:
                     self._count(usage)

@@ -22,9 +22,9 @@ import msgspec
 from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
-from raftd.slot.kernel import ProcessId
+from raftd.slot.resource_limits import NONE, Limits
 from raftd.slot.stdio import OwnDescriptor
-from raftd.slot.usage import NONE, Limits
+from raftd.slot.syscalls import ProcessId
 
 START = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from raftd.base.measured import Measured
-from raftd.slot import kernel, normal_exit
+from raftd.slot import normal_exit, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
     TOO_LATE,
@@ -51,10 +51,10 @@ from raftd.slot.frames import (
     take_request,
     write_report,
 )
-from raftd.slot.kernel import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.launch import Environment, Launch, set_limits
 from raftd.slot.own_packages import leave_packages
 from raftd.slot.programs import open_payload, search_path
+from raftd.slot.resource_limits import Limits, ProcessLimits
 from raftd.slot.shared_memory import Notes
 from raftd.slot.stdio import (
     OwnDescriptor,
@@ -65,7 +65,7 @@ from raftd.slot.stdio import (
     set_up_stdio,
     use_new_pipes,
 )
-from raftd.slot.usage import Limits, ProcessLimits
+from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks import call_warnings, registry, surroundings
 from raftd.tasks.context import (
@@ -134,14 +134,16 @@ class Interpreter:
         """Run attempts until the slot or raftd closes its socket, or until this process cannot run another one."""
         self._link.install_sigterm_handler()
         self._link.prepare_for_forks()
-        signal.signal(kernel.EXIT_SIGNAL, self._on_exit_signal)
+        signal.signal(syscalls.EXIT_SIGNAL, self._on_exit_signal)
         atexit.register(normal_exit.last_handler)
         request = self._receive_from_slot()
         if request is None:
             return
         owner = owner_of(request)
         with use_new_pipes() as readers:
-            self._channel.send(OutputPipes(owner.kind, owner.program, kernel.process_id(self._pid)), readers)
+            self._channel.send(
+                OutputPipes(owner.kind, owner.program, syscalls.process_id(self._pid)), readers
+            )
         while request is not None:
             if owner_of(request) != owner:
                 self._slot.send(request)
@@ -159,7 +161,7 @@ class Interpreter:
             is_monitored = request.gpus or request.memory_bytes or request.limits.memory_bytes
             # If the task replaced the handler, only the slot knows whether a SIGTERM came from outside raftd.
             if can_continue and (is_monitored or self._link.handler_was_replaced):
-                report.interpreter = kernel.process_id(self._pid)
+                report.interpreter = syscalls.process_id(self._pid)
                 self._slot.send(report)
                 request = self._receive_from_slot()
                 continue
@@ -212,7 +214,7 @@ class Interpreter:
             kind = self._kind
         except Exception as error:  # the module of a user's kind may raise anything when it is imported
             return EndReport(request.token, "not_started", reason=describe_error(error)), True
-        if kernel.boottime_ms() >= request.deadline_ms:
+        if syscalls.boottime_ms() >= request.deadline_ms:
             return EndReport(request.token, "not_started", reason=TOO_LATE), True
         if kind.program is not None:
             try:
@@ -224,7 +226,7 @@ class Interpreter:
 
     def _call(self, kind: TaskKind, request: RunRequest, context: TaskContext) -> tuple[EndReport, bool]:
         """Call the function of a kind; return the report of its end, and whether this process can continue."""
-        report = EndReport(request.token, "failed", started_at_ms=kernel.boottime_ms())
+        report = EndReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
         over = ""  # the error text of the limit that the task has exceeded
         try:
@@ -274,7 +276,7 @@ class Interpreter:
             # The task may run again. The next interpreter repeats the warnings of this result.
             is_final = False
         can_continue = is_clean and is_final and not (kind.isolated or over or _has_left_too_much(request))
-        report.ended_at_ms = kernel.boottime_ms()
+        report.ended_at_ms = syscalls.boottime_ms()
         return report, can_continue
 
     def _isolate(self, request: RunRequest, context: TaskContext) -> None:
@@ -400,7 +402,7 @@ def _exit_if_forked(parent: int) -> None:
         else:
             traceback.print_exception(error)
         sys.stdout.flush()
-        kernel.flush_c_stdout()
+        syscalls.flush_c_stdout()
     finally:
         os._exit(status & 0xFF)
 
@@ -422,7 +424,7 @@ def _has_left_too_much(request: RunRequest) -> bool:
         # The thread of a gRPC client ends when the client is deleted, and after joblib.Parallel that is the garbage
         # collector's work. This takes much less time than starting another process.
         gc.collect()
-    children = kernel.children_of_this_process()
+    children = syscalls.children_of_this_process()
     return bool(children or _thread._count()) if is_strict else len(children) > MAX_CHILDREN
 
 
@@ -432,12 +434,12 @@ def serve(slot: int, interpreter: Interpreter) -> NoReturn:
     Args:
         slot: the process id of the slot. If the slot dies, the kernel kills this process.
     """
-    kernel.die_with_parent(signal.SIGKILL)
+    syscalls.die_with_parent(signal.SIGKILL)
     if os.getppid() != slot:
         os._exit(1)
     os.setpgid(0, 0)
-    kernel.adopt_orphans()
-    kernel.name_process("raftd-python")
+    syscalls.adopt_orphans()
+    syscalls.name_process("raftd-python")
     try:
         interpreter.serve()
         if interpreter.must_exit:
@@ -459,7 +461,7 @@ def main(arguments: list[str]) -> NoReturn:
     *numbers, run_dir, own_dir = arguments
     slot, slot_fd, channel_fd, queue_fd, lock_fd, threads, in_project, counts_sleep = map(int, numbers)
     if not counts_sleep:
-        kernel.leave_out_sleep()
+        syscalls.leave_out_sleep()
     set_up_stdio()
     channels = Channel(slot_fd), Channel(channel_fd)
     queue = QueueReader(queue_fd)

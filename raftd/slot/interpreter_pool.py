@@ -18,16 +18,16 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from raftd.scheduler.state.file_names import PROJECT
-from raftd.slot import kernel, shared_memory
+from raftd.slot import shared_memory, syscalls
 from raftd.slot.children import Children
 from raftd.slot.frames import Channel, Frame, Owner, QueueReader, RunRequest, owner_of
 from raftd.slot.interpreter import Interpreter, main, serve
-from raftd.slot.kernel import HASH_SEED
 from raftd.slot.launch import Environment, Launch, with_gpus
 from raftd.slot.own_packages import import_node_sdk
 from raftd.slot.programs import Programs, hangup_pipe
+from raftd.slot.resource_limits import UsageMonitor
 from raftd.slot.stdio import descriptors_of_tasks
-from raftd.slot.usage import UsageMonitor
+from raftd.slot.syscalls import HASH_SEED
 from raftd.slot.work_dirs import remove_tree
 from raftd.tasks.surroundings import MainProgram
 
@@ -178,7 +178,7 @@ class Interpreters:
                     pid = self._fork(owner.kind, theirs.detach(), pipe, own_dir, threads)
                 else:
                     pid = self._spawn(command, launch, theirs.fileno(), pipe, own_dir, threads)
-            kernel.kill_group_on_hangup(pipe, pid)
+            syscalls.kill_group_on_hangup(pipe, pid)
             self._children.kept.add(pid)
             program_fd = _open_program(launch)
             if program_fd >= 0:
@@ -201,7 +201,7 @@ class Interpreters:
 
     def set_idle(self, process: InterpreterProcess) -> None:
         """Keep an interpreter that has given back the queue. An interpreter for a single attempt ends."""
-        process.idle_since_ms = kernel.boottime_ms()
+        process.idle_since_ms = syscalls.boottime_ms()
         if process.owner.token:
             self.remove(process)
         elif process.program_fd >= 0:
@@ -212,9 +212,9 @@ class Interpreters:
 
         No interpreter may have the queue.
         """
-        now_ms = kernel.boottime_ms()
+        now_ms = syscalls.boottime_ms()
         by_age = sorted(self._kept.values(), key=lambda process: process.idle_since_ms, reverse=True)
-        is_scarce = len(by_age) > 1 and kernel.available_memory() < SCARCE_MEMORY
+        is_scarce = len(by_age) > 1 and syscalls.available_memory() < SCARCE_MEMORY
         kept_count = 1 if is_scarce else KEPT_COUNT
         for position, process in enumerate(by_age):
             if self._children.has_ended(process.pid):
@@ -225,7 +225,7 @@ class Interpreters:
     def timeout_ms(self) -> int | None:
         """Return after which time ``end_old`` must be called, or None if no interpreter is idle."""
         since_ms = [one.idle_since_ms for one in self._kept.values() if one.pid not in self._children.exiting]
-        return max(0, min(since_ms) + self._kept_ms - kernel.boottime_ms()) if since_ms else None
+        return max(0, min(since_ms) + self._kept_ms - syscalls.boottime_ms()) if since_ms else None
 
     # --- starting ---------------------------------------------------------------------------------------------------
 
@@ -242,7 +242,7 @@ class Interpreters:
         if program is not None and _has_own_python(launch):
             return program.executable, *options, "-c", _code([], with_node_packages=False)
         if (
-            kernel.LINUX
+            syscalls.LINUX
             and not options
             and not launch.request.gpus
             and not _has_own_encoding(launch)
@@ -298,7 +298,7 @@ class Interpreters:
     ) -> int:
         fds = (slot_fd, self._channel.fileno(), self._queue.fileno(), self._lock_fd)
         in_project = PROJECT in launch.request.files
-        numbers = (os.getpid(), *fds, threads, int(in_project), int(kernel.counts_sleep()))
+        numbers = (os.getpid(), *fds, threads, int(in_project), int(syscalls.counts_sleep()))
         env = self._environment.original | _start_variables(launch.env)
         if in_project:  # the packages in these directories would replace those of the project
             env.pop(b"PYTHONPATH", None)

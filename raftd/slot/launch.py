@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from raftd.base import capacity
 from raftd.scheduler.state.file_names import PROJECT, from_utf8
-from raftd.slot import kernel
+from raftd.slot import syscalls
 from raftd.slot.frames import RunRequest
 from raftd.tasks import builtin, surroundings
 from raftd.tasks.context import TaskContext, TaskFailed
@@ -73,9 +73,9 @@ class Machine:
 
     def threads_for(self, slots: int) -> int:
         """Return how many threads an attempt should start that occupies this many slots."""
-        now_ms = kernel.boottime_ms()
+        now_ms = syscalls.boottime_ms()
         if now_ms >= self._count_again_ms:
-            self._slot_count = max(1, kernel.count_slots())
+            self._slot_count = max(1, syscalls.count_slots())
             self._count_again_ms = now_ms + _COUNT_EVERY_MS
         return max(1, self._core_count * slots // self._slot_count)
 

@@ -23,7 +23,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raftd.base.measured import Usage
-from raftd.slot import kernel
+from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import Children
 from raftd.slot.frames import (
@@ -45,7 +45,6 @@ from raftd.slot.frames import (
     take_request,
 )
 from raftd.slot.interpreter_pool import InterpreterProcess, Interpreters
-from raftd.slot.kernel import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.launch import Environment, Launch, Machine
 from raftd.slot.programs import (
     BuildFailed,
@@ -53,8 +52,9 @@ from raftd.slot.programs import (
     start_failure,
     usage_monitor,
 )
+from raftd.slot.resource_limits import USAGE_CHECK_MS, Limits, describe_status, is_sigkill
 from raftd.slot.stdio import OwnDescriptor, has_unread_output, open_placeholders, set_up_stdio
-from raftd.slot.usage import USAGE_CHECK_MS, Limits, describe_status, is_sigkill
+from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import make_run_dir
 from raftd.tasks import builtin
 from raftd.tasks.context import NotStarted, TaskCancelled, TaskFailed
@@ -127,7 +127,7 @@ class Slot:
             The next attempt, if an interpreter has taken one of another program from the queue.
         """
         self._children.exit_grace_ms = request.exit_grace_ms
-        kernel.end_interpreters(request.end_first, request.exit_grace_ms)
+        syscalls.end_interpreters(request.end_first, request.exit_grace_ms)
         # The slot knows only the kinds of this project. Those of other packages are imported by interpreters.
         kind = builtin.KINDS.get(request.kind)
         if kind is not None and kind.program is not None:
@@ -174,7 +174,7 @@ class Slot:
         return EndReport(request.token, outcome, reason=reason)
 
     def _run_program(self, argv: Sequence[str], request: RunRequest) -> EndReport:
-        started_at_ms = kernel.boottime_ms()
+        started_at_ms = syscalls.boottime_ms()
         if started_at_ms >= request.deadline_ms:
             return EndReport(request.token, "not_started", reason=TOO_LATE)
         report = self._try(request, lambda launch: self._programs.run(argv, launch))
@@ -185,7 +185,7 @@ class Slot:
         self._link.clean_workdir()
         if self._link.stopped:
             report.outcome, report.result, report.only_status = "stopped", "none", False
-        report.started_at_ms, report.ended_at_ms = started_at_ms, kernel.boottime_ms()
+        report.started_at_ms, report.ended_at_ms = started_at_ms, syscalls.boottime_ms()
         return report
 
     def _report(self, report: EndReport, *, of_interpreter: bool = False) -> None:
@@ -216,7 +216,7 @@ class Slot:
         Returns:
             The attempt of another program, if the interpreter has taken one from the queue.
         """
-        started_at_ms = kernel.boottime_ms()
+        started_at_ms = syscalls.boottime_ms()
         while True:
             has_ended = self._children.has_ended(process.pid)
             frame = process.receive()
@@ -241,13 +241,13 @@ class Slot:
                 return None
             if self._children.was_terminated:
                 self._children.was_terminated, process.was_terminated = False, True
-                kernel.send_signal((process.pid,), signal.SIGTERM)
-                kernel.send_signal(
+                syscalls.send_signal((process.pid,), signal.SIGTERM)
+                syscalls.send_signal(
                     (process.pid,), signal.SIGCONT
                 )  # a suspended process handles SIGTERM only then
             if process.usage is not None and (over := process.usage.exceeded()):
                 report = EndReport(request.token, "failed", over, started_at_ms=started_at_ms)
-                report.ended_at_ms = kernel.boottime_ms()
+                report.ended_at_ms = syscalls.boottime_ms()
                 self._end_call(process, report)
                 return None
             timeout_ms = None if process.usage is None else USAGE_CHECK_MS
@@ -297,9 +297,9 @@ def enter_session(nice: int) -> None:
     The kernel limits how often the priority of a session can change, so retry that for up to 3 s.
     """
     os.setsid()
-    kernel.lower_priority(nice)
+    syscalls.lower_priority(nice)
     deadline = time.monotonic() + _AUTOGROUP_TIMEOUT_S
-    while not kernel.lower_autogroup(nice) and time.monotonic() < deadline:
+    while not syscalls.lower_autogroup(nice) and time.monotonic() < deadline:
         time.sleep(_AUTOGROUP_RETRY_S)
 
 
@@ -313,11 +313,11 @@ def main(arguments: list[str]) -> None:
     """
     serial, nice, supervisor, is_added, counts_sleep, hash_seed, work = arguments
     if not int(counts_sleep):
-        kernel.leave_out_sleep()
+        syscalls.leave_out_sleep()
     enter_session(int(nice))
-    kernel.name_process(kernel.ADDED_SLOT_NAME if int(is_added) else kernel.SLOT_NAME)
-    kernel.raise_oom_score()
-    kernel.adopt_orphans()
+    syscalls.name_process(syscalls.ADDED_SLOT_NAME if int(is_added) else syscalls.SLOT_NAME)
+    syscalls.raise_oom_score()
+    syscalls.adopt_orphans()
     set_up_stdio()
     run_dir = make_run_dir(Path(work), int(supervisor), int(serial))
     os.chdir(run_dir)

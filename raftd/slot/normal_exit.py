@@ -11,12 +11,12 @@ import sys
 import time
 from contextlib import suppress
 
-from raftd.slot import kernel
+from raftd.slot import syscalls
 
 
 def exit_normally() -> None:
     """End this process. The process that has asked for it kills it if this takes too long."""
-    signal.signal(kernel.EXIT_SIGNAL, signal.SIG_IGN)
+    signal.signal(syscalls.EXIT_SIGNAL, signal.SIG_IGN)
     _flush_files()  # now, because a thread or a handler may never end
     # Python clears the last module first, and destructors of the program's variables need the other modules.
     sys.modules["__main__"] = sys.modules.pop("__main__")
@@ -28,11 +28,11 @@ def last_handler() -> None:
     """Flush what the exit handlers of tasks have written, and kill the processes that they have left."""
     _flush_files()
     refused: set[int] = set()
-    while kernel.children_of_this_process() and (
-        left := kernel.descendants((os.getpid(),), kernel.process_table()) - refused
+    while syscalls.children_of_this_process() and (
+        left := syscalls.descendants((os.getpid(),), syscalls.process_table()) - refused
     ):
-        refused |= kernel.send_signal(left, signal.SIGKILL)
-        time.sleep(kernel.END_POLL_S)
+        refused |= syscalls.send_signal(left, signal.SIGKILL)
+        time.sleep(syscalls.END_POLL_S)
 
 
 def _flush_files() -> None:

@@ -19,14 +19,21 @@ from msgspec.structs import replace
 
 from raftd.base.measured import Measured, Usage
 from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, from_utf8
-from raftd.slot import kernel
+from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import Children
 from raftd.slot.frames import EndReport, describe_error, shorten
 from raftd.slot.launch import Launch, lower, set_limits
 from raftd.slot.log_files import COPY_EVERY_MS, LogFiles, open_log_files
+from raftd.slot.resource_limits import (
+    USAGE_CHECK_MS,
+    Limits,
+    UsageMonitor,
+    describe_status,
+    is_sigkill,
+    shell_status,
+)
 from raftd.slot.scripts import describe_refusal, find_fault, refusal_status, with_shell
-from raftd.slot.usage import USAGE_CHECK_MS, Limits, UsageMonitor, describe_status, is_sigkill, shell_status
 from raftd.slot.work_dirs import visible_files
 from raftd.tasks.context import TaskFailed
 
@@ -175,7 +182,7 @@ class Programs:
                 reason = describe_refusal(error, argv, str(directory), path)
                 measured = Measured(exit_status=refusal_status(error))
                 return EndReport(request.token, "failed", reason=shorten(reason), measured=measured)
-            kernel.kill_group_on_hangup(pipe, child.pid)
+            syscalls.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps the process, so Popen must not wait for it
             try:
                 usage = usage_monitor(limits, request.memory_bytes, children.others, lambda: children.cpu_ms)
@@ -247,8 +254,8 @@ class Programs:
             The error text if a stop, a signal or a limit has ended the wait. The attempt must not succeed then, because
             these processes may not have written everything.
         """
-        end_ms = kernel.boottime_ms() + wait_ms
-        while self._children.has_others() and kernel.boottime_ms() < end_ms:
+        end_ms = syscalls.boottime_ms() + wait_ms
+        while self._children.has_others() and syscalls.boottime_ms() < end_ms:
             self._receive(USAGE_CHECK_MS)
             self._children.has_ended(pid)  # this reaps all children that have ended
             if self._link.take_stop() or self._link.take_signals():
@@ -266,15 +273,15 @@ class Programs:
     def _pass_on_requests(self, pid: int) -> None:
         """Pass on signals to the process group of a program, as a terminal does, and stops to all processes."""
         for number in self._link.take_signals():
-            kernel.send_signal((-pid,), signal.Signals(number))
+            syscalls.send_signal((-pid,), signal.Signals(number))
         if self._link.take_stop():
             self._signal_all(signal.SIGTERM)
             self._signal_all(signal.SIGCONT)  # a suspended process handles SIGTERM only after SIGCONT
 
     def _signal_all(self, number: signal.Signals) -> None:
-        table = kernel.process_table()
+        table = syscalls.process_table()
         roots = self._children.others(table)
-        kernel.send_signal(roots | kernel.descendants(roots, table), number)
+        syscalls.send_signal(roots | syscalls.descendants(roots, table), number)
 
 
 class BuildFailed(Exception):
@@ -312,7 +319,7 @@ def hangup_pipe() -> Iterator[int]:
     killed at the same time.
     """
     reader, writer = os.pipe()
-    reader = kernel.move_to_high_number(reader)
+    reader = syscalls.move_to_high_number(reader)
     try:
         yield reader
     finally:
@@ -353,7 +360,7 @@ def usage_monitor(
     reaped_ms: Callable[[], int] = lambda: 0,
 ) -> UsageMonitor | None:
     """Return a ``UsageMonitor``; None if there is nothing to check, or on systems without /proc."""
-    if not (asked_bytes or limits.cpu_ms or limits.memory_bytes or limits.processes) or not kernel.LINUX:
+    if not (asked_bytes or limits.cpu_ms or limits.memory_bytes or limits.processes) or not syscalls.LINUX:
         return None
     return UsageMonitor(limits, asked_bytes, find_roots, reaped_ms)
 

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftd.slot import kernel
+from raftd.slot import syscalls
 
 
 class OwnDescriptor:
@@ -28,7 +28,7 @@ class OwnDescriptor:
     """
 
     def __init__(self, fd: int) -> None:
-        self.fd = kernel.move_to_high_number(fd)
+        self.fd = syscalls.move_to_high_number(fd)
         self.file = _identify_file(self.fd)
 
     @property
@@ -127,7 +127,7 @@ def _identify_file(fd: int) -> tuple[int, int] | None:
 
 def restore_stdio() -> None:
     """Restore stdin, stdout and stderr, which a task may have closed, replaced or redirected."""
-    kernel.flush_c_stdout()
+    syscalls.flush_c_stdout()
     for name, fd in (("stdout", 1), ("stderr", 2)):
         stream = getattr(sys, f"__{name}__")
         # The task may have replaced ``sys.stdout`` by an object that wraps the original stream. The next line makes
@@ -154,7 +154,7 @@ def restore_stdio() -> None:
 def has_unread_output() -> bool:
     """Return whether stdout or stderr contain output that raftd has not read; True if that is unknown."""
     try:
-        return not kernel.LINUX or kernel.unread_bytes(1) > 0 or kernel.unread_bytes(2) > 0
+        return not syscalls.LINUX or syscalls.unread_bytes(1) > 0 or syscalls.unread_bytes(2) > 0
     except OSError:
         # The task has closed stdout or stderr and its backup copy, so ``restore_descriptor`` has opened /dev/null.
         return True

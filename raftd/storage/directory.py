@@ -36,11 +36,21 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
+from raftd.base.bounded_read import decode
 from raftd.base.filesystem import FileSystem, Lock, LockHeld, NoLocks, RealFileSystem
-from raftd.base.reading import decode
 from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.scheduler.state.members import Member
+from raftd.storage.errors import (
+    AlreadyInitialised,
+    Condemned,
+    DamagedLog,
+    DataDirectoryLocked,
+    NoFileLocks,
+    NotInitialised,
+    StorageFailed,
+    StorageFull,
+)
 from raftd.storage.identity import (
     IDENTITY_FILE,
     INCARNATION_FILE,
@@ -59,21 +69,11 @@ from raftd.storage.identity import (
     write_incarnation,
 )
 from raftd.storage.key_files import CERTIFICATE_FILE
-from raftd.storage.refusals import (
-    AlreadyInitialised,
-    Condemned,
-    DamagedLog,
-    DataDirectoryLocked,
-    NoFileLocks,
-    NotInitialised,
-    StorageFailed,
-    StorageFull,
-)
 from raftd.storage.replay import Recovered
 from raftd.storage.snapshot_files import SnapshotStore, open_snapshots
-from raftd.storage.starts import Starts
-from raftd.storage.thread import LogStore
+from raftd.storage.start_history import Starts
 from raftd.storage.wal import DEFAULT_SEGMENT_BYTES, Wal, create_log, open_log
+from raftd.storage.writer_thread import LogStore
 
 LOCK_FILE = "lock"
 LOG_DIRECTORY = "log"

@@ -16,11 +16,11 @@ from typing import Any
 from zlib import crc32
 
 from raftd import __version__
+from raftd.base.bounded_read import MAX_BYTES, decode
 from raftd.base.filesystem import FileSystem, Inode
 from raftd.base.formats import BASE_FORMAT, check_format
-from raftd.base.reading import MAX_BYTES, decode
 from raftd.errors import WrongIdentity
-from raftd.storage.refusals import Condemned, CopiedDirectory, DamagedLog
+from raftd.storage.errors import Condemned, CopiedDirectory, DamagedLog
 
 IDENTITY_FILE = "identity.json"
 INCARNATION_FILE = "incarnation.json"

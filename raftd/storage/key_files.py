@@ -13,12 +13,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from raftd.base.bounded_read import read_small
 from raftd.base.filesystem import FileSystem
-from raftd.base.reading import read_small
 from raftd.errors import ConfigError
 from raftd.security.certificates import check_pem
+from raftd.storage.errors import StorageFailed
 from raftd.storage.identity import replace_file
-from raftd.storage.refusals import StorageFailed
 
 CERTIFICATE_FILE = "certificate.pem"
 TRUSTED_FILE = "trusted.pem"

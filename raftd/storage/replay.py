@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 
 from raftd.base.filesystem import FileSystem
 from raftd.raft.types import Entry, HardState
-from raftd.storage.refusals import DamagedLog
+from raftd.storage.errors import DamagedLog
 from raftd.storage.segment import (
     SECTOR_BYTES,
     Base,

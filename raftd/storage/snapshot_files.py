@@ -22,7 +22,7 @@ from zlib import crc32
 
 from raftd.base.filesystem import File, FileSystem, ReadableFile
 from raftd.raft.types import Configuration, Snapshot
-from raftd.storage.refusals import DamagedLog, SnapshotGone, StorageFailed, StorageFull, is_full
+from raftd.storage.errors import DamagedLog, SnapshotGone, StorageFailed, StorageFull, is_full
 
 MAGIC = b"RAFTSNAP"
 FORMAT_VERSION = 1

@@ -34,7 +34,7 @@ from zlib import crc32
 
 from raftd.base.filesystem import File, FileSystem
 from raftd.raft.types import Entry, HardState, LostEntries, Snapshot
-from raftd.storage.refusals import StorageFailed, StorageFull, is_full
+from raftd.storage.errors import StorageFailed, StorageFull, is_full
 from raftd.storage.replay import Recovered, Walk, walk_log
 from raftd.storage.segment import (
     SECTOR_BYTES,

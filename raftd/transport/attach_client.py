@@ -1,6 +1,6 @@
 """The executor's end of the Attach stream to the leader.
 
-``raftd.executor.attach_loop`` handles the messages, and ``raftd.services.attach_stream`` is the other end.
+``raftd.executor.attach_loop`` handles the messages, and ``raftd.services.scheduler.attach_stream`` is the other end.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import grpc
 from raftd.codec.attach_messages import DOWN, UP
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state.attach import AttachDown, AttachUp
-from raftd.transport.caller import Caller, call_failed
 from raftd.transport.channels import Metadata, RemoteNode
-from raftd.transport.stream import Stream
+from raftd.transport.peer_client import Caller, call_failed
+from raftd.wire.stream import Stream
 
 
 class AttachStream:
-    """One stream to a leader, on a connection of its own (``raftd.executor.executor_config.AttachStream``).
+    """One stream to a leader, on a connection of its own (``raftd.executor.config.AttachStream``).
 
     When the stream has ended, ``send`` and ``receive`` raise a ``RaftdError`` whose type says why, for example
     ``IncarnationLost``.
@@ -57,7 +57,7 @@ class AttachStream:
 
 
 class AttachTransport:
-    """Connects the executor to leaders (``raftd.executor.executor_config.AttachTransport``)."""
+    """Connects the executor to leaders (``raftd.executor.config.AttachTransport``)."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller

@@ -11,8 +11,8 @@ import grpc
 from msgspec import Struct
 
 from raftd import __version__
-from raftd.security import encryption
-from raftd.security.encryption import Encryption
+from raftd.security import tls
+from raftd.security.tls import Encryption
 
 MAX_MESSAGE_BYTES = 8 * 1024 * 1024
 """The largest gRPC message. raftd's own messages are smaller, for example 1 MiB of log entries."""
@@ -158,7 +158,7 @@ def open_channel(
     """Open a channel with a connection of its own, which the caller must close.
 
     Args:
-        address, secured, store_id: see ``raftd.security.encryption.open_channel``.
+        address, secured, store_id: see ``raftd.security.tls.open_channel``.
         bulk: see ``channel_options``.
     """
-    return encryption.open_channel(address, channel_options(bulk=bulk), secured, store_id)
+    return tls.open_channel(address, channel_options(bulk=bulk), secured, store_id)

@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from raftd.base.addresses import split_address
-from raftd.base.pauses import until_next_multiple_s
+from raftd.base.backoff import until_next_multiple_s
 from raftd.errors import RaftdError
 from raftd.raft.messages import Message
 from raftd.raft.types import NodeId
-from raftd.transport.caller import CONNECT_TIMEOUT_S
 from raftd.transport.channels import LocalNode, RemoteNode
-from raftd.transport.cuts import FaultTable
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import CONNECT_TIMEOUT_S
 from raftd.transport.raft_sender import RaftSender
 
 LEARNED_KEPT = 16

@@ -9,15 +9,15 @@ from typing import TypeAlias
 
 import grpc
 
-from raftd.base.stalls import SharedProgress, note_progress
+from raftd.base.stall_detection import SharedProgress, note_progress
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.scheduler.state.model import BlobRecord, BlobRef
-from raftd.transport.caller import CONNECT_TIMEOUT_S, Caller, CallFailed, Purpose, call_failed
 from raftd.transport.channels import RemoteNode
-from raftd.transport.stream import upload
+from raftd.transport.peer_client import CONNECT_TIMEOUT_S, Caller, CallFailed, Purpose, call_failed
+from raftd.wire.stream import upload
 
 PUT_COPIES = "/raftd.v1.Blobs/PutCopies"
 STAT = "/raftd.v1.Blobs/Stat"

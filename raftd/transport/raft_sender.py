@@ -15,18 +15,18 @@ from collections.abc import Callable, Iterable
 
 import grpc
 
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 from raftd.codec.raft_messages import encode_message
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import Message
 from raftd.raft.types import NodeId
-from raftd.security.encryption import explain_refusal
-from raftd.transport.caller import CallFailed, call_failed
+from raftd.security.tls import explain_refusal
 from raftd.transport.channels import LocalNode, RemoteNode, call_metadata, open_channel
-from raftd.transport.cuts import FaultTable
-from raftd.transport.stream import Stream
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import CallFailed, call_failed
+from raftd.wire.stream import Stream
 
 log = logging.getLogger(__name__)
 

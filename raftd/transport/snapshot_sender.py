@@ -19,10 +19,10 @@ from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import NodeId
-from raftd.transport.caller import Caller, call_failed
 from raftd.transport.channels import RemoteNode
+from raftd.transport.peer_client import Caller, call_failed
 from raftd.transport.raft_sender import peer_header
-from raftd.transport.stream import StreamEnd
+from raftd.wire.stream import StreamEnd
 
 CHUNK_BYTES = 256 * 1024
 """The largest chunk. Neither end keeps more of a snapshot in memory than this and gRPC's own buffers."""
@@ -37,7 +37,7 @@ SnapshotCall: TypeAlias = "grpc.aio.StreamUnaryCall[pb.SnapshotChunk, pb.Snapsho
 
 
 class SnapshotSender:
-    """Sends snapshots (``raftd.node.snapshotting.SnapshotTransport``).
+    """Sends snapshots (``raftd.node.snapshots.SnapshotTransport``).
 
     Args:
         incarnation: returns the latest incarnation of this node.

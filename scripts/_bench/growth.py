@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import NoReturn
 
-from raftd.app.founding import create_founder_dir
+from raftd.app.bootstrap import create_founder_dir
 from raftd.app.member_server import MemberServer
 from raftd.base.config import Config
 from raftd.node import proposals

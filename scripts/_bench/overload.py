@@ -17,7 +17,7 @@ from raftctl.client.routing.router import Router
 from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
-from raftd.transport.stream import Stream
+from raftd.wire.stream import Stream
 from scripts._bench.clusters import cluster, figure, raftctl
 
 CALLERS = 128

@@ -12,7 +12,7 @@ from statistics import median
 from raftd.codec.entries import decode_batch, encode_batch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.planning import planner
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Command, Header, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Needs, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply

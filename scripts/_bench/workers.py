@@ -16,24 +16,24 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
+from raftd.app.bootstrap import create_worker_dir
 from raftd.app.credentials import accept_invitation
-from raftd.app.founding import create_worker_dir
 from raftd.base.config import Config
 from raftd.executor.attach_loop import AttachLoop
-from raftd.executor.executor_config import ExecutorConfig
+from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_core import SlotCore
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken, StopReason
 from raftd.security import join_file
-from raftd.security.encryption import Encryption
-from raftd.slot.kernel import boottime_ms
+from raftd.security.tls import Encryption
+from raftd.slot.syscalls import boottime_ms
 from raftd.storage.key_files import read_own, read_trusted
 from raftd.transport.attach_client import AttachTransport
-from raftd.transport.caller import Caller
 from raftd.transport.channels import LocalNode
-from raftd.transport.cuts import FaultTable
-from raftd.transport.discovery import Discovery
-from raftd.transport.member_calls import member_reports
+from raftd.transport.leader_discovery import Discovery
+from raftd.transport.member_client import member_reports
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import Caller
 
 
 class Slots:

@@ -14,13 +14,13 @@ from raftd.app.first_start import confirm_first_start
 from raftd.base.config import Config
 from raftd.errors import PeerUnreachable, Unavailable
 from raftd.security.join_file import read
-from raftd.services.waiting import WaitingServer
-from raftd.storage.refusals import LostStore
-from raftd.storage.starts import Start
-from raftd.transport.caller import Caller
+from raftd.services.startup import WaitingServer
+from raftd.storage.errors import LostStore
+from raftd.storage.start_history import Start
 from raftd.transport.channels import RemoteNode
-from raftd.transport.cuts import FaultTable
-from raftd.transport.member_calls import ask_latest_start
+from raftd.transport.member_client import ask_latest_start
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import Caller
 from tests.certificates import member_node, write_join_file
 from tests.support import eventually, free_port, free_ports
 

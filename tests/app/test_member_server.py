@@ -16,10 +16,10 @@ from typing import Any
 import grpc
 import pytest
 
+from raftd.app.bootstrap import create_founder_dir, create_joining_dir
+from raftd.app.components import Parts
 from raftd.app.credentials import keep_renewed
-from raftd.app.founding import create_founder_dir, create_joining_dir
 from raftd.app.member_server import MemberServer
-from raftd.app.parts import Parts
 from raftd.base.config import Config
 from raftd.base.formats import FORMAT
 from raftd.errors import (
@@ -36,10 +36,10 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.raft.types import HardState
 from raftd.security.certificates import create_key, create_signer, issue, public_key
-from raftd.security.encryption import Encryption, Owner
+from raftd.security.tls import Encryption, Owner
 from raftd.storage.directory import DataDirectory, init_directory
+from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
 from raftd.storage.identity import Identity
-from raftd.storage.refusals import Condemned, CopiedDirectory, StorageFailed
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, call_metadata
 from tests.certificates import worker_node, write_join_file

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from raftd.app.founding import create_founder_dir
-from raftd.app.moving import confirm_copy
+from raftd.app.bootstrap import create_founder_dir
+from raftd.app.relocation_check import confirm_copy
 from raftd.codec.entries import encode_conf_change
 from raftd.raft.types import Entry, EntryType, HardState
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
 from raftd.storage.directory import DataDirectory
-from raftd.storage.refusals import UnconfirmedCopy
-from raftd.storage.starts import Start
+from raftd.storage.errors import UnconfirmedCopy
+from raftd.storage.start_history import Start
 from tests.app.test_first_start import CLUSTER, Machines, serving
 
 SEGMENT_BYTES = 256 * 1024

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftd.app import network_wait
+from raftd.app import startup_retry
 from raftd.base.config import load
 from raftd.security.join_file import WORKER, read
 from tests.certificates import write_join_file
@@ -42,11 +42,11 @@ async def test_unknown_names_are_waited_for(
         return real("127.0.0.1", *more, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    monkeypatch.setattr(network_wait, "PAUSE_S", 0.01)
+    monkeypatch.setattr(startup_retry, "PAUSE_S", 0.01)
     file = tmp_path / "workers.join"
     write_join_file(file, 0xC1, "workers", ["n1=1@m1:1"], role=WORKER)
     config = load(flags, {}, None, read(file).node_settings(file), tmp_path)
-    waiting = asyncio.create_task(network_wait.wait_for_network(config, read(file)))
+    waiting = asyncio.create_task(startup_retry.wait_for_network(config, read(file)))
     await eventually(lambda: len(failures) > 2, 30, "it tries again")
     known.update(("m1", "w1"))
     assert (await waiting).listen == listen

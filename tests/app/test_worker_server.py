@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from raftd.app import worker_server
+from raftd.app.bootstrap import create_worker_dir
 from raftd.app.credentials import accept_invitation
-from raftd.app.founding import create_worker_dir
 from raftd.app.member_server import MemberServer
 from raftd.app.process import build
 from raftd.app.worker_server import WorkerServer
@@ -30,8 +30,8 @@ from raftd.scheduler.rules.blob_records import find_blob
 from raftd.security.join_file import WORKER, JoinFile, read, write
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity
-from raftd.transport.caller import CallFailed
 from raftd.transport.channels import NODE_KEY, RemoteNode
+from raftd.transport.peer_client import CallFailed
 from tests.app.test_member_server import fatal, founded, running
 from tests.certificates import TOKEN, write_join_file
 from tests.services.hosts import channel_to, failure_of

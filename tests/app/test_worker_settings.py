@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.app.worker_settings import SLURM_MARGIN_S, ends_ms, for_start, with_suffix
+from raftd.app.worker_defaults import SLURM_MARGIN_S, ends_ms, for_start, with_suffix
 from raftd.base.config import Config, check_name, load
 from raftd.errors import ConfigError
 from raftd.security.join_file import WORKER, read
-from raftd.slot.kernel import boottime_ms
+from raftd.slot.syscalls import boottime_ms
 from tests.certificates import write_join_file
 from tests.support import free_port
 

@@ -11,14 +11,14 @@ from raftd.backup.restore import check_restorable
 from raftd.base.formats import FORMAT
 from raftd.codec.entries import encode_batch, encode_conf_change
 from raftd.errors import StorageError, UnknownFormat
-from raftd.node.snapshotting import committed_state, load_initial_state
+from raftd.node.snapshots import committed_state, load_initial_state
 from raftd.raft.types import Entry, EntryType, HardState
-from raftd.scheduler.rules import machine
+from raftd.scheduler.rules import state_machine
 from raftd.scheduler.state.commands import Batch, Header, MembershipChange, MembershipChangeKind, Submit
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Reply
-from raftd.storage.refusals import EntryFailed
+from raftd.storage.errors import EntryFailed
 from tests.backup.test_recover import SUBMITTED, KilledCluster
 from tests.scheduler.world import START_MS, submission
 
@@ -34,7 +34,7 @@ def submitting(*owners: str, number: int = FORMAT) -> tuple[EntryType, bytes]:
 @pytest.fixture(autouse=True)
 def _bugs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let submissions of sam and max raise after they have created their tasks, and each change of the members."""
-    submit = machine._RULES[Submit]
+    submit = state_machine._RULES[Submit]
 
     def raising(ctx: ApplyContext, command: Submit) -> Reply:
         reply = submit(ctx, command)
@@ -44,8 +44,8 @@ def _bugs(monkeypatch: pytest.MonkeyPatch) -> None:
             raise MemoryError
         return reply
 
-    monkeypatch.setitem(machine._RULES, Submit, raising)
-    monkeypatch.setattr(machine, "change_members", lambda *_: 1 // 0)
+    monkeypatch.setitem(state_machine._RULES, Submit, raising)
+    monkeypatch.setattr(state_machine, "change_members", lambda *_: 1 // 0)
 
 
 def cluster_with(path: Path, failing: tuple[EntryType, bytes], *, committed: bool = True) -> KilledCluster:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.app import founding
+from raftd.app import bootstrap
 from raftd.backup.archive import check_backup
 from raftd.backup.recover import Recovery, recover
 from raftd.base.filesystem import DamagedFileSystem, RealFileSystem, RealReadableFile
@@ -24,7 +24,7 @@ from raftd.codec.entries import decode_batch, decode_genesis, encode_batch, enco
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, Rejected, StorageError, WrongIdentity
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import (
     Batch,
     Command,
@@ -35,9 +35,9 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import TaskSpec
 from raftd.storage.directory import DataDirectory
+from raftd.storage.errors import DataDirectoryLocked, WrongState
 from raftd.storage.identity import Identity
-from raftd.storage.refusals import DataDirectoryLocked, WrongState
-from raftd.storage.starts import Start
+from raftd.storage.start_history import Start
 from tests.scheduler.world import START_MS, registration, submission
 
 MEMBERS = tuple(f"n{number}={number}@127.0.0.1:{7000 + number}" for number in (1, 2, 3))
@@ -65,7 +65,7 @@ class KilledCluster:
             for index, one in enumerate(commands, 2)
         ]
         for number, store in enumerate(self.stores, 1):
-            founding.create_founder_dir(store, f"n{number}", cluster_id, members, SEGMENT_BYTES)
+            bootstrap.create_founder_dir(store, f"n{number}", cluster_id, members, SEGMENT_BYTES)
             directory = DataDirectory.open(str(store), segment_bytes=SEGMENT_BYTES)
             for entry in self.entries:
                 directory.log.append(HardState(1, 0, entry.index - 1), [entry], sync=True)
@@ -226,7 +226,7 @@ def test_a_learner_does_not_count_for_the_majority(cluster: KilledCluster) -> No
     added = MembershipChange(MembershipChangeKind.ADD_LEARNER, 4, "n4", "127.0.0.1:7004")
     cluster.change_members(1, added, committed=True)
     learners = [cluster.path / "n4"]
-    founding.create_joining_dir(learners[0], Identity(0xC1, 4, "n4"), SEGMENT_BYTES)
+    bootstrap.create_joining_dir(learners[0], Identity(0xC1, 4, "n4"), SEGMENT_BYTES)
     assert recover([cluster.stores[0], *learners], None).lost_nodes == ("n2", "n3")
 
 
@@ -269,7 +269,7 @@ def test_directories_must_be_stopped_members_of_one_cluster(cluster: KilledClust
     shutil.copytree(cluster.stores[0], cluster.path / "copy")
     with pytest.raises(WrongIdentity, match="copies of the same directory, that of n1"):
         recover([cluster.stores[0], cluster.path / "copy"], None)
-    founding.create_worker_dir(cluster.path / "worker", "w1", 0xC1)
+    bootstrap.create_worker_dir(cluster.path / "worker", "w1", 0xC1)
     with pytest.raises(ConfigError, match="workers have no log"):
         recover([cluster.path / "worker"], None)
     running = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from raftd.app import founding
+from raftd.app import bootstrap
 from raftd.backup.archive import Restoration, checksum_of
 from raftd.blobs.ref import SMALL_BYTES, ContentMismatch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
-from raftd.node.snapshotting import InitialState, load_initial_state
+from raftd.node.snapshots import InitialState, load_initial_state
 from raftd.scheduler.state.model import TaskState
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory
-from raftd.storage.refusals import NotInitialised
+from raftd.storage.errors import NotInitialised
 from tests.backups import Source
 from tests.blobs.fakes import local_blobs
 from tests.kills import in_new_process, kill_before_each_change
@@ -45,7 +45,7 @@ def found(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") ->
     """Create the store of a member from a backup, and return its directory."""
     data = backup.parent / "new" / name / "data"
     source = Restoration(epoch, checksum or checksum_of(backup), backup)
-    founding.create_founder_dir(data, name, "c2", MEMBERS, SEGMENT_BYTES, source)
+    bootstrap.create_founder_dir(data, name, "c2", MEMBERS, SEGMENT_BYTES, source)
     return data
 
 
@@ -74,7 +74,7 @@ def test_all_members_begin_with_the_same_state_and_have_all_blobs(backup: Path) 
     directories = [found(backup, name) for name in ("n1", "n2")]
     first, second = map(start, directories)
     assert b"".join(encode_snapshot(first.state.freeze())) == b"".join(encode_snapshot(second.state.freeze()))
-    assert first.applied == second.applied == (first.state.applied_index, founding.GENESIS_TERM)
+    assert first.applied == second.applied == (first.state.applied_index, bootstrap.GENESIS_TERM)
     assert first.configuration.voters == (0xB1, 0xB2)
     assert (first.state.cluster_id, first.state.epoch) == (0xC2, EPOCH)
     assert [task.state for task in first.state.tasks.values()] == [TaskState.PENDING]

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftd.backup.choice import ChosenLog, choose_log
-from raftd.backup.salvage import START, EntryId, LogRemains, read_remains
+from raftd.backup.log_merge import ChosenLog, choose_log
+from raftd.backup.salvage_log import START, EntryId, LogRemains, read_remains
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.segment import SECTOR_BYTES
 from raftd.storage.wal import Wal

@@ -9,12 +9,12 @@ from random import Random
 import pytest
 from hypothesis import assume, given, settings
 
-from raftd.app import founding
+from raftd.app import bootstrap
 from raftd.backup.archive import Restoration, checksum_of
 from raftd.backup.restore import check_restorable
 from raftd.backup.task_records import load_intact
 from raftd.errors import StorageError
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.model import Dependency, TaskState, encode
 from raftd.scheduler.state.replicated import State
 from tests.backups import backup_with_duplicate_task, with_overwritten_task
@@ -58,7 +58,9 @@ def test_member_restores_a_corrupt_backup_only_if_its_join_file_accepts_the_loss
 
     def restore(*, accept_loss: bool) -> None:
         source = Restoration.parse(str(Restoration(1, checksum_of(path), path, accept_loss)), tmp_path)
-        founding.create_founder_dir(tmp_path / "data", "n1", "c2", ("n1=b1@127.0.0.1:7001",), 1 << 18, source)
+        bootstrap.create_founder_dir(
+            tmp_path / "data", "n1", "c2", ("n1=b1@127.0.0.1:7001",), 1 << 18, source
+        )
 
     with pytest.raises(StorageError):
         restore(accept_loss=False)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base import descriptors
+from raftd.base import fd_limits
 from raftd.base.filesystem import RealFileSystem
 from tests.support import no_free_descriptor, wait_until
 
@@ -41,15 +41,15 @@ def test_other_errors_are_raised_at_once() -> None:
         raise OSError(errno.EIO, "broken")
 
     with pytest.raises(OSError, match="broken"):
-        descriptors.wait_for_descriptor(refuse)
+        fd_limits.wait_for_descriptor(refuse)
 
 
 def test_connections_get_half_of_the_descriptors_of_a_raised_limit() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (200, before[1]))
     try:
-        assert descriptors.max_connections() == 100
-        descriptors.raise_limit()
+        assert fd_limits.max_connections() == 100
+        fd_limits.raise_limit()
         assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= before[0]
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 
 
 def test_a_pause_doubles_up_to_its_limit_until_it_is_reset() -> None:

@@ -24,10 +24,10 @@ from raftd.blobs.cluster import Blobs
 from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs
+from raftd.blobs.quorum_write import Limits
 from raftd.blobs.ref import ref_of
-from raftd.blobs.round import Limits
 from raftd.errors import PeerUnreachable, RaftdError
-from raftd.scheduler.reads import copies
+from raftd.scheduler.reads import blob_replication
 from raftd.scheduler.state.commands import Command, DropCopies, RecordBlob
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import BlobRecord, BlobRef
@@ -37,7 +37,7 @@ from tests.read_errors import FlakyFile
 from tests.scheduler.world import SchedulerWorld
 
 if TYPE_CHECKING:
-    from raftd.node.member import Member
+    from raftd.node.member_context import Member
 
 
 async def stream(frames: Iterable[bytes]) -> AsyncIterator[bytes]:
@@ -228,10 +228,10 @@ class FakeDirectory:
         return self.record(digest)
 
     def voters(self) -> list[str]:
-        return copies.staying_voters(self.world.state)
+        return blob_replication.staying_voters(self.world.state)
 
     def next_voters(self) -> list[str]:
-        return copies.next_voters(self.world.state)
+        return blob_replication.next_voters(self.world.state)
 
     def members(self) -> list[str]:
         return [member.name for member in self.world.state.members]

@@ -10,9 +10,9 @@ from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.download import open_left
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.errors import BlobNotFound, DiskFull, InvalidChange, StorageError
-from raftd.leader.blob_upkeep import Repair
-from raftd.leader.departures import Checked, Departures
-from raftd.node.blob_cleanup import Cleanup
+from raftd.leader.blob_repair import Repair
+from raftd.leader.decommission import Checked, Departures
+from raftd.node.blob_gc import Cleanup
 from raftd.scheduler.state.commands import ForgetBlobs
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, local_blobs
 from tests.read_errors import fail_stat

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.pace import MAX_FRAME_BYTES, MIN_FRAME_BYTES, Pace
-from raftd.base.stalls import SharedProgress, note_progress, unless_stalled, with_reports
+from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES, Pace
+from raftd.base.stall_detection import SharedProgress, note_progress, unless_stalled, with_reports
 from raftd.blobs.cluster import LIMITS
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import PeerUnreachable
-from raftd.node.blob_cleanup import Cleanup
+from raftd.node.blob_gc import Cleanup
 from raftd.scheduler.state.model import BlobRecord
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 from tests.sim.loop import SimulatedLoop, sleep

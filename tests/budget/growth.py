@@ -13,8 +13,9 @@ from functools import partial
 
 from raftd.app import member_server
 from raftd.base.config import Config
-from raftd.node.history import History
-from raftd.output import batches, streams
+from raftd.node.change_feed import History
+from raftd.output import replicas
+from raftd.output import store as streams
 from raftd.scheduler.state import tables
 from tests.budget import one_thread, works
 
@@ -39,7 +40,7 @@ if __name__ == "__main__":
     one_thread.replace(tables, _PLAIN_PENDING=20)
     one_thread.replace(works, Config=partial(Config, snapshot_entries=20, kept_entries=5))
     one_thread.replace(member_server, History=partial(History, 20))
-    for store in (streams.OutputStore, batches.CopyStore):
+    for store in (streams.OutputStore, replicas.CopyStore):
         defaults = store.__init__.__defaults__ or ()
         store.__init__.__defaults__ = tuple(20 if one == streams.KEPT_COUNT else one for one in defaults)
     load = SteadyLoad()

@@ -17,8 +17,8 @@ import grpc
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from raftd.security.encryption import Encryption
-from raftd.services.handlers import behaviour_of, write_answers
+from raftd.rpc.handlers import behaviour_of, write_answers
+from raftd.security.tls import Encryption
 from tests.budget.one_thread import replace
 
 LATENCY_S = 0.0002

@@ -17,7 +17,7 @@ from typing import Any
 
 from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.loop_thread import LoopThread
-from raftd.storage.thread import StorageThread
+from raftd.storage.writer_thread import StorageThread
 
 FSYNC_S = 0.001
 LIMIT_S = 600

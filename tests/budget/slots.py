@@ -14,11 +14,11 @@ from typing import Any, cast
 
 import msgspec
 
-from raftd.executor.executor_config import ExecutorConfig
+from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.slot.frames import EndReport, Ready, RunRequest, add_result, encode
-from raftd.slot.kernel import boottime_ms
+from raftd.slot.syscalls import boottime_ms
 from raftd.tasks import builtin
 from raftd.tasks.context import TaskContext, set_current_context
 from tests.budget.counter import ROLE

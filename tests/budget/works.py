@@ -19,7 +19,7 @@ from raftctl import Client, RaftExecutor, Submission
 from raftctl.client.models import ArrayRange
 from raftctl.client.program import modules
 from raftctl.discovery.endpoints import Endpoints
-from raftd.app.founding import create_founder_dir
+from raftd.app.bootstrap import create_founder_dir
 from raftd.app.member_server import MemberServer
 from raftd.base.config import ALLOW_ALL, Config
 from raftd.executor import executor

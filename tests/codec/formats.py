@@ -12,7 +12,7 @@ import pytest
 from msgspec import NODEFAULT, inspect
 
 from raftd.base import formats
-from raftd.codec import released
+from raftd.codec import released_formats
 from raftd.codec.snapshot import Slice
 from raftd.raft.types import Entry
 from raftd.scheduler.state.commands import Batch, MembershipChange
@@ -80,7 +80,7 @@ def previous_format() -> Iterator[None]:
     del records["UseFormat"], records["Cancel"][-1]
     with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
         Path(directory, f"{formats.FORMAT - 1}.json").write_text(json.dumps(records), encoding="utf-8")
-        patch.setattr(released, "DIRECTORY", Path(directory))
+        patch.setattr(released_formats, "DIRECTORY", Path(directory))
         patch.setattr(formats, "BASE_FORMAT", formats.FORMAT - 1)
         _clear_caches()
         try:
@@ -90,5 +90,5 @@ def previous_format() -> Iterator[None]:
 
 
 def _clear_caches() -> None:
-    for function in (released.released, released._names, released._newer_fields):
+    for function in (released_formats.released, released_formats._names, released_formats._newer_fields):
         function.cache_clear()

@@ -5,8 +5,8 @@ import importlib
 import pytest
 from msgspec import Struct
 
-from raftd.codec.mirror import Mirror, compare_all
 from raftd.pb import scheduler_pb2 as pb
+from raftd.wire.proto_mapper import Mirror, compare_all
 
 
 def test_all_records_and_messages_have_the_same_fields() -> None:
@@ -41,7 +41,7 @@ def test_an_inner_record_is_compared_at_its_first_use_and_by_compare_all(
     class Status(Struct):
         quorum: Quorum | None = None
 
-    monkeypatch.setattr("raftd.codec.mirror._MIRRORS", {})
+    monkeypatch.setattr("raftd.wire.proto_mapper._MIRRORS", {})
     mirror = Mirror(Status, pb.StatusResponse, only_message=None)
     assert mirror.from_message(pb.StatusResponse()) == Status()
     with pytest.raises(TypeError, match="Quorum lacks"):
@@ -59,6 +59,6 @@ def test_compare_all_includes_the_fields_of_inner_records(monkeypatch: pytest.Mo
     class Status(Struct):
         quorum: Quorum
 
-    monkeypatch.setattr("raftd.codec.mirror._MIRRORS", {})
+    monkeypatch.setattr("raftd.wire.proto_mapper._MIRRORS", {})
     Mirror(Status, pb.StatusResponse, only_message=None)
     assert compare_all() == 1 + 3

@@ -13,8 +13,8 @@ from hypothesis import given
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
-from raftd.codec.released import DIRECTORY, newer_parts
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.codec.released_formats import DIRECTORY, newer_parts
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, UseFormat
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
@@ -38,7 +38,7 @@ def test_what_is_newer_than_a_format_is_found() -> None:
 
 @previous_format()
 def test_new_settings_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.codec.released._NAMES", ("max_queue", "later"))
+    monkeypatch.setattr("raftd.codec.released_formats._NAMES", ("max_queue", "later"))
     changes = SetSettings((("max_queue", 5), ("later", 1), ("of no version", 1)))
     assert list(newer_parts(changes, OLD)) == ["the setting later"]
 

@@ -18,14 +18,14 @@ from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
-from raftd.node.snapshotting import committed_state, load_initial_state
-from raftd.output.batches import CopyStore
-from raftd.output.streams import OutputStore
+from raftd.node.snapshots import committed_state, load_initial_state
+from raftd.output.replicas import CopyStore
+from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import TaskState
 from raftd.security import join_file
 from raftd.storage.directory import DataDirectory, WorkerDirectory
+from raftd.storage.errors import Condemned
 from raftd.storage.key_files import read_own, read_trusted
-from raftd.storage.refusals import Condemned
 from tests.compatibility.inventory import FIXTURES
 
 

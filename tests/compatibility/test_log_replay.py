@@ -14,10 +14,10 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd.codec.entries import decode_batch, decode_conf_change, decode_genesis
-from raftd.codec.released import released
+from raftd.codec.released_formats import released
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.rules.machine import StateMachine
 from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retry_digest
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Batch, Command, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.replicated import State

@@ -21,7 +21,7 @@ import pytest
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.process import ProcessIdentity, marked_with, send_signal, wait_gone
 from raftd.security import join_file
-from raftd.security.encryption import Encryption
+from raftd.security.tls import Encryption
 from tests.e2e.commands import run_command
 from tests.support import wait_until
 

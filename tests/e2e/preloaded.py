@@ -4,7 +4,7 @@ import gc
 import importlib
 
 from raftctl.cli import root
-from raftd.codec import mirror
+from raftd.wire import proto_mapper
 
 for module in (
     "grpc._channel",
@@ -16,7 +16,7 @@ for module in (
     importlib.import_module(module)
 for command in root.WORDS:
     root.command().get_command(None, command)
-mirror.compare_all()  # otherwise each command would prepare the conversions that it needs: a fifth of its time
+proto_mapper.compare_all()  # otherwise each command would prepare the conversions that it needs: a fifth of its time
 # Each command is a fork and shares the memory of this process. Without `freeze`, a garbage collection in the command
 # would write to all these objects, and the kernel would have to copy them.
 gc.freeze()

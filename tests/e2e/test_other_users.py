@@ -17,7 +17,7 @@ from raftctl.client.models import Submission
 from raftd.base.addresses import node_port, split_address
 from raftd.security import join_file
 from raftd.security.certificates import create_signer, validity_of
-from raftd.security.encryption import Owner
+from raftd.security.tls import Owner
 from tests.certificates import certified
 from tests.e2e.conftest import ClusterFactory, ProcessCluster
 from tests.e2e.test_encryption import CAPTURE

@@ -17,7 +17,7 @@ import pytest
 
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT
-from raftd.slot.kernel import descendants, process_table, send_signal
+from raftd.slot.syscalls import descendants, process_table, send_signal
 from tests.e2e import upgrade_client
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, PATIENT, ROOT, ClusterFactory, ProcessCluster
 from tests.old_versions import source_of

@@ -20,7 +20,7 @@ from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.security.encryption import open_channel
+from raftd.security.tls import open_channel
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster
 from tests.support import eventually, wait_until
 

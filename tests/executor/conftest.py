@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.slot.kernel import process_table, send_signal
+from raftd.slot.syscalls import process_table, send_signal
 from tests.support import wait_until
 
 

@@ -16,8 +16,8 @@ from msgspec import structs
 from raftd.base.config import SETTINGS, Config
 from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
+from raftd.executor.config import ExecutorConfig
 from raftd.executor.executor import Executor
-from raftd.executor.executor_config import ExecutorConfig
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_states import RunningAttempt
 from raftd.scheduler.state.attach import (
@@ -33,7 +33,7 @@ from raftd.scheduler.state.attach import (
     Welcome,
 )
 from raftd.scheduler.state.model import BlobRef, FencingToken, StopReason
-from raftd.slot.usage import NONE, Limits
+from raftd.slot.resource_limits import NONE, Limits
 from tests.support import eventually
 
 WAIT_S = 30.0

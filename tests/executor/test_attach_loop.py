@@ -21,7 +21,7 @@ from raftd.errors import (
     WrongIdentity,
 )
 from raftd.executor.attach_loop import MAX_OPEN_REPORTS, AttachLoop
-from raftd.executor.executor_config import ExecutorConfig
+from raftd.executor.config import ExecutorConfig
 from raftd.scheduler.state.attach import AttachDown, AttemptEnded, AttemptLease, Hello, Renewal
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken
 from tests.executor.fakes import (

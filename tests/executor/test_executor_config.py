@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftd.base.config import Config
-from raftd.executor.executor_config import ExecutorConfig
+from raftd.executor.config import ExecutorConfig
 
 
 def test_the_directory_of_raftd_is_first_on_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

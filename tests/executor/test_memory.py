@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from raftd.executor.memory import RECENT_MS, OomMonitor
+from raftd.executor.oom_monitor import RECENT_MS, OomMonitor
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot import kernel
+from raftd.slot import syscalls
 from tests.executor.fakes import FakeClock, Rig, assignment
 
 OWN_SCORE = int(Path("/proc/self/oom_score_adj").read_text())
@@ -17,7 +17,7 @@ class OomKiller:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.kills = 7
-        monkeypatch.setattr(kernel, "count_oom_kills", lambda: self.kills)
+        monkeypatch.setattr(syscalls, "count_oom_kills", lambda: self.kills)
 
 
 @pytest.fixture
@@ -60,4 +60,4 @@ def test_only_recent_oom_kills_count(oom: OomKiller) -> None:
 
 
 def test_kernel_count_can_be_read() -> None:
-    assert kernel.count_oom_kills() >= 0
+    assert syscalls.count_oom_kills() >= 0

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 from raftd.base.config import Config
 from raftd.executor.attach_loop import Lease, Plan, reconcile
-from raftd.executor.executor_config import ExecutorConfig
+from raftd.executor.config import ExecutorConfig
 from raftd.executor.supervisor import RECORD_BYTES, Cause, Op, Record, decode
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import StopReason
-from raftd.slot import kernel
+from raftd.slot import syscalls
 from raftd.slot.frames import BlobAnswer, Decoder, EndReport, RunRequest, encode
-from raftd.slot.kernel import descendants_in_order
-from raftd.slot.usage import Limits, describe_status
+from raftd.slot.resource_limits import Limits, describe_status
+from raftd.slot.syscalls import descendants_in_order
 from tests.executor.fakes import FakeClock, assignment, token
 
 
@@ -134,12 +134,12 @@ def test_records_keep_their_fields() -> None:
 
 def test_descendants_and_children() -> None:
     table = {1: 0, 10: 1, 11: 10, 12: 11, 20: 1, 21: 20}
-    assert kernel.descendants((10,), table) == {11, 12}
-    assert kernel.children(1, table) == {10, 20}
+    assert syscalls.descendants((10,), table) == {11, 12}
+    assert syscalls.children(1, table) == {10, 20}
 
 
 def test_process_tables_of_ps_and_proc_agree() -> None:
-    assert kernel._table_from_ps()[os.getpid()] == os.getppid() == kernel.process_table()[os.getpid()]
+    assert syscalls._table_from_ps()[os.getpid()] == os.getppid() == syscalls.process_table()[os.getpid()]
 
 
 @pytest.mark.parametrize(
@@ -170,10 +170,10 @@ def test_a_sleeping_machine_uses_up_leases_only_if_others_may_take_its_tasks(
     awake_ms, asleep_ms = 5_000, 3_600_000
     clocks = {time.CLOCK_MONOTONIC: awake_ms, time.CLOCK_BOOTTIME: awake_ms + asleep_ms}
     monkeypatch.setattr(time, "clock_gettime_ns", lambda number: clocks[number] * 1_000_000)
-    monkeypatch.setattr(kernel._Clock, "number", kernel._Clock.number)
-    assert (kernel.counts_sleep(), kernel.boottime_ms()) == (True, awake_ms + asleep_ms)
-    kernel.leave_out_sleep()
-    assert (kernel.counts_sleep(), kernel.boottime_ms()) == (False, awake_ms)
+    monkeypatch.setattr(syscalls._Clock, "number", syscalls._Clock.number)
+    assert (syscalls.counts_sleep(), syscalls.boottime_ms()) == (True, awake_ms + asleep_ms)
+    syscalls.leave_out_sleep()
+    assert (syscalls.counts_sleep(), syscalls.boottime_ms()) == (False, awake_ms)
 
 
 def test_parents_are_listed_before_their_children() -> None:

@@ -15,7 +15,7 @@ from raftd.errors import BlobNotFound, LogsGone, QueueFull, StorageError, Unavai
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.slot.frames import StopRequest
-from raftd.slot.kernel import children, process_table
+from raftd.slot.syscalls import children, process_table
 from tests.executor.conftest import Family
 from tests.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.support import eventually

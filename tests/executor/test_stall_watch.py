@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from raftd.errors import Unavailable
 from raftd.executor.slot_states import Attempt
-from raftd.executor.stall_watch import StallWatch
+from raftd.executor.stall_monitor import StallWatch
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.usage import cpu_ms_of_waiting
+from raftd.slot.resource_limits import cpu_ms_of_waiting
 from tests.executor.fakes import Rig, assignment, token
 from tests.executor.test_slot_pool import with_test_kinds
 from tests.support import eventually, wait_until

@@ -24,7 +24,7 @@ from raftd.executor import supervisor, supervisor_client
 from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, Record, decode
 from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.kernel import boottime_ms, children, descendants, process_table, send_signal
+from raftd.slot.syscalls import boottime_ms, children, descendants, process_table, send_signal
 from tests.executor.conftest import Family
 from tests.executor.fakes import Rig, assignment, token
 from tests.executor.test_slot_pool import running_on_slot

@@ -9,7 +9,7 @@ import pytest
 from raftd.errors import StaleToken
 from raftd.executor import slot_core
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.kernel import process_table
+from raftd.slot.syscalls import process_table
 from tests.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.executor.test_slot_pool import running_on_slot, slot_pid
 from tests.support import eventually

@@ -28,16 +28,19 @@ from raftd.codec.attach_messages import DOWN
 from raftd.codec.entries import encode_batch
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import InvalidRequest, RaftdError
-from raftd.leader.session import MAX_PER_MESSAGE, MESSAGE_BYTES, assignment_bytes
+from raftd.leader.attach.session import MAX_PER_MESSAGE, MESSAGE_BYTES, assignment_bytes
 from raftd.node.applier import Applier
+from raftd.node.change_feed import History
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.history import History
-from raftd.node.member_views import Members
+from raftd.node.member_directory import Members
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import own_call
+from raftd.rpc.permissions import RIGHTS, Role
+from raftd.rpc.principal import ProvedCaller, set_proved_caller
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
 from raftd.scheduler.reads import demand, queries
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.rules.submission import refuse_new
 from raftd.scheduler.state.attach import AttachDown
 from raftd.scheduler.state.commands import (
@@ -68,13 +71,11 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Refused, Reply
-from raftd.services import attempt_list, task_calls
-from raftd.services.admin_calls import AdminService
-from raftd.services.blob_calls import BlobsService
-from raftd.services.grpc_status import own_call
-from raftd.services.proved_caller import ProvedCaller, set_proved_caller
-from raftd.services.rights import RIGHTS, Role
-from raftd.services.serving_member import ServingMember
+from raftd.services.admin.service import AdminService
+from raftd.services.blobs import BlobsService
+from raftd.services.member_service import ServingMember
+from raftd.services.scheduler import attempt_list
+from raftd.services.scheduler import service as task_calls
 from raftd.transport.channels import MAX_MESSAGE_BYTES
 from tests.generated.values import Values, set_in
 from tests.scheduler import invariants

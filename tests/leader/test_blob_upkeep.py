@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
-from raftd.leader.blob_upkeep import Upkeep
-from raftd.scheduler.reads.copies import Shortage, shortage
+from raftd.leader.blob_repair import Upkeep
+from raftd.scheduler.reads.blob_replication import Shortage, shortage
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import BlobRef, TaskSpec
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold

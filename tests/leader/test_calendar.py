@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.base.cron import dates_after
-from raftd.leader.calendar import due
+from raftd.leader.due_schedules import due
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules import schedules
 from raftd.scheduler.rules.schedules import MAX_MERGED

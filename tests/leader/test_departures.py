@@ -9,8 +9,8 @@ import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.errors import InvalidChange, NotLeader, PeerUnreachable
-from raftd.leader.departures import Checked, Departures
-from raftd.scheduler.reads.copies import Shortage, shortage
+from raftd.leader.decommission import Checked, Departures
+from raftd.scheduler.reads.blob_replication import Shortage, shortage
 from raftd.scheduler.rules.blob_records import forget_holder
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 from tests.support import eventually
@@ -175,7 +175,7 @@ async def test_the_blobs_are_checked_again_after_a_long_hand_over_even_if_it_fai
 
     scene = Scene(tmp_path)
     await scene.put(data, "n1", "n2", "n3")
-    monkeypatch.setattr("raftd.leader.departures.LONG_HAND_OVER_S", -1)
+    monkeypatch.setattr("raftd.leader.decommission.LONG_HAND_OVER_S", -1)
     monkeypatch.setattr(scene.member, "hand_over_output", hand_over)
     assert await scene.check() == DONE
     assert "n4" in await scene.others_with(data)

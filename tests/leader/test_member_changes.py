@@ -10,14 +10,14 @@ from typing import cast
 
 import pytest
 
-from raftd.leader import member_changes
-from raftd.leader.departures import Departures
-from raftd.leader.member_changes import MemberChanges
-from raftd.node.member import Member
-from raftd.node.member_views import Members
+from raftd.leader import membership as member_changes
+from raftd.leader.decommission import Departures
+from raftd.leader.membership import MemberChanges
+from raftd.node.member_context import Member
+from raftd.node.member_directory import Members
 from raftd.raft.ready import ProgressStatus, Status
 from raftd.raft.types import Configuration, Role
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.replicated import State

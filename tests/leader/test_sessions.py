@@ -23,7 +23,7 @@ from raftd.errors import (
     VersionTooOld,
     WrongIdentity,
 )
-from raftd.leader.session import (
+from raftd.leader.attach.session import (
     MAX_PROGRESS_CHARS,
     MAX_QUEUED_MESSAGES,
     MAX_WORK,

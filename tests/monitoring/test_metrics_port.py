@@ -13,11 +13,11 @@ import pytest
 
 from raftd.base.histogram import Histogram
 from raftd.errors import ConfigError
-from raftd.monitoring import metrics_port
+from raftd.monitoring import metrics_server
 from raftd.monitoring.metrics import KINDS_SHOWN, OTHER, certificate_metrics, shown_kinds
-from raftd.monitoring.metrics_port import Metrics, MetricsServer, gauge, histograms
+from raftd.monitoring.metrics_server import Metrics, MetricsServer, gauge, histograms
 from raftd.security.certificates import create_key, create_signer, issue, public_key, validity_of
-from raftd.security.encryption import Owner
+from raftd.security.tls import Owner
 from tests.support import free_port
 
 
@@ -68,13 +68,13 @@ async def test_each_request_reads_the_current_values() -> None:
 
 
 @pytest.mark.parametrize(
-    "sent", [b"", b"GET /metr", b"x" * (metrics_port.REQUEST_BYTES + 1)], ids=["nothing", "half", "long"]
+    "sent", [b"", b"GET /metr", b"x" * (metrics_server.REQUEST_BYTES + 1)], ids=["nothing", "half", "long"]
 )
 async def test_a_client_without_a_whole_request_blocks_others_only_for_a_while(
     monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     async with serving(lambda: [gauge("a", "First.", 1)]) as address:
-        monkeypatch.setattr(metrics_port, "REQUEST_S", 0.1)
+        monkeypatch.setattr(metrics_server, "REQUEST_S", 0.1)
         reader, writer = await asyncio.open_connection(*address.split(":"))
         writer.write(sent)
         assert await asyncio.wait_for(reader.read(), 30) == b""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
-CLEANUP = "raftd/node/blob_cleanup.py"
+CLEANUP = "raftd/node/blob_gc.py"
 CLUSTER = "raftd/blobs/cluster.py"
-DEPARTURES = "raftd/leader/departures.py"
-ROUND = "raftd/blobs/round.py"
+DEPARTURES = "raftd/leader/decommission.py"
+ROUND = "raftd/blobs/quorum_write.py"
 WHERE = (SIMULATOR, TESTS)
 
 MUTANTS = (
@@ -37,7 +37,11 @@ MUTANTS = (
     Mutant(
         "store blobs on half of the voters",
         "a blob is acknowledged when a majority of the voters has it",
-        (Edit("raftd/scheduler/reads/copies.py", "len(voters) // 2 + 1", "(len(voters) + 1) // 2"),),
+        (
+            Edit(
+                "raftd/scheduler/reads/blob_replication.py", "len(voters) // 2 + 1", "(len(voters) + 1) // 2"
+            ),
+        ),
         checks=(TESTS,),
         tests=("tests/blobs/test_store.py",),
     ),
@@ -46,7 +50,7 @@ MUTANTS = (
         "a member is replaced only when others have its blobs",
         (
             Edit(
-                "raftd/leader/member_changes.py",
+                "raftd/leader/membership.py",
                 "await self._save_data(member.replaces, member.name, None)",
                 "pass",
             ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.mutant import TESTS, Edit, Mutant
 
-SESSIONS = "raftd/leader/sessions.py"
+SESSIONS = "raftd/leader/attach/manager.py"
 
 MUTANTS = (
     Mutant(
@@ -46,7 +46,7 @@ MUTANTS = (
         "a backup contains everything that was acknowledged before it began",
         (
             Edit(
-                "raftd/backup/make.py",
+                "raftd/backup/create.py",
                 "await self._refresh()\n        state = self._state()\n",
                 "state = self._state()\n        await self._refresh()\n",
             ),

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.mutants.mutant import TESTS, Edit, Mutant
 
-CONSENSUS = "raftd/services/consensus_calls.py"
-STARTS = "raftd/storage/starts.py"
-ASKING = "raftd/app/earlier_starts.py"
-MOVING = "raftd/app/moving.py"
-CHOICE = "raftd/backup/choice.py"
+CONSENSUS = "raftd/services/consensus.py"
+STARTS = "raftd/storage/start_history.py"
+ASKING = "raftd/app/rollback_check.py"
+MOVING = "raftd/app/relocation_check.py"
+CHOICE = "raftd/backup/log_merge.py"
 RECOVERING = "raftd/backup/recover.py"
 PEER_TESTS = "tests/transport/test_copies.py"
 DIRECTORY_TESTS = "tests/storage/test_directory.py"

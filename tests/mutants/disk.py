@@ -32,7 +32,7 @@ MUTANTS = (
         "a damaged entry is taken from another log only if that log contains the same later entry",
         (
             Edit(
-                "raftd/backup/choice.py",
+                "raftd/backup/log_merge.py",
                 "        same_leader = EntryId(one.term, one.index - 1)\n",
                 "        same_leader = next((it for it in self._entries if it.index == one.index - 1), START)\n",
             ),
@@ -52,7 +52,7 @@ MUTANTS = (
         "the end mark of the log moves before the node acknowledges the new records",
         (
             Edit(
-                "raftd/node/writes.py",
+                "raftd/node/log_writer.py",
                 "acknowledges=ready.must_sync and bool(ready.messages_after_persist),",
                 "acknowledges=False,",
             ),
@@ -78,7 +78,7 @@ MUTANTS = (
         "a write is reported as done only when this write and all earlier ones are durable",
         (
             Edit(
-                "raftd/storage/thread.py",
+                "raftd/storage/writer_thread.py",
                 "must_sync or bool(entries), install, acknowledges)\n        )\n",
                 "must_sync or bool(entries), install, acknowledges)\n        )\n        self._on_done(number)\n",
             ),

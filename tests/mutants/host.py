@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
-WRITES = "raftd/node/writes.py"
-SESSIONS = "raftd/leader/sessions.py"
+WRITES = "raftd/node/log_writer.py"
+SESSIONS = "raftd/leader/attach/manager.py"
 APPLIER = "raftd/node/applier.py"
 CODEC = "raftd/codec/snapshot.py"
-NODE_SNAPSHOTS = "raftd/node/snapshotting.py"
+NODE_SNAPSHOTS = "raftd/node/snapshots.py"
 LEASES = "raftd/scheduler/state/attach.py"
 SLOTS = "raftd/executor/slot_core.py"
 WHERE = (SIMULATOR, TESTS)
@@ -46,7 +46,7 @@ MUTANTS = (
         "a call counts towards the limit only until it ends",
         (
             Edit(
-                "raftd/services/submissions.py",
+                "raftd/services/scheduler/submissions.py",
                 "            self._open_count -= call_count\n",
                 "            pass\n",
             ),
@@ -347,7 +347,7 @@ MUTANTS = (
         "a learner becomes a voter only after it has caught up (thesis §4.2.1)",
         (
             Edit(
-                "raftd/leader/member_changes.py",
+                "raftd/leader/membership.py",
                 "            and goal is not None\n            and row.match_index >= goal\n",
                 "",
             ),
@@ -380,7 +380,7 @@ MUTANTS = (
         "a snapshot that was damaged on the way is refused",
         (
             Edit(
-                "raftd/services/consensus_calls.py",
+                "raftd/services/consensus.py",
                 "    if crc32(chunk.data) != chunk.crc32:\n",
                 "    if False:\n",
             ),
@@ -405,7 +405,7 @@ MUTANTS = (
     Mutant(
         "report success if the node was removed before the start",
         "a removed store cannot start again",
-        (Edit("raftd/node/own_membership.py", "if self._was_removed or 0 <", "if 0 <"),),
+        (Edit("raftd/node/membership_monitor.py", "if self._was_removed or 0 <", "if 0 <"),),
         checks=(TESTS,),
         tests=("tests/node/test_own_membership.py",),
     ),
@@ -443,14 +443,14 @@ MUTANTS = (
     Mutant(
         "continue to run on an old copy of a directory",
         "a node on a copied or restored directory is detected and stops",
-        (Edit("raftd/node/own_membership.py", "and node.incarnation > (mine", "and 0 > (mine"),),
+        (Edit("raftd/node/membership_monitor.py", "and node.incarnation > (mine", "and 0 > (mine"),),
         checks=WHERE,
         tests=("tests/node/test_own_membership.py",),
     ),
     Mutant(
         "stop a removed node before the others know about its removal",
         "a removed node runs until a majority of the remaining nodes knows about its removal",
-        (Edit("raftd/node/own_membership.py", "> len(voters) // 2", "> 0"),),
+        (Edit("raftd/node/membership_monitor.py", "> len(voters) // 2", "> 0"),),
         checks=(TESTS,),
         tests=("tests/node/test_own_membership.py",),
     ),
@@ -472,7 +472,7 @@ MUTANTS = (
         "the peers change with the membership",
         (
             Edit(
-                "raftd/node/own_membership.py",
+                "raftd/node/membership_monitor.py",
                 "if members and members != connected_to:",
                 "if members and not connected_to:",
             ),

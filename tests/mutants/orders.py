@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
-ATTEMPTS = "raftd/scheduler/rules/attempts.py"
+ATTEMPTS = "raftd/scheduler/rules/occupy_vacate.py"
 DEPENDENCIES = "raftd/scheduler/rules/dependencies.py"
 INDEXES = "raftd/scheduler/state/indexes.py"
 REGISTRATION = "raftd/scheduler/rules/nodes.py"
@@ -359,7 +359,7 @@ NEEDS = (
     Mutant(
         "give away the memory of running tasks",
         "a node is never overbooked",
-        (Edit("raftd/scheduler/state/room.py", "        self.memory_mib -= needs.memory_mib\n", ""),),
+        (Edit("raftd/scheduler/state/capacity.py", "        self.memory_mib -= needs.memory_mib\n", ""),),
         checks=WHERE,
         tests=("tests/scheduler/test_needs.py",),
     ),

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from tests.mutants.mutant import TESTS, Edit, Mutant
 
-NODE_PORT = "raftd/services/node_port.py"
+NODE_PORT = "raftd/rpc/authentication/certificate_auth.py"
 
 MUTANTS = (
     Mutant(
         "let a viewer make a backup",
         "each role may make its calls, and no others",
-        (Edit("raftd/services/rights.py", '"Admin/Backup": _OPERATORS', '"Admin/Backup": _VIEWERS'),),
+        (Edit("raftd/rpc/permissions.py", '"Admin/Backup": _OPERATORS', '"Admin/Backup": _VIEWERS'),),
         checks=(TESTS,),
         tests=("tests/raftctl/test_roles.py",),
     ),
@@ -31,7 +31,7 @@ MUTANTS = (
     Mutant(
         "let a submitter use the tasks of others",
         "submitters and attempts change and read only their own tasks",
-        (Edit("raftd/services/owners.py", "if not is_hidden(spec):", "if True:"),),
+        (Edit("raftd/services/ownership.py", "if not is_hidden(spec):", "if True:"),),
         checks=(TESTS,),
         tests=("tests/services/test_owners.py",),
     ),
@@ -40,7 +40,7 @@ MUTANTS = (
         "without the token of an invitation, a worker cannot make further workers",
         (
             Edit(
-                "raftd/services/invitation_calls.py", "if caller.store_id not in (0, store_id):", "if False:"
+                "raftd/services/admin/invitations.py", "if caller.store_id not in (0, store_id):", "if False:"
             ),
         ),
         checks=(TESTS,),
@@ -49,14 +49,24 @@ MUTANTS = (
     Mutant(
         "accept messages over a stream whose token was withdrawn",
         "the gate asks about the caller for each message",
-        (Edit("raftd/services/gate.py", "in request:\n                self._check()\n", "in request:\n"),),
+        (
+            Edit(
+                "raftd/rpc/authorization.py", "in request:\n                self._check()\n", "in request:\n"
+            ),
+        ),
         checks=(TESTS,),
         tests=("tests/services/test_gate.py",),
     ),
     Mutant(
         "end a renewal although a member was removed meanwhile",
         "a member that was removed during a renewal does not have the final key",
-        (Edit("raftd/scheduler/rules/keys.py", " if removed_count == keys.removed_count else None", ""),),
+        (
+            Edit(
+                "raftd/scheduler/rules/key_rotation.py",
+                " if removed_count == keys.removed_count else None",
+                "",
+            ),
+        ),
         checks=(TESTS,),
         tests=("tests/scheduler/test_key_steps.py",),
     ),

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
-ATTEMPTS = "raftd/scheduler/rules/attempts.py"
-MEMBERSHIP = "raftd/scheduler/rules/member_rules.py"
+ATTEMPTS = "raftd/scheduler/rules/occupy_vacate.py"
+MEMBERSHIP = "raftd/scheduler/rules/membership.py"
 REQUESTS = "raftd/scheduler/rules/request_ids.py"
 REGISTRATION = "raftd/scheduler/rules/nodes.py"
-RETURNED = "raftd/scheduler/rules/returned_files.py"
+RETURNED = "raftd/scheduler/rules/upstream_files.py"
 WHERE = (SIMULATOR, TESTS)
 ATTEMPT_TESTS = ("tests/scheduler/test_attempts.py",)
 MEMBER_TESTS = ("tests/scheduler/test_member_rules.py", "tests/scheduler/test_nodes.py")
@@ -214,7 +214,7 @@ MUTANTS = (
         "merged submissions have the same result as single ones",
         (
             Edit(
-                "raftd/scheduler/rules/merging.py",
+                "raftd/scheduler/rules/submit_batching.py",
                 "created_ms=0, spec=spec)",
                 "created_ms=0, spec=spec, after=())",
             ),

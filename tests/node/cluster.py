@@ -18,34 +18,34 @@ from typing import Self, cast
 from msgspec.structs import replace
 
 from raftd.base.config import Config as Settings
-from raftd.codec.digest import StateDigest
 from raftd.codec.entries import encode_genesis
 from raftd.codec.snapshot import decode_snapshot
+from raftd.codec.state_digest import StateDigest
 from raftd.errors import InvalidChange, PeerUnreachable
-from raftd.leader.departures import Checked, Departures
+from raftd.leader.decommission import Checked, Departures
 from raftd.leader.leadership import Leadership
-from raftd.leader.member_changes import MemberChanges
+from raftd.leader.membership import MemberChanges
 from raftd.node.applier import Applier
+from raftd.node.change_feed import AwaitedTasks, History
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.comparison import Comparison
-from raftd.node.history import AwaitedTasks, History
-from raftd.node.member import Member as RealMember
-from raftd.node.member_views import Members
-from raftd.node.node import Node
+from raftd.node.consistency_check import Comparison
+from raftd.node.member_context import Member as RealMember
+from raftd.node.member_directory import Members
 from raftd.node.protocols import MemberCalls
+from raftd.node.raft_node import Node
 from raftd.node.role import DiskFailover
-from raftd.node.snapshotting import IncomingSnapshot, SnapshotFiles, Snapshots
+from raftd.node.snapshots import IncomingSnapshot, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState, Role
-from raftd.scheduler.rules.machine import StateMachine
 from raftd.scheduler.rules.settings import LIMITS
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import Genesis
 from raftd.scheduler.state.members import Member as GenesisMember
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Effect, MembersChanged
 from raftd.storage.identity import Identity
-from raftd.storage.thread import LogStore, StorageThread
+from raftd.storage.writer_thread import LogStore, StorageThread
 from raftd.transport.channels import RemoteNode
 from tests.blobs.fakes import FakeSmallBlobs
 from tests.certificates import simulated_node

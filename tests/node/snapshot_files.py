@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 
 from raftd.errors import StorageError, Unavailable
-from raftd.node.snapshotting import IncomingSnapshot
+from raftd.node.snapshots import IncomingSnapshot
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Snapshot
 
@@ -91,7 +91,7 @@ class MemoryFiles:
 
 
 class Streams:
-    """Sends snapshots to the members that ``find`` returns (``raftd.node.snapshotting.SnapshotTransport``).
+    """Sends snapshots to the members that ``find`` returns (``raftd.node.snapshots.SnapshotTransport``).
 
     Attributes:
         break_after: the number of chunks after which a stream breaks; None: never.

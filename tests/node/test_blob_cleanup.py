@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
-from raftd.node.blob_cleanup import IDLE_MS, INTERVAL_S, Cleanup, WorkerCleanup
-from raftd.scheduler.reads.copies import Shortage, shortage
+from raftd.node.blob_gc import IDLE_MS, INTERVAL_S, Cleanup, WorkerCleanup
+from raftd.scheduler.reads.blob_replication import Shortage, shortage
 from raftd.scheduler.state.model import FencingToken
 from raftd.scheduler.state.replicated import State
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, local_blobs

@@ -9,10 +9,10 @@ import pytest
 from msgspec import structs
 
 from raftd.errors import DeadlinePassed, NotLeader, OutcomeUnknown, ShuttingDown, TooManyUncommitted
+from raftd.node.change_feed import History, task_subject
 from raftd.node.clock import ClusterClock
-from raftd.node.history import History, task_subject
-from raftd.node.member import MemberLeaderWatch
-from raftd.node.member_views import Members
+from raftd.node.member_context import MemberLeaderWatch
+from raftd.node.member_directory import Members
 from raftd.node.proposals import (
     MAX_BATCH_BYTES,
     MAX_CLIENT_COMMANDS,
@@ -26,8 +26,8 @@ from raftd.node.proposals import (
 from raftd.node.role import LeadershipState
 from raftd.raft.ready import ReadState
 from raftd.raft.types import Role, SoftState
-from raftd.scheduler.rules.machine import StateMachine
-from raftd.scheduler.rules.merging import merge
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.rules.submit_batching import merge
 from raftd.scheduler.state.commands import Cancel, Vacate
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import (
@@ -473,7 +473,7 @@ def test_a_page_reports_a_gap_if_older_changes_were_dropped() -> None:
 
 
 def test_the_changes_do_not_keep_large_tasks_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.node.history.KEPT_BYTES", 100_000)
+    monkeypatch.setattr("raftd.node.change_feed.KEPT_BYTES", 100_000)
     history = History()
     for index in range(1, 7):
         task = a_task_change(index, index).task

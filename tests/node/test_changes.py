@@ -37,7 +37,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Accepted
-from raftd.storage.refusals import DamagedLog, StorageFull
+from raftd.storage.errors import DamagedLog, StorageFull
 from tests.node.cluster import Member, MemberCluster
 from tests.node.snapshot_files import BytesReader
 from tests.node.test_node import propose_somewhere, register

@@ -12,11 +12,11 @@ import pytest
 from msgspec.structs import replace
 
 from raftd import scheduler
-from raftd.codec.digest import StateDigest
+from raftd.codec.state_digest import StateDigest
 from raftd.errors import Unavailable
-from raftd.node.comparison import Comparison, code_version
+from raftd.node.consistency_check import Comparison, code_version
 from raftd.scheduler.state.commands import Command, CompareStates
-from raftd.storage.refusals import WrongState
+from raftd.storage.errors import WrongState
 from tests.node.cluster import Member, MemberCluster
 from tests.node.test_node import propose_somewhere
 from tests.support import eventually

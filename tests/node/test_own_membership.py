@@ -13,9 +13,9 @@ import pytest
 from raftd.errors import NoLeader, OldCopy, StoreRemoved, StoreTwice, WrongIdentity
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.member_views import Members
-from raftd.node.own_membership import OwnMembership
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.node.member_directory import Members
+from raftd.node.membership_monitor import OwnMembership
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import Eligibility, Health, Node, NodeRole
 from raftd.scheduler.state.replicated import State
@@ -27,7 +27,7 @@ from tests.support import eventually
 
 @pytest.fixture(autouse=True)
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.node.own_membership.REFUSAL_GRACE_S", 0.05)
+    monkeypatch.setattr("raftd.node.membership_monitor.REFUSAL_GRACE_S", 0.05)
 
 
 class Watched:
@@ -194,7 +194,7 @@ async def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(
     If most of these voters were removed, too, and do not run any more, that never happens. So after a timeout, one
     refusal is enough.
     """
-    monkeypatch.setattr("raftd.node.own_membership.REMOVAL_WAIT_S", 0.05)
+    monkeypatch.setattr("raftd.node.membership_monitor.REMOVAL_WAIT_S", 0.05)
     watched = Watched()
     watched.apply("n2", "n3", removed=frozenset({1}))
     removed = asyncio.ensure_future(watched.own_membership.removed())

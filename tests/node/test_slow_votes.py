@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftd.node.slow_votes import SlowVotes
+from raftd.node.slow_elections import SlowVotes
 from raftd.raft.messages import AppendEntries, Message, RequestVote, RequestVoteReply
 from tests.support import eventually
 

@@ -15,10 +15,10 @@ from raftd.errors import StorageError
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.protocols import Received
-from raftd.node.snapshotting import Blocking, IncomingSnapshot, SnapshotFiles, Snapshots
+from raftd.node.snapshots import Blocking, IncomingSnapshot, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, NodeId, Snapshot
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import Genesis, Member
 from tests.node.snapshot_files import MemoryFiles
 from tests.support import eventually

@@ -8,9 +8,9 @@ from raftd.base.formats import FORMAT
 from raftd.codec.entries import encode_batch, encode_genesis
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
-from raftd.node.snapshotting import InitialState, load_initial_state, registered_incarnations
+from raftd.node.snapshots import InitialState, load_initial_state, registered_incarnations
 from raftd.raft.types import Configuration, Entry, EntryType, HardState, Snapshot
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Header, RegisterNode
 from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import NodeRole

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-from raftd.node.writes import Writes
+from raftd.node.log_writer import Writes
 from raftd.raft.messages import Message, RequestVoteReply
 from raftd.raft.ready import Ready
 from raftd.raft.types import Entry, EntryType, HardState
-from raftd.storage.thread import LogStore
+from raftd.storage.writer_thread import LogStore
 
 REPLY = RequestVoteReply(sender=1, receiver=2, term=1, granted=True, pre_vote=False)
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import InvalidRequest, LogsGone
-from raftd.output.batches import BATCH_BYTES, Batch, CopyStore, Outbox
-from raftd.output.streams import AttemptLogs, OutputStore
+from raftd.output.replicas import BATCH_BYTES, Batch, CopyStore, Outbox
+from raftd.output.store import AttemptLogs, OutputStore
 from tests.read_errors import fail_stat
 
 OTHER = 0xB

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import InvalidRequest, NotRunning
-from raftd.output import streams as logs_module
-from raftd.output.streams import AttemptLogs, AttemptOutput, OutputStore
+from raftd.output import store as logs_module
+from raftd.output.store import AttemptLogs, AttemptOutput, OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.executor.fakes import Rig, assignment, token
 from tests.support import eventually

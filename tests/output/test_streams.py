@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.errors import LogsGone
-from raftd.output.streams import AttemptLogs, OutputStore, last_line, last_lines
+from raftd.output.store import AttemptLogs, OutputStore, last_line, last_lines
 from raftd.pb import scheduler_pb2 as pb
-from raftd.services.own_attempts import read_kept
+from raftd.services.scheduler.local_attempts import read_kept
 
 LIMIT = 2048
 

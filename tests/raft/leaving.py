@@ -1,4 +1,4 @@
-"""The soak test with nodes that are removed for good, as in a real cluster (``raftd.leader.member_changes``).
+"""The soak test with nodes that are removed for good, as in a real cluster (``raftd.leader.membership``).
 
 In `soak`, all nodes still accept messages from a removed node, and it may join again. In a real cluster it cannot:
 nodes that know about its removal refuse its messages, and its process ends when a majority of the remaining voters has

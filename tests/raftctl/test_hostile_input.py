@@ -36,9 +36,9 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, RaftdError, StorageError
 from raftd.security import join_file
 from raftd.security.certificates import create_key, create_signer
-from raftd.security.encryption import Encryption
+from raftd.security.tls import Encryption
 from raftd.storage import identity, key_files
-from raftd.transport.cuts import FaultTable
+from raftd.transport.partitions import FaultTable
 from tests.backup.test_archive import ABOUT, BLOB, STATE, WHOLE, content
 from tests.raftctl.cluster.test_layout import RECORD
 from tests.raftctl.dashboard.test_server import browser_of

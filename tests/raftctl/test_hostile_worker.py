@@ -24,9 +24,9 @@ from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import TaskState
-from raftd.services.worker_calls import WorkerCalls
-from raftd.transport.caller import CallFailed, Purpose
+from raftd.services.worker import WorkerCalls
 from raftd.transport.channels import RemoteNode
+from raftd.transport.peer_client import CallFailed, Purpose
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import EFFORT
 

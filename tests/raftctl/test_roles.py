@@ -12,9 +12,9 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from raftd.errors import Refused
 from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
-from raftd.services import rights
+from raftd.rpc import permissions
 from raftd.transport.channels import VERSION_KEY, LocalNode, Metadata, RemoteNode, call_metadata
-from raftd.transport.stream import WRITE_FAILED
+from raftd.wire.stream import WRITE_FAILED
 from tests.certificates import member_node
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.services.hosts import channel_of, channel_to
@@ -94,13 +94,13 @@ async def allowed_calls(caller: str | LocalNode, node: RemoteNode) -> set[str]:
 
 
 def test_each_call_has_a_row() -> None:
-    assert rights.RIGHTS.keys() == CALLS.keys()
+    assert permissions.RIGHTS.keys() == CALLS.keys()
 
 
-@pytest.mark.parametrize("role", rights.Role)
-def test_a_call_without_a_row_is_refused(role: rights.Role) -> None:
+@pytest.mark.parametrize("role", permissions.Role)
+def test_a_call_without_a_row_is_refused(role: permissions.Role) -> None:
     with pytest.raises(Refused, match="no role may"):
-        rights.check(role, "/raftd.v1.Admin/Forgotten")
+        permissions.check(role, "/raftd.v1.Admin/Forgotten")
 
 
 @pytest.mark.cluster(2)

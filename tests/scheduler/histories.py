@@ -21,8 +21,8 @@ from raftd.raft.membership import InvalidConfChange, next_configuration
 from raftd.raft.types import Configuration
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
 from raftd.scheduler.reads import queries
-from raftd.scheduler.rules.machine import Outcome, StateMachine
-from raftd.scheduler.rules.member_rules import check_change
+from raftd.scheduler.rules.membership import check_change
+from raftd.scheduler.rules.state_machine import Outcome, StateMachine
 from raftd.scheduler.state.commands import (
     Batch,
     Cancel,

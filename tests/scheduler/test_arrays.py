@@ -17,8 +17,8 @@ from raftd.scheduler.planning.planner import InFlight, Observations, PlanningVie
 from raftd.scheduler.reads.queries import explain
 from raftd.scheduler.state.commands import Occupy
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Dependency, TaskSpec, TaskState
+from raftd.scheduler.state.placeholders import task_args
 from raftd.scheduler.state.replies import Accepted
-from raftd.scheduler.state.values import task_args
 from tests.scheduler.world import SchedulerWorld, job_resubmission, submission
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from raftd.base.measured import Measured, Usage
-from raftd.scheduler.rules.attempts import RETURN_BACKOFF_FIRST_MS
 from raftd.scheduler.rules.blob_records import find_blob
+from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_FIRST_MS
 from raftd.scheduler.state.commands import NodeLost, Occupy, RecordBlob, Vacate
 from raftd.scheduler.state.model import (
     AttemptOutcome,

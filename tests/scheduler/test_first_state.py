@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.blob_records import is_not_in_backup
-from raftd.scheduler.rules.first_state import SKIPPED_IDS
+from raftd.scheduler.rules.restore import SKIPPED_IDS
 from raftd.scheduler.state.commands import Invite, NameBlob, RecordBlob, SetSettings
 from raftd.scheduler.state.members import Genesis, Member
 from raftd.scheduler.state.model import (

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.reads.job_progress import current_task_ids
-from raftd.scheduler.rules.machine import OutOfOrder, StateMachine
+from raftd.scheduler.rules.state_machine import OutOfOrder, StateMachine
 from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, SetSettings
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (

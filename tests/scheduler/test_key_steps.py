@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftd.scheduler.rules.keys import next_step
+from raftd.scheduler.rules.key_rotation import next_step
 from raftd.scheduler.state.model import Keys
 
 

@@ -15,8 +15,8 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
+from raftd.scheduler.state.placeholders import task_args
 from raftd.scheduler.state.replies import Affected, Refused
-from raftd.scheduler.state.values import task_args
 from tests.scheduler.world import SchedulerWorld, job_resubmission, submission
 
 SMALL = Settings(max_array=3, max_queue=50)

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.blob_records import find_blob
-from raftd.scheduler.rules.machine import StateMachine
-from raftd.scheduler.rules.member_rules import check_change
+from raftd.scheduler.rules.membership import check_change
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind, RecordBlob
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, TaskState

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from raftd.codec.entries import decode_batch, encode_batch
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state import tables
 from raftd.scheduler.state.commands import Batch, Command, Header, Occupy, Submit, Vacate
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, TaskSpec

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from raftd.codec.entries import encode_batch
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.rules.merging import merge, split, split_replies
 from raftd.scheduler.rules.submission import accepts_all
+from raftd.scheduler.rules.submit_batching import merge, split, split_replies
 from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
 from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Needs, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Refused

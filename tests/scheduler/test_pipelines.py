@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.scheduler.rules import cancellation, retries
-from raftd.scheduler.rules.returned_files import files_of
+from raftd.scheduler.rules.upstream_files import files_of
 from raftd.scheduler.state.commands import (
     Command,
     ForgetBlobs,

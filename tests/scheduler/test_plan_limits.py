@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raftd.scheduler.planning import planner, turns
+from raftd.scheduler.planning import fair_share, planner
 from raftd.scheduler.planning.planner import (
     MAX_COMMANDS,
     MAX_PLACEMENTS,
@@ -14,7 +14,7 @@ from raftd.scheduler.planning.planner import (
     PlanningView,
     place_new_tasks,
 )
-from raftd.scheduler.planning.reservations import OVERDUE_MS
+from raftd.scheduler.planning.prefetch import OVERDUE_MS
 from raftd.scheduler.state.commands import Command, Expire, Occupy
 from raftd.scheduler.state.model import ArraySpec, TaskSpec
 from tests.scheduler.test_reserving import Leader, leading
@@ -101,7 +101,7 @@ def test_a_submission_does_not_make_a_whole_plan_to_see_that_older_tasks_can_sta
 
 
 def test_one_owner_with_very_many_classes_delays_no_other_owner(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turns, "MAX_CLASSES", 10)
+    monkeypatch.setattr(fair_share, "MAX_CLASSES", 10)
     world, leader = leading(slots=100)
     specs = [TaskSpec("noop", require=(("rack", str(number)),), owner="eve") for number in range(50)]
     world.apply(*[submission(f"r{number}", spec) for number, spec in enumerate(specs)])

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from raftd.scheduler.rules import retention
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.placeholders import task_args
 from raftd.scheduler.state.replies import Accepted, Purged, Refused, TaskChange, TaskChanged
-from raftd.scheduler.state.values import task_args
 from tests.scheduler.world import SchedulerWorld, resubmission, submission
 
 S, F, C = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.search import Search
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, StopReason, TaskSpec, TaskState
-from raftd.scheduler.state.values import task_args
+from raftd.scheduler.state.placeholders import task_args
 from tests.scheduler.world import SchedulerWorld, submission
 
 

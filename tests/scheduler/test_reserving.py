@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks, plan
-from raftd.scheduler.planning.reservations import (
+from raftd.scheduler.planning.prefetch import (
     LATE_MS,
     MAX_WAIT_US,
     OVERDUE_MS,

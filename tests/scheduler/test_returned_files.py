@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.reads.queries import assignment
-from raftd.scheduler.rules import retention, returned_files
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules import retention, upstream_files
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import ForgetBlobs, GraphEdge, GraphTask, Purge, RecordBlob
 from raftd.scheduler.state.model import (
     ArraySpec,
@@ -373,7 +373,7 @@ def test_inputs_from_unknown_tasks_and_incomplete_jobs_are_refused() -> None:
 
 
 def test_too_many_files_fail_the_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(returned_files, "MAX_RECEIVED", 1)
+    monkeypatch.setattr(upstream_files, "MAX_RECEIVED", 1)
     world = SchedulerWorld(["n1"])
     first = world.submit()
     task_id = submit(world, f"t{first}:*").first_task_id
@@ -385,7 +385,7 @@ def test_too_many_files_fail_the_task(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_number_of_files_that_later_tasks_get_together_is_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(returned_files, "MAX_GIVEN", 3)
+    monkeypatch.setattr(upstream_files, "MAX_GIVEN", 3)
     world = SchedulerWorld(["n1"])
     first = world.submit()
     later = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("*", "?", "[ab]")]
@@ -402,7 +402,7 @@ def test_the_number_of_files_that_later_tasks_get_together_is_limited(
 def test_equal_tasks_get_the_same_files_after_a_snapshot(
     monkeypatch: pytest.MonkeyPatch, limit: str, states: list[TaskState]
 ) -> None:
-    monkeypatch.setattr(returned_files, limit, 3)
+    monkeypatch.setattr(upstream_files, limit, 3)
     for has_restarted in (False, True):
         world = SchedulerWorld(["n1"])
         first = world.submit()
@@ -414,7 +414,7 @@ def test_equal_tasks_get_the_same_files_after_a_snapshot(
 
 
 def test_the_names_of_the_files_of_a_task_must_fit_into_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(returned_files, "MAX_RECEIVED_BYTES", 1_000)
+    monkeypatch.setattr(upstream_files, "MAX_RECEIVED_BYTES", 1_000)
     world = SchedulerWorld(["n1"])
     first = world.submit()
     later = submit(world, f"t{first}:*").first_task_id
@@ -526,7 +526,7 @@ def test_a_slow_pattern_fails_its_tasks_and_does_not_stall_the_nodes(pattern: st
 
 
 def test_the_patterns_of_all_waiting_tasks_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(returned_files, "MAX_SEARCHED_CHARS", 10)
+    monkeypatch.setattr(upstream_files, "MAX_SEARCHED_CHARS", 10)
     world = SchedulerWorld(["n1"])
     first = world.submit()
     tasks = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("mod*", "mode*", "m*")]

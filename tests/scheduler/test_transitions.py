@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.attempts import CHARGES, MOVES, Charge, backoff_ms, mix
+from raftd.scheduler.rules.occupy_vacate import CHARGES, MOVES, Charge, backoff_ms, mix
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, Vacate
 from raftd.scheduler.state.model import (
     AttemptOutcome,

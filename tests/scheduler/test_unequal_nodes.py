@@ -3,12 +3,12 @@
 from msgspec.structs import replace
 
 from raftd.base.measured import Measured
-from raftd.leader.session import vacate
+from raftd.leader.attach.session import vacate
 from raftd.scheduler.planning.missing_modules import AVOID_MS, MAX_RETURNS
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.demand import Offer, demand
 from raftd.scheduler.reads.queries import explain
-from raftd.scheduler.rules.attempts import RETURN_BACKOFF_MAX_MS
+from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_MAX_MS
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec, TaskState
 from tests.scheduler.test_reserving import Leader

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.reads.queries import assignment
 from raftd.scheduler.state.model import ArraySpec, TaskSpec, Value
-from raftd.scheduler.state.values import MAX_TITLE_CHARS, PARTS, fill, task_args, task_title
+from raftd.scheduler.state.placeholders import MAX_TITLE_CHARS, PARTS, fill, task_args, task_title
 from tests.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
 
 NAMES = st.text("ab{}$.*\\", max_size=3)

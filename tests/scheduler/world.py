@@ -14,10 +14,10 @@ from msgspec import structs
 
 from raftd.base.formats import FORMAT
 from raftd.scheduler.planning import planner
-from raftd.scheduler.planning.turns import LastPlan
+from raftd.scheduler.planning.fair_share import LastPlan
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules import request_ids
-from raftd.scheduler.rules.machine import Outcome, StateMachine
+from raftd.scheduler.rules.state_machine import Outcome, StateMachine
 from raftd.scheduler.state.commands import (
     Batch,
     Cancel,

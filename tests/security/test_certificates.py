@@ -25,7 +25,7 @@ from raftd.security.certificates import (
     valid_keys,
     validity_of,
 )
-from raftd.security.encryption import Owner, cluster_name, key_id, owner_of, store_name
+from raftd.security.tls import Owner, cluster_name, key_id, owner_of, store_name
 from raftd.storage.key_files import CERTIFICATE_FILE, TRUSTED_FILE, write_certificate
 
 CLUSTER = 0xC1

@@ -11,8 +11,8 @@ from raftd.base.config import Config, load
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.errors import ConfigError, UnknownFormat
 from raftd.security.certificates import Signer, create_key, issue, public_key
-from raftd.security.encryption import Owner
 from raftd.security.join_file import JoinFile, prepare, read, write
+from raftd.security.tls import Owner
 from tests.security.test_certificates import NOW
 
 HOSTS = ("m1:7411", "m2.example.org:7411", "m3:7411")

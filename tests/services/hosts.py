@@ -19,22 +19,22 @@ from google.protobuf.message_factory import GetMessageClass
 from msgspec.structs import replace
 
 from raftd.errors import RaftdError
-from raftd.node.member_views import Members
-from raftd.node.node import Node
+from raftd.node.member_directory import Members
+from raftd.node.raft_node import Node
 from raftd.pb import blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
-from raftd.security.encryption import cluster_name
+from raftd.rpc.authorization import Callers
+from raftd.rpc.grpc_status import own_call, remaining_s, served
+from raftd.rpc.server import ServerHost, Services
+from raftd.security.tls import cluster_name
 from raftd.services.forwarding import Forwarder
-from raftd.services.gate import Callers
-from raftd.services.grpc_status import own_call, remaining_s, served
-from raftd.services.server import ServerHost, Services
-from raftd.storage.starts import Starts
-from raftd.transport.caller import Caller
+from raftd.storage.start_history import Starts
 from raftd.transport.channels import LocalNode, RemoteNode, open_channel
+from raftd.transport.peer_client import Caller
 from tests.certificates import TOKEN, member_node, signer_of
 from tests.sim.disk import SimulatedDisk
 from tests.support import free_port

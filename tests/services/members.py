@@ -15,31 +15,31 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from raftd.backup.make import Backups
+from raftd.backup.create import Backups
 from raftd.errors import BlobNotFound, InvalidArguments
 from raftd.executor.executor import Executor
 from raftd.monitoring.raft_events import RaftEvents
-from raftd.node.comparison import Comparison
-from raftd.output.batches import CopyStore
-from raftd.output.streams import OutputStore
+from raftd.node.consistency_check import Comparison
+from raftd.output.replicas import CopyStore
+from raftd.output.store import OutputStore
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.rpc.server import ServerHost, Services
 from raftd.scheduler.state.model import FencingToken
-from raftd.services.admin_calls import AdminService
-from raftd.services.callers import MemberCallers
-from raftd.services.consensus_calls import ConsensusService
+from raftd.services.admin.service import AdminService
+from raftd.services.admin.signing_keys import SigningKeys
+from raftd.services.consensus import ConsensusService
 from raftd.services.forwarding import Forwarder
-from raftd.services.server import ServerHost, Services
-from raftd.services.serving_member import ServingMember
-from raftd.services.signing_keys import SigningKeys
-from raftd.services.task_calls import SchedulerService
+from raftd.services.member_service import ServingMember
+from raftd.services.revocation import MemberCallers
+from raftd.services.scheduler.service import SchedulerService
 from raftd.storage.directory import DataDirectory
 from raftd.tasks import registry
 from raftd.tasks.registry import Registry
-from raftd.transport.caller import Caller
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_calls import PeerCalls
+from raftd.transport.member_client import PeerCalls
 from raftd.transport.network import Network
+from raftd.transport.peer_client import Caller
 from tests.certificates import member_file, member_node, worker_node
 from tests.node.cluster import CLUSTER_ID, Member, MemberCluster
 from tests.services.hosts import FakeBlobs, FakeStores, channel_of, channel_to, no_starts

@@ -12,8 +12,8 @@ import grpc
 import pytest
 from msgspec import structs
 
-from raftd.codec.contents import content_of
 from raftd.codec.entries import encode_batch, encode_conf_change
+from raftd.codec.entry_summary import content_of
 from raftd.pb import admin_pb2 as pb
 from raftd.raft.types import Entry, EntryType
 from raftd.scheduler.state.commands import (
@@ -28,8 +28,8 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import Eligibility, NodeRole, Settings
 from raftd.scheduler.state.replies import NodeChanged
-from raftd.transport.caller import CallFailed
 from raftd.transport.channels import USER_KEY
+from raftd.transport.peer_client import CallFailed
 from tests.scheduler.world import registration
 from tests.services.hosts import failure_of
 from tests.services.members import STARTED_AT_MS, ServedMember, served_cluster
@@ -182,7 +182,7 @@ async def test_a_backup_is_sent_in_parts_and_fails_if_blobs_are_missing(tmp_path
 async def test_a_node_sends_empty_pieces_while_it_prepares_a_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftd.services.admin_calls.HEARTBEAT_S", 0.01)
+    monkeypatch.setattr("raftd.services.admin.service.HEARTBEAT_S", 0.01)
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         backups = leader.backups

@@ -12,8 +12,8 @@ import pytest
 from raftd.errors import NoLeader, Unavailable
 from raftd.scheduler.state.attach import AttachDown, AttachUp, Heartbeat, Hello
 from raftd.transport.attach_client import AttachStream, AttachTransport
-from raftd.transport.caller import Caller
-from raftd.transport.cuts import FaultTable
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import Caller
 from tests.certificates import worker_node
 from tests.node.cluster import CLUSTER_ID
 from tests.scheduler.world import INVITE_WORKERS

@@ -9,10 +9,10 @@ from typing import Any, cast
 import grpc
 from msgspec.structs import replace
 
-from raftd.output.streams import CompleteOutput, OutputStore
+from raftd.output.store import CompleteOutput, OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub, add_SchedulerServicer_to_server
-from raftd.services.worker_calls import WorkerCalls
+from raftd.services.worker import WorkerCalls
 from tests.certificates import worker_node
 from tests.node.executors import FakeExecutor
 from tests.services.hosts import failure_of

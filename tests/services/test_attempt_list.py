@@ -7,8 +7,8 @@ import pytest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.services import attempt_list
-from raftd.services.attempt_list import list_attempts
+from raftd.services.scheduler import attempt_list
+from raftd.services.scheduler.attempt_list import list_attempts
 from tests.scheduler.world import SchedulerWorld
 
 

@@ -14,13 +14,13 @@ import pytest
 from raftd.errors import NoLeader, Unauthenticated
 from raftd.pb.admin_pb2 import MembersRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.rpc.authentication.tokens import AttemptId
 from raftd.scheduler.state.commands import Occupy
 from raftd.scheduler.state.model import FencingToken
 from raftd.security.attempt_tokens import new_seal, token_of
-from raftd.services.callers import MemberCallers
-from raftd.services.tokens import AttemptId
+from raftd.services.revocation import MemberCallers
 from raftd.transport.channels import Metadata, open_channel
-from raftd.transport.stream import WRITE_FAILED
+from raftd.wire.stream import WRITE_FAILED
 from tests.certificates import client_encryption
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.node import Node

@@ -17,11 +17,11 @@ import pytest
 
 from raftd import errors
 from raftd.base.digests import digest_of
-from raftd.base.pace import MAX_FRAME_BYTES
+from raftd.base.frame_size import MAX_FRAME_BYTES
 from raftd.blobs.cluster import Blobs
 from raftd.blobs.local import Blob, LocalBlobs, Piece
+from raftd.blobs.quorum_write import Limits
 from raftd.blobs.ref import FRAME_BYTES, ref_of
-from raftd.blobs.round import Limits
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
@@ -29,13 +29,13 @@ from raftd.scheduler.state.commands import Command, RecordBlob
 from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Recorded, Reply
-from raftd.services.blob_calls import BlobsService
+from raftd.services.blobs import BlobsService
 from raftd.services.forwarding import Forwarder
-from raftd.services.serving_member import ServingMember
-from raftd.transport.caller import Caller
+from raftd.services.member_service import ServingMember
 from raftd.transport.channels import LocalNode, RemoteNode, call_metadata
 from raftd.transport.peer_blobs import GrpcPeerBlobs
-from raftd.transport.stream import Stream
+from raftd.transport.peer_client import Caller
+from raftd.wire.stream import Stream
 from tests.blobs.fakes import hold, local_blobs
 from tests.services.hosts import Host, channel_of, channel_to, failure_of, make_host, serving
 from tests.support import eventually

@@ -19,12 +19,12 @@ from raftd.errors import PeerUnreachable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.security.certificates import Signer, create_signer
-from raftd.security.encryption import Encryption, Owner, open_channel
-from raftd.services.serving import old_certificate_ends_ms
-from raftd.transport.caller import FORWARDED_KEY, Caller, Purpose
+from raftd.security.tls import Encryption, Owner, open_channel
+from raftd.services.context import old_certificate_ends_ms
 from raftd.transport.channels import LocalNode, Metadata, RemoteNode, call_metadata
-from raftd.transport.cuts import FaultTable
-from raftd.transport.member_calls import NODE_INFO
+from raftd.transport.member_client import NODE_INFO
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import FORWARDED_KEY, Caller, Purpose
 from tests.certificates import TOKEN, certified, client_encryption, member_node, signer_of
 from tests.services.hosts import CLUSTER, make_host, serving
 from tests.services.test_attempt_tokens import refusal
@@ -112,7 +112,7 @@ async def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tm
 async def test_channels_to_nodes_that_are_gone_are_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftd.transport.caller.UNUSED_S", -1)
+    monkeypatch.setattr("raftd.transport.peer_client.UNUSED_S", -1)
     listen = f"127.0.0.1:{free_port()}"
     caller, remote = (
         Caller(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None)),

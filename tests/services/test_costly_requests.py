@@ -12,8 +12,8 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import ArraySpec
-from raftd.security.encryption import store_name
-from raftd.services import submissions
+from raftd.security.tls import store_name
+from raftd.services.scheduler import submissions
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.services.hosts import channel_to
 

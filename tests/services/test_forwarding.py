@@ -16,12 +16,12 @@ import pytest
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.rpc.grpc_status import Context, OwnCall
+from raftd.rpc.permissions import Role
+from raftd.rpc.principal import ProvedCaller, set_proved_caller
 from raftd.services.forwarding import Forwarder
-from raftd.services.grpc_status import Context, OwnCall
-from raftd.services.proved_caller import ProvedCaller, set_proved_caller
-from raftd.services.rights import Role
-from raftd.transport.caller import FORWARDED_KEY, Caller
-from raftd.transport.cuts import FaultTable
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import FORWARDED_KEY, Caller
 from tests.certificates import member_node
 from tests.services.hosts import (
     FakeNode,

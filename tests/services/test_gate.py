@@ -12,7 +12,7 @@ import pytest
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.transport.stream import Stream
+from raftd.wire.stream import Stream
 from tests.services.hosts import channel_to, failure_of
 from tests.services.members import ServedMember, served_cluster
 from tests.services.test_invitation_calls import invite

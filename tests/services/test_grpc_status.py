@@ -14,10 +14,10 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]  # the stubs leave
 from raftd import __version__, errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.services.grpc_status import DEFAULT_DEADLINE_S, MAX_TEXT, status_code
-from raftd.storage.refusals import StorageFull
-from raftd.transport.caller import Caller, CallFailed, Purpose, call_failed
+from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, MAX_TEXT, status_code
+from raftd.storage.errors import StorageFull
 from raftd.transport.channels import RemoteNode
+from raftd.transport.peer_client import Caller, CallFailed, Purpose, call_failed
 from tests.services.hosts import CLUSTER, Host, channel_to, failure_of, make_host, serving
 
 Code = grpc.StatusCode

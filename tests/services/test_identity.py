@@ -18,7 +18,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.transport.channels import Metadata
-from raftd.transport.member_calls import PeerCalls
+from raftd.transport.member_client import PeerCalls
 from tests.services.hosts import channel_of, channel_to, failure_of, make_host, serving
 from tests.services.test_server import N2, peer_metadata
 

@@ -10,10 +10,10 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.security.certificates import create_key, public_key, store_id_of
-from raftd.security.encryption import store_name
-from raftd.services.tokens import InvitationToken
-from raftd.transport.caller import call_failed
+from raftd.security.tls import store_name
+from raftd.transport.peer_client import call_failed
 from tests.services.hosts import channel_to
 from tests.services.members import ServedMember, served_cluster
 

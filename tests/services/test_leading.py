@@ -14,7 +14,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment, AttachDown
 from raftd.scheduler.state.model import FencingToken, Invitation
 from raftd.transport.channels import RemoteNode, call_metadata
-from raftd.transport.stream import Stream
+from raftd.wire.stream import Stream
 from tests.certificates import worker_node
 from tests.node.cluster import CLUSTER_ID
 from tests.scheduler.world import INVITE_WORKERS

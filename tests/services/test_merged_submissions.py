@@ -11,13 +11,13 @@ import pytest
 from raftd.codec.api import decode_submission
 from raftd.codec.entries import decode_batch
 from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import own_call
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import SetSettings, Submit
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.services.grpc_status import own_call
-from raftd.services.submissions import Submissions
+from raftd.services.scheduler.submissions import Submissions
 from tests.services.members import ServedMember, served_cluster
 from tests.services.test_task_calls import ready, submit
 

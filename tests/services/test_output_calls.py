@@ -13,19 +13,19 @@ from typing import Any, cast
 import pytest
 
 from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
-from raftd.node.member_views import Members, MemberView
-from raftd.output.batches import CopyStore, Outbox
-from raftd.output.copier import STORE_LOGS, OutputCopier, choose_holders
-from raftd.output.streams import OutputStore
+from raftd.node.member_directory import Members, MemberView
+from raftd.output.replicas import CopyStore, Outbox
+from raftd.output.replicator import STORE_LOGS, OutputCopier, choose_holders
+from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.rpc.grpc_status import OwnCall, status_code, trailing_metadata
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.services import output_calls as logs_module
-from raftd.services.grpc_status import OwnCall, status_code, trailing_metadata
-from raftd.services.output_calls import OutputCalls
-from raftd.transport.caller import Caller, CallFailed
+from raftd.services.scheduler import logs as logs_module
+from raftd.services.scheduler.logs import OutputCalls
 from raftd.transport.channels import RemoteNode
+from raftd.transport.peer_client import Caller, CallFailed
 from tests.scheduler.world import SchedulerWorld
 from tests.support import eventually, no_free_descriptor
 
@@ -93,7 +93,7 @@ class NetMembers(Members):
 
 
 class NetCaller:
-    """Calls the nodes of a ``Net`` (``raftd.transport.caller.Caller``)."""
+    """Calls the nodes of a ``Net`` (``raftd.transport.peer_client.Caller``)."""
 
     def __init__(self, net: Net, name: str) -> None:
         self._net = net

@@ -18,8 +18,8 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import ArraySpec, Backoff, Parameter
-from raftd.security.encryption import store_name
-from raftd.services.submissions import Submissions
+from raftd.security.tls import store_name
+from raftd.services.scheduler.submissions import Submissions
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.services.hosts import channel_to
 

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer, AdminStub
-from raftd.services.client_port import MAX_USER_CHARS
-from raftd.services.grpc_status import Context
-from raftd.services.proved_caller import ProvedCaller, proved_caller
-from raftd.services.rights import Role
-from raftd.transport.caller import CALLER_KEY
+from raftd.rpc.authentication.token_auth import MAX_USER_CHARS
+from raftd.rpc.grpc_status import Context
+from raftd.rpc.permissions import Role
+from raftd.rpc.principal import ProvedCaller, proved_caller
 from raftd.transport.channels import USER_KEY, call_metadata
+from raftd.transport.peer_client import CALLER_KEY
 from tests.certificates import worker_node
 from tests.services.hosts import CLUSTER, channel_of, channel_to, empty_answers, make_host, serving
 from tests.services.test_attempt_tokens import ATTEMPT

@@ -20,11 +20,11 @@ from raftctl.discovery.endpoints import Endpoints
 from raftd.blobs.ref import ref_of
 from raftd.errors import Overloaded
 from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import Context
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
-from raftd.services import run_stream, submissions
-from raftd.services.grpc_status import Context
-from raftd.transport.stream import Stream
+from raftd.services.scheduler import run_stream, submissions
+from raftd.wire.stream import Stream
 from tests.blobs.fakes import FakeSmallBlobs
 from tests.certificates import TOKEN, signer_of
 from tests.node.cluster import CLUSTER_ID

@@ -13,15 +13,15 @@ import pytest
 
 from raftd.codec.api import encode_change
 from raftd.errors import NotLeader
-from raftd.node.history import Changed, Page
+from raftd.node.change_feed import Changed, Page
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Command, SetSettings
 from raftd.scheduler.state.dates import Dates
+from raftd.scheduler.state.placeholders import MAX_TITLE_CHARS
 from raftd.scheduler.state.replies import Reply, TaskChanged
-from raftd.scheduler.state.values import MAX_TITLE_CHARS
-from raftd.services import submissions, watchers
-from raftd.services import task_calls as service
-from raftd.services.watchers import WATCH_BYTES
+from raftd.services.scheduler import service, submissions
+from raftd.services.scheduler import watch as watchers
+from raftd.services.scheduler.watch import WATCH_BYTES
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import a_submit
 from tests.services.hosts import failure_of

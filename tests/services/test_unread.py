@@ -14,8 +14,8 @@ from raftd.pb import blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.security.encryption import cluster_name
-from raftd.services import unread
+from raftd.rpc import stream_limits
+from raftd.security.tls import cluster_name
 from tests.certificates import signer_of
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.services.hosts import channel_to
@@ -36,9 +36,9 @@ class Writes:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.waiting = 0
         self.done: list[Any] = []
-        write = unread.CountedStream.write
+        write = stream_limits.CountedStream.write
 
-        async def seen(stream: unread.CountedStream, message: Any) -> None:
+        async def seen(stream: stream_limits.CountedStream, message: Any) -> None:
             is_large = message.ByteSize() >= LARGE
             self.waiting += is_large
             try:
@@ -47,12 +47,12 @@ class Writes:
                 self.waiting -= is_large
             self.done += [message] * is_large
 
-        monkeypatch.setattr(unread.CountedStream, "write", seen)
+        monkeypatch.setattr(stream_limits.CountedStream, "write", seen)
 
 
 @pytest.fixture
 def writes(monkeypatch: pytest.MonkeyPatch) -> Writes:
-    monkeypatch.setattr("raftd.base.pace.MIN_FRAME_BYTES", LARGE)  # a file is then one message
+    monkeypatch.setattr("raftd.base.frame_size.MIN_FRAME_BYTES", LARGE)  # a file is then one message
     return Writes(monkeypatch)
 
 
@@ -68,7 +68,7 @@ def cluster() -> Iterator[ThreadedCluster]:
 
 def allow_one_large_message(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("MAX_UNREAD_BYTES", "MAX_UNREAD_DATA_BYTES"):
-        monkeypatch.setattr(unread, name, 2 * LARGE)
+        monkeypatch.setattr(stream_limits, name, 2 * LARGE)
 
 
 @asynccontextmanager
@@ -142,7 +142,7 @@ async def test_an_idle_stream_does_not_keep_its_last_message(
 async def test_a_run_stream_ends_with_a_retryable_error(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unread, "MAX_UNREAD_DATA_BYTES", LARGE)
+    monkeypatch.setattr(stream_limits, "MAX_UNREAD_DATA_BYTES", LARGE)
     cluster.end("t1", inline=bytes(LARGE))
     async with channel_to(cluster.nodes["n1"].address, cluster.endpoints.token, CLUSTER_ID) as channel:
         call = SchedulerStub(channel).Run()

@@ -11,7 +11,7 @@ import pytest
 from raftd import __version__
 from raftd.errors import UnknownFormat
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
-from raftd.services.grpc_status import check_fields
+from raftd.rpc.grpc_status import check_fields
 from raftd.transport.channels import VERSION_KEY, Metadata
 from tests.services.hosts import channel_to, failure_of, make_host, serving
 

@@ -17,14 +17,14 @@ from raftd.blobs.cluster import Blobs
 from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs, Place
+from raftd.blobs.quorum_write import Limits
 from raftd.blobs.ref import SMALL_BYTES
-from raftd.blobs.round import Limits
 from raftd.errors import NoLeader, Unavailable
-from raftd.leader.blob_upkeep import Upkeep
-from raftd.leader.departures import Departures
-from raftd.node.blob_cleanup import Cleanup
+from raftd.leader.blob_repair import Upkeep
+from raftd.leader.decommission import Departures
 from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
-from raftd.node.member import Member
+from raftd.node.blob_gc import Cleanup
+from raftd.node.member_context import Member
 from raftd.scheduler.state.commands import Command, DropCopies, ForgetBlobs, RecordBlob
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replies import Recorded, Reply
@@ -149,7 +149,7 @@ class NodeBlobs:
     async def fetch(self, digest: str) -> Path:
         return await self.cluster.fetch(digest)
 
-    # What ``raftd.services.blob_calls.BlobsService`` does.
+    # What ``raftd.services.blobs.BlobsService`` does.
 
     async def _enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         reply = await self._propose(RecordBlob(ref, tuple(holders), task_id))

@@ -1,6 +1,6 @@
 """Simulated clients that submit, cancel and read, retry under the same request id, and record every answer.
 
-A real client sends the age of a request id, for example 200 ms. From that, ``raftd.services.task_calls`` computes the
+A real client sends the age of a request id, for example 200 ms. From that, ``raftd.services.scheduler.service`` computes the
 cluster time at which the id was created. Here, the simulated client computes this time itself.
 """
 
@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from raftd.errors import NoLeader, NotLeader, OutcomeUnknown, RaftdError, TooManyUncommitted
 from raftd.node.clock import START_MS
-from raftd.scheduler.rules.merging import merge, split_replies
 from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest, retry_digest
+from raftd.scheduler.rules.submit_batching import merge, split_replies
 from raftd.scheduler.state.commands import (
     Cancel,
     Command,
@@ -378,7 +378,7 @@ class Client:
         return None
 
     async def _propose_on(self, commands: Sequence[Command], called: Host) -> list[Reply]:
-        """Propose commands on a node, as ``raftd.services.submissions`` does."""
+        """Propose commands on a node, as ``raftd.services.scheduler.submissions`` does."""
         host = cast("SimulatedNode", called)
         requests = []
         for command in commands:
@@ -391,7 +391,7 @@ class Client:
         return split_replies(await host.node.propose(merge(requests), timeout=CALL_TIMEOUT_S))
 
     async def _with_stored_payload(self, request: Submit, host: SimulatedNode) -> Submit:
-        """Let the leader store some large payloads as blobs, as ``raftd.services.submissions`` does with all of them.
+        """Let the leader store some large payloads as blobs, as ``raftd.services.scheduler.submissions`` does with all of them.
 
         The others stay in the log, because only large entries fill segments and span sectors.
         """

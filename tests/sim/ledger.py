@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftd.codec.entries import decode_batch
 from raftd.raft.types import Entry
-from raftd.scheduler.rules.merging import split, split_replies, submission_count
+from raftd.scheduler.rules.submit_batching import split, split_replies, submission_count
 from raftd.scheduler.state.commands import Command, OccupyNew, Retry, Submit, SubmitGraph, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskState
 from raftd.scheduler.state.replicated import State

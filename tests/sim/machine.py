@@ -15,36 +15,36 @@ from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
 from raftd.base.config import Config
-from raftd.codec.digest import StateDigest
+from raftd.codec.state_digest import StateDigest
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.executor.attach_loop import AttachLoop
-from raftd.executor.executor_config import ExecutorConfig
+from raftd.executor.config import ExecutorConfig
 from raftd.leader.leadership import Leadership
-from raftd.leader.member_changes import MemberChanges
+from raftd.leader.membership import MemberChanges
 from raftd.node.applier import Applier
+from raftd.node.change_feed import History
 from raftd.node.clock import ClusterClock
-from raftd.node.comparison import Comparison
-from raftd.node.history import History
-from raftd.node.member import Member, MemberLeaderWatch
-from raftd.node.member_views import Members
-from raftd.node.node import Node
-from raftd.node.own_membership import OwnMembership
-from raftd.node.snapshotting import IncomingSnapshot, Snapshots, load_initial_state
+from raftd.node.consistency_check import Comparison
+from raftd.node.member_context import Member, MemberLeaderWatch
+from raftd.node.member_directory import Members
+from raftd.node.membership_monitor import OwnMembership
+from raftd.node.raft_node import Node
+from raftd.node.snapshots import IncomingSnapshot, Snapshots, load_initial_state
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
 from raftd.raft.types import Configuration, Entry, HardState, LostEntries, Snapshot
-from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
 from raftd.storage.directory import DataDirectory, init_directory
+from raftd.storage.errors import DamagedLog, StorageFailed
 from raftd.storage.identity import Identity
-from raftd.storage.refusals import DamagedLog, StorageFailed
 from raftd.storage.replay import Recovered
 from raftd.storage.segment import parse_segment_name
 from raftd.storage.snapshot_files import SnapshotReader, SnapshotWriter
 from raftd.storage.snapshot_files import SnapshotStore as Store
-from raftd.storage.thread import LogStore
+from raftd.storage.writer_thread import LogStore
 from raftd.transport.channels import RemoteNode
 from tests.certificates import simulated_node
 from tests.sim.blobs import BlobDisk, NodeBlobs
@@ -94,7 +94,7 @@ class WatchedApplier(Applier):
 
 
 class WatchedFiles:
-    """The snapshot files of a node (``raftd.node.snapshotting.SnapshotFiles``). The checks see every new snapshot."""
+    """The snapshot files of a node (``raftd.node.snapshots.SnapshotFiles``). The checks see every new snapshot."""
 
     def __init__(self, host: SimulatedNode, store: Store) -> None:
         self._host = host
@@ -153,7 +153,7 @@ class WatchedStorage(SteppedStorage):
 
 
 class SnapshotStream:
-    """Sends snapshots to other nodes, one chunk per call (``raftd.node.snapshotting.SnapshotTransport``)."""
+    """Sends snapshots to other nodes, one chunk per call (``raftd.node.snapshots.SnapshotTransport``)."""
 
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
@@ -433,7 +433,7 @@ class SimulatedNode:
         except RaftdError as error:
             stream.refuse(error)
 
-    # Methods of ``raftd.executor.executor_config.AttachTransport``.
+    # Methods of ``raftd.executor.config.AttachTransport``.
 
     async def connect(self, _leader_name: str, address: str, /) -> AttachPipe:
         network, server_id = self.world.network, self.world.by_name(address.partition(":")[0]).store_id
@@ -445,7 +445,7 @@ class SimulatedNode:
         return network.open_pipe(self, server_id)
 
     async def _elsewhere(self, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        """Run a blocking disk operation of the node after a short delay (``raftd.node.snapshotting.Blocking``)."""
+        """Run a blocking disk operation of the node after a short delay (``raftd.node.snapshots.Blocking``)."""
         await sleep(self.machine.random.random() * 0.003)
         if self.process.fenced:
             raise ShuttingDown("this process has ended")

@@ -171,7 +171,7 @@ class Network:
         self.cuts.add((sender, receiver))
 
     def heal(self) -> None:
-        """Reconnect all nodes. End the streams that have lost data, as ``raftd.transport.cuts`` does."""
+        """Reconnect all nodes. End the streams that have lost data, as ``raftd.transport.partitions`` does."""
         self.cuts.clear()
         for pipe in tuple(self._pipes):
             if pipe.swallowed:
@@ -348,7 +348,7 @@ class AttachPipe:
         self._down = _Inbox[AttachDown]()
         self._last_s = {True: 0.0, False: 0.0}
 
-    # The executor's side of the stream (``raftd.executor.executor_config.AttachStream``).
+    # The executor's side of the stream (``raftd.executor.config.AttachStream``).
 
     async def send(self, message: AttachUp) -> None:
         if self._down.stopped:

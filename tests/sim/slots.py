@@ -12,13 +12,13 @@ from random import Random
 from typing import ParamSpec, TypeVar, cast
 
 from raftd.errors import StaleToken, TooManyWaiting
-from raftd.executor.executor_config import ExecutorConfig
-from raftd.executor.memory import OomMonitor
+from raftd.executor.config import ExecutorConfig
+from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import Attempt
-from raftd.output.streams import OutputStore
+from raftd.output.store import OutputStore
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken
 from raftd.slot.frames import Frame, RunRequest

@@ -12,11 +12,11 @@ from random import Random
 
 from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
-from raftd.storage.refusals import StorageFull
+from raftd.storage.errors import StorageFull
 from raftd.storage.replay import Recovered
 from raftd.storage.snapshot_files import SnapshotWriter
-from raftd.storage.thread import FULL_RETRY_S, IDLE_FLUSH_S, DurableLog, StorageThread
 from raftd.storage.wal import Wal
+from raftd.storage.writer_thread import FULL_RETRY_S, IDLE_FLUSH_S, DurableLog, StorageThread
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.sim.loop import Process
 from tests.sim.plan import DATA

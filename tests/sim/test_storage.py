@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 
 from raftd.raft.types import HardState
-from raftd.storage.thread import FULL_RETRY_S
+from raftd.storage.writer_thread import FULL_RETRY_S
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import Process, SimulatedLoop, sleep
 from tests.sim.storage import SteppedStorage

@@ -21,7 +21,7 @@ from raftd.base import capacity
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import interpreter_pool as kept
-from raftd.slot import kernel
+from raftd.slot import syscalls
 from raftd.slot.frames import RunRequest
 from raftd.slot.launch import Launch, Machine
 from raftd.tasks.context import TaskContext
@@ -282,7 +282,7 @@ def test_the_cores_are_divided_among_the_slots_of_all_nodes(
     monkeypatch: pytest.MonkeyPatch, cores: int, slots_on_machine: int, slots_of_task: int, threads: int
 ) -> None:
     monkeypatch.setattr(capacity, "cores", lambda: cores)
-    monkeypatch.setattr(kernel, "count_slots", lambda: slots_on_machine)
+    monkeypatch.setattr(syscalls, "count_slots", lambda: slots_on_machine)
     assert Machine().threads_for(slots_of_task) == threads
 
 
@@ -305,8 +305,8 @@ def name_of(pid: int) -> str:
 async def test_slots_of_all_nodes_are_counted(tmp_path: Path) -> None:
     async with Rig(tmp_path / "one", slots=2) as one, Rig(tmp_path / "two") as two:
         for pid in (slot_pid(one, 0), slot_pid(one, 1), slot_pid(two)):
-            assert name_of(pid) == kernel.SLOT_NAME
-        assert kernel.count_slots() >= 3
+            assert name_of(pid) == syscalls.SLOT_NAME
+        assert syscalls.count_slots() >= 3
 
 
 REAPED = """import os, signal, sys
@@ -331,12 +331,12 @@ def test_a_child_that_something_else_has_reaped_counts_as_ended(how: str, status
 async def test_all_processes_of_a_node_use_the_same_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kernel._Clock, "number", kernel._Clock.number)
-    kernel.leave_out_sleep()
+    monkeypatch.setattr(syscalls._Clock, "number", syscalls._Clock.number)
+    syscalls.leave_out_sleep()
     for options in ((), ("-O",)):  # with an option, the interpreter is started anew
         async with rig(tmp_path / str(len(options))) as one:
             main = MainProgram(options=options)
-            task = sent(one, call(1, kernel.counts_sleep), Surroundings(env=dict(os.environb), main=main))
+            task = sent(one, call(1, syscalls.counts_sleep), Surroundings(env=dict(os.environb), main=main))
             assert await result(one, task) is False
 
 

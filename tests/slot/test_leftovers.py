@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.interpreter import MAX_CHILDREN
-from raftd.slot.kernel import process_table
-from raftd.slot.usage import Limits
+from raftd.slot.resource_limits import Limits
+from raftd.slot.syscalls import process_table
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
 from tests.executor.fakes import WAIT_S, Rig, assignment, token

@@ -13,7 +13,7 @@ from raftd.base.capacity import AMD, NVIDIA
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.resources import MIB
-from raftd.slot.kernel import is_running, process_id, process_table
+from raftd.slot.syscalls import is_running, process_id, process_table
 from tests.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.executor.test_slot_pool import shell
 from tests.slot.test_python import call

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftd.slot.interpreter_pool import KEPT_COUNT
-from raftd.slot.kernel import is_running, process_id
+from raftd.slot.syscalls import is_running, process_id
 from tests.executor.fakes import WAIT_S
 from tests.slot.test_needs import PID, Node, function, program
 from tests.support import eventually

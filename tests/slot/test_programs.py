@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.file_names import SHELL_VARIABLE
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.kernel import process_table
-from raftd.slot.usage import Limits
+from raftd.slot.resource_limits import Limits
+from raftd.slot.syscalls import process_table
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import Surroundings
 from tests.executor.fakes import WAIT_S, Rig, assignment, token

@@ -14,7 +14,7 @@ from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.file_names import STDIN
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
-from raftd.slot.usage import Limits
+from raftd.slot.resource_limits import Limits
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError
 from raftd.tasks.context import current_context

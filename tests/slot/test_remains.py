@@ -17,7 +17,7 @@ import pytest
 from raftd.errors import Unavailable
 from raftd.executor.supervisor_client import mark_of
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.kernel import descendants, find_marked, process_table, send_signal
+from raftd.slot.syscalls import descendants, find_marked, process_table, send_signal
 from raftd.slot.work_dirs import WorkDir, remove_tree
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.kernel import descendants, process_table
+from raftd.slot.syscalls import descendants, process_table
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.chunks import EachRow, run_chunk
 from tests.executor.fakes import WAIT_S, Rig, assignment, token

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
-from raftd.slot.usage import NONE, Limits, ProcessLimits, describe_status
+from raftd.slot.resource_limits import NONE, Limits, ProcessLimits, describe_status
 from tests.executor.fakes import Rig, assignment, token
 from tests.executor.test_slot_pool import (
     interpreters,

@@ -11,10 +11,10 @@ import pytest
 
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.directory import DataDirectory, init_directory
+from raftd.storage.errors import DamagedLog, SnapshotGone, StorageFailed, StorageFull
 from raftd.storage.identity import Identity
-from raftd.storage.refusals import DamagedLog, SnapshotGone, StorageFailed, StorageFull
 from raftd.storage.snapshot_files import SnapshotWriter
-from raftd.storage.thread import LogStore
+from raftd.storage.writer_thread import LogStore
 from tests.sim.disk import Choose, SimulatedCrash, SimulatedDisk
 from tests.storage.logs import CLUSTER, FIRST, GENESIS, STORE, entry
 from tests.storage.test_wal_crash import choices

@@ -14,8 +14,8 @@ import pytest
 from raftd.base.filesystem import RealFileSystem
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.directory import DataDirectory, init_directory
+from raftd.storage.errors import DamagedLog, StorageFailed, StorageFull
 from raftd.storage.identity import Identity
-from raftd.storage.refusals import DamagedLog, StorageFailed, StorageFull
 from raftd.storage.replay import Replay
 from raftd.storage.segment import Record, RecordKind
 from raftd.storage.snapshot_files import SnapshotStore, open_snapshots

@@ -14,7 +14,7 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
 from raftd.raft.types import Entry, HardState
-from raftd.storage.refusals import StorageFailed
+from raftd.storage.errors import StorageFailed
 from tests.sim.disk import SimulatedCrash
 from tests.storage.logs import entry
 from tests.storage.test_compaction import Model, Store, new_disk, opened

@@ -22,8 +22,7 @@ from raftd.base.filesystem import Inode
 from raftd.errors import UnknownFormat, WrongIdentity
 from raftd.raft.types import HardState
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.identity import Identity
-from raftd.storage.refusals import (
+from raftd.storage.errors import (
     AlreadyInitialised,
     Condemned,
     CopiedDirectory,
@@ -33,7 +32,8 @@ from raftd.storage.refusals import (
     NotInitialised,
     StorageFailed,
 )
-from raftd.storage.starts import Start, Starts
+from raftd.storage.identity import Identity
+from raftd.storage.start_history import Start, Starts
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.storage.logs import (
     CLUSTER,

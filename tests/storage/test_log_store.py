@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftd.raft.log import LogReader
 from raftd.raft.types import Entry, EntryType, entry_bytes
-from raftd.storage.thread import LogStore
+from raftd.storage.writer_thread import LogStore
 from tests.storage.logs import entry
 
 

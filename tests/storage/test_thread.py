@@ -11,9 +11,9 @@ from typing import cast
 import pytest
 
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
-from raftd.storage.refusals import StorageFailed, StorageFull
+from raftd.storage.errors import StorageFailed, StorageFull
 from raftd.storage.snapshot_files import SnapshotWriter
-from raftd.storage.thread import DurableLog, StorageThread
+from raftd.storage.writer_thread import DurableLog, StorageThread
 from tests.sim.disk import SimulatedDisk
 from tests.storage.logs import FIRST, GENESIS, SEGMENT_BYTES, content, entry, make_log, reopen
 from tests.storage.memory import MemoryLog

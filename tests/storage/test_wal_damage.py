@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from raftd.raft.types import Entry, HardState
-from raftd.storage.refusals import DamagedLog, StorageFailed, StorageFull
+from raftd.storage.errors import DamagedLog, StorageFailed, StorageFull
 from raftd.storage.segment import SECTOR_BYTES
 from tests.sim.disk import SimulatedDisk
 from tests.storage.logs import (

@@ -18,8 +18,7 @@ from raftd.storage.directory import (
     init_directory,
     init_worker,
 )
-from raftd.storage.identity import CONDEMNED_FILE, Identity, replace_file
-from raftd.storage.refusals import (
+from raftd.storage.errors import (
     AlreadyInitialised,
     Condemned,
     DamagedLog,
@@ -27,6 +26,7 @@ from raftd.storage.refusals import (
     NotInitialised,
     StorageFailed,
 )
+from raftd.storage.identity import CONDEMNED_FILE, Identity, replace_file
 from tests.read_errors import fail_stat
 from tests.threads import races
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
-from raftd.transport.cuts import Cut, FaultTable
+from raftd.transport.partitions import Cut, FaultTable
 
 
 class OwnFaults(FaultTable):

@@ -16,20 +16,20 @@ import grpc
 from msgspec.structs import replace
 
 from raftd.base.addresses import node_port
-from raftd.codec.digest import StateDigest
+from raftd.codec.state_digest import StateDigest
 from raftd.errors import NotLeader, RaftdError
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub, add_ConsensusServicer_to_server
 from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
 from raftd.raft.types import Entry, EntryType
-from raftd.security.encryption import Encryption
-from raftd.services.consensus_calls import ConsensusService
-from raftd.services.gate import Callers
-from raftd.services.node_port import NodeInterceptor
-from raftd.services.server import server_options
+from raftd.rpc.authentication.certificate_auth import NodeInterceptor
+from raftd.rpc.authorization import Callers
+from raftd.rpc.server import server_options
+from raftd.security.tls import Encryption
+from raftd.services.consensus import ConsensusService
 from raftd.transport.channels import RemoteNode, call_metadata, open_channel
 from raftd.transport.network import Network
-from raftd.transport.stream import Stream
+from raftd.wire.stream import Stream
 from tests.certificates import member_node
 from tests.services.hosts import FakeStores, no_starts
 from tests.sim.disk import SimulatedDisk
@@ -60,7 +60,7 @@ class CountingFaults(OwnFaults):
 
 
 class HeldIntake:
-    """A snapshot that is being received, and its outcome (``raftd.node.snapshotting.IncomingSnapshot``).
+    """A snapshot that is being received, and its outcome (``raftd.node.snapshots.IncomingSnapshot``).
 
     `on_chunk` is called before each chunk is accepted. While `may_continue` is cleared, the transfer waits.
     """

@@ -12,8 +12,8 @@ import pytest
 
 from raftd.errors import IncarnationLost, PeerUnreachable, RaftdError
 from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import served
 from raftd.scheduler.state.attach import AttachUp, Heartbeat, Renewal
-from raftd.services.grpc_status import served
 from raftd.transport.attach_client import AttachStream, AttachTransport
 from tests.services.hosts import FakeScheduler, Host, make_host, serving
 from tests.support import eventually, free_port

@@ -11,7 +11,7 @@ import pytest
 from raftd.codec.raft_messages import encode_message
 from raftd.errors import OldCopy, PeerUnreachable, RaftdError
 from raftd.pb.consensus_pb2 import RaftBatch
-from raftd.storage.starts import Start, Starts
+from raftd.storage.start_history import Start, Starts
 from raftd.transport.raft_sender import peer_header
 from tests.support import eventually
 from tests.transport.streams import Receiver, Sender, channel_between, connected, open_stream, vote

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.transport.cuts import FaultTable
+from raftd.transport.partitions import FaultTable
 from tests.transport.cuts import OwnFaults
 
 

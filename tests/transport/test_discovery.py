@@ -10,10 +10,10 @@ import pytest
 
 from raftd.errors import PeerUnreachable, StorageError
 from raftd.scheduler.state.members import Member
-from raftd.transport import discovery
+from raftd.transport import leader_discovery
 from raftd.transport.channels import RemoteNode
-from raftd.transport.discovery import Discovery
-from raftd.transport.member_calls import MemberReport
+from raftd.transport.leader_discovery import Discovery
+from raftd.transport.member_client import MemberReport
 from tests.support import eventually
 
 A, B, C = (Member(name, store, f"h:{store}") for store, name in enumerate(("a", "b", "c"), 1))
@@ -100,7 +100,7 @@ async def searching(world: DiscoveryWorld) -> AsyncIterator[DiscoveryWorld]:
 @pytest.fixture
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     """A search with a very short timeout."""
-    monkeypatch.setattr(discovery, "NO_LEADER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(leader_discovery, "NO_LEADER_TIMEOUT_S", 0.05)
 
 
 async def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_about() -> None:

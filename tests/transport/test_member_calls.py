@@ -8,7 +8,7 @@ import pytest
 
 from raftd.errors import PeerUnreachable, WrongIdentity
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_calls import PeerCalls
+from raftd.transport.member_client import PeerCalls
 from tests.services.hosts import make_host, serving
 from tests.support import free_ports
 

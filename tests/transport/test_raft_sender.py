@@ -18,7 +18,7 @@ from raftd.errors import RaftdError, StoreRemoved, WrongIdentity
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import AppendEntriesReply
-from raftd.security.encryption import Owner
+from raftd.security.tls import Owner
 from raftd.transport.channels import RemoteNode, call_metadata
 from raftd.transport.network import LEARNED_KEPT
 from raftd.transport.raft_sender import BATCH_BYTES, BATCHES_PER_RECEIPT, QUEUE_BYTES, peer_header

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import grpc
 
-from raftd.services.server import server_options
+from raftd.rpc.server import server_options
 from raftd.transport.channels import open_channel
 from tests.certificates import client_encryption, member_node
 from tests.services.hosts import CLUSTER

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec import raft_messages as codec
-from raftd.codec.digest import StateDigest
+from raftd.codec.state_digest import StateDigest
 from raftd.errors import (
     DiskFull,
     NotLeader,
@@ -29,12 +29,12 @@ from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Snapshot
-from raftd.transport.caller import Caller
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_calls import PeerCalls
+from raftd.transport.member_client import PeerCalls
+from raftd.transport.peer_client import Caller
 from raftd.transport.raft_sender import peer_header
 from raftd.transport.snapshot_sender import CHUNK_BYTES, SnapshotSender
-from raftd.transport.stream import StreamEnd
+from raftd.wire.stream import StreamEnd
 from tests.services.hosts import failure_of
 from tests.support import eventually
 from tests.transport.streams import Detour, Receiver, Sender, channel_between, connected, vote
@@ -222,7 +222,7 @@ async def test_a_sender_that_stops_sending_ends_the_transfer(
 ) -> None:
     async with between(tmp_path) as ends:
         await ends.receiver.stop()
-        monkeypatch.setattr("raftd.services.consensus_calls.IDLE_S", 0.3)
+        monkeypatch.setattr("raftd.services.consensus.IDLE_S", 0.3)
         await ends.receiver.start()
         remote = ends.receiver.remote
         async with channel_between(ends.sender, ends.receiver) as channel:

@@ -6,7 +6,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftd.transport.stream import Stream
+from raftd.wire.stream import Stream
 
 
 class Swallowing:

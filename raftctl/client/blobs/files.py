@@ -27,7 +27,7 @@ from raftd.scheduler.state.file_names import (
     without_index,
 )
 from raftd.scheduler.state.model import MAX_FILES
-from raftd.scheduler.state.values import fill, has_placeholder
+from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.tasks.files import (
     HERE,
     check_name,

@@ -19,9 +19,9 @@ from raftctl.client.models import BlobRef
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
 from raftd.base.digests import Hash
-from raftd.base.pace import MIN_FRAME_BYTES, Pace
+from raftd.base.frame_size import MIN_FRAME_BYTES, Pace
 from raftd.pb import blobs_pb2 as pb
-from raftd.transport.stream import upload
+from raftd.wire.stream import upload
 
 DIRECT_BYTES = 256 * 1024
 """For a larger blob, it is worth asking which nodes have it. Any other node would first fetch and store it."""

@@ -26,7 +26,7 @@ from raftctl.client.models import Accepted, BlobRef, Task, TaskState
 from raftctl.client.program.surroundings import SentSurroundings
 from raftctl.client.reads.watching import Watcher, WatchFilter
 from raftctl.client.sender import Sender
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import MAP_INPUT
 from raftd.tasks.files import KEPT

@@ -16,7 +16,7 @@ from raftctl.client.routing.leaders import until_replaced
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
 from raftd.pb import scheduler_pb2 as pb
-from raftd.transport.stream import Stream
+from raftd.wire.stream import Stream
 
 LINGER_S = 10.0  # keep an idle connection this long: the next submission often comes soon
 

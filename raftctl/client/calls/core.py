@@ -32,7 +32,7 @@ from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import Room, new_request_id, note_age
 from raftctl.client.models import Accepted
 from raftctl.client.parts import NO_CALL, PickledCall
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import KEPT
 

@@ -33,7 +33,7 @@ from raftctl.client.home_process import HomeProcess
 from raftctl.client.models import Accepted
 from raftctl.client.routing.failures import more_useful
 from raftctl.client.sender import Sender
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import WAITS_FOR_PYTHON
 from raftd.tasks import call_warnings

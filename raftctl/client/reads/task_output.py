@@ -11,7 +11,7 @@ from raftctl.client import errors, wire
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 

@@ -23,7 +23,7 @@ from raftd.pb.admin_pb2 import NodeInfoRequest, NodeInfoResponse
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.security.encryption import Encryption, explain_refusal, open_channel
+from raftd.security.tls import Encryption, explain_refusal, open_channel
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")

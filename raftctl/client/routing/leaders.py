@@ -14,7 +14,7 @@ from raftctl.client import errors
 from raftctl.client.routing import limits
 from raftctl.client.routing.connections import Connections
 from raftctl.client.routing.tries import Tries
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 from raftd.pb.admin_pb2 import WatchMembersRequest, WatchMembersResponse
 
 T = TypeVar("T")

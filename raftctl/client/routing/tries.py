@@ -23,7 +23,7 @@ from raftctl.client import errors
 from raftctl.client.routing import limits
 from raftctl.client.routing.connections import Connections
 from raftctl.client.routing.failures import more_useful
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 
 
 class Tries:

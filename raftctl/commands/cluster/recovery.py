@@ -18,8 +18,8 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
 from raftctl.errors import CliError, UsageError
+from raftd.base.bounded_read import decode
 from raftd.base.last_error import LastError
-from raftd.base.reading import decode
 
 
 async def recover(

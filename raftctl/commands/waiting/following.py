@@ -20,7 +20,7 @@ from raftctl.client.wire import refuse_hidden
 from raftctl.commands.waiting.messages import say_why_waiting
 from raftctl.commands.waiting.printing import LogWriter, last_lines
 from raftctl.commands.waiting.transcript import Transcript, streams_in_files
-from raftd.base.pauses import GrowingPause
+from raftd.base.backoff import GrowingPause
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.5
 """The pauses before the output of an attempt is requested again. The first is short: most attempts begin soon."""

@@ -12,11 +12,11 @@ from collections.abc import Set as AbstractSet
 from msgspec.structs import replace
 
 from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.indexes import TaskClass, class_of
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.resources import MISSING_ON
-from raftd.scheduler.state.room import can_run
 
 AVOID_MS = 60_000
 """After this time, a node gets calls of the program again, because the module may have been installed."""

@@ -19,10 +19,10 @@ from heapq import heappop, heappush, merge
 
 from msgspec.structs import replace
 
+from raftd.scheduler.state.capacity import Room, can_run, room_of, waiting_among
 from raftd.scheduler.state.indexes import TaskClass, load_of
 from raftd.scheduler.state.model import Needs, Node, Placement, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.room import Room, can_run, room_of, waiting_among
 
 Place = tuple[str, int, int, tuple[int, ...]]
 """Node name, incarnation, slot and extra slots, in the order of the fields of Occupy."""

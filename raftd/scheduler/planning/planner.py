@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from heapq import merge
 from itertools import islice, takewhile
 
+from raftd.scheduler.planning.fair_share import MAX_LOOKS, Blocked, LastPlan, Turns, queues_to_plan
 from raftd.scheduler.planning.placement import Held, Ranking
-from raftd.scheduler.planning.reservations import ReservableSlots
-from raftd.scheduler.planning.turns import MAX_LOOKS, Blocked, LastPlan, Turns, queues_to_plan
+from raftd.scheduler.planning.prefetch import ReservableSlots
 from raftd.scheduler.state.attach import NodeKey
 from raftd.scheduler.state.commands import (
     Cancel,

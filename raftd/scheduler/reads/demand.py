@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.planning.planner import due_tasks
+from raftd.scheduler.state.capacity import Room, why_unfit
 from raftd.scheduler.state.indexes import TaskClass, task_of
 from raftd.scheduler.state.model import (
     MAX_LABELS,
@@ -26,7 +27,6 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.resources import check_labels
-from raftd.scheduler.state.room import Room, why_unfit
 
 MAX_WORKERS = 32
 """Counting ends here, because the node does nothing else meanwhile. A pool asks for only a few workers at a time."""

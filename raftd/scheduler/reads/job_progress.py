@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from raftd.scheduler.rules.reuse import whole_of
 from raftd.scheduler.state.indexes import task_key, tasks_under
 from raftd.scheduler.state.model import Job, TaskSpec, TaskState
+from raftd.scheduler.state.placeholders import array_title
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.values import array_title
 
 
 @dataclass(frozen=True, slots=True)

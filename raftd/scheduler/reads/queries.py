@@ -12,14 +12,15 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
+from raftd.scheduler.planning.fair_share import LastPlan
 from raftd.scheduler.planning.placement import Held
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, held_now
-from raftd.scheduler.planning.turns import LastPlan
+from raftd.scheduler.reads.resource_shortages import MAX_NAMED, shortages
 from raftd.scheduler.reads.search import Search
-from raftd.scheduler.reads.shortages import MAX_NAMED, shortages
-from raftd.scheduler.rules.returned_files import files_of
 from raftd.scheduler.rules.schedules import has_open_run
+from raftd.scheduler.rules.upstream_files import files_of
 from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.capacity import can_run, other_pythons, why_unfit
 from raftd.scheduler.state.dates import utc_text
 from raftd.scheduler.state.indexes import TaskClass, blob_key, class_of, task_of, tasks_under
 from raftd.scheduler.state.model import (
@@ -34,11 +35,10 @@ from raftd.scheduler.state.model import (
     Task,
     TaskState,
 )
+from raftd.scheduler.state.placeholders import fill_all, fill_one, task_args
 from raftd.scheduler.state.replicated import BLOB_BUCKETS, State, reserved_on
 from raftd.scheduler.state.resources import MIB, WAITS_FOR_PYTHON
-from raftd.scheduler.state.room import can_run, other_pythons, why_unfit
 from raftd.scheduler.state.tables import TaskSummary
-from raftd.scheduler.state.values import fill_all, fill_one, task_args
 
 MAX_SCANNED = 4_000
 """How many records one page may examine. A search for a rare state in a long list returns several short pages instead

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 
 from raftd.scheduler.state.model import Task
-from raftd.scheduler.state.values import task_title
+from raftd.scheduler.state.placeholders import task_title
 
 MAX_PATTERN_CHARS = 1_000
 

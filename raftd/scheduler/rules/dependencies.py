@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import count_failed_retry, end_pending, stop_job
-from raftd.scheduler.rules.returned_files import ReturnedFiles, refuse_source, sources_of
+from raftd.scheduler.rules.upstream_files import ReturnedFiles, refuse_source, sources_of
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.indexes import dependency_key, task_of
 from raftd.scheduler.state.model import Condition, Dependency, Job, Task, TaskSpec, TaskState, Value

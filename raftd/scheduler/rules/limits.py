@@ -21,11 +21,11 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     encoded_bytes,
 )
+from raftd.scheduler.state.placeholders import has_placeholder, placeholders
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Refused
 from raftd.scheduler.state.resources import check_needs
 from raftd.scheduler.state.sizes import input_sizes, values_bytes
-from raftd.scheduler.state.values import has_placeholder, placeholders
 
 T = TypeVar("T")
 

@@ -11,9 +11,9 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.attempts import end_attempt
 from raftd.scheduler.rules.blob_records import forget_holder
 from raftd.scheduler.rules.limits import refusal_of
+from raftd.scheduler.rules.occupy_vacate import end_attempt
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.attach import MAX_WAITING
 from raftd.scheduler.state.commands import (

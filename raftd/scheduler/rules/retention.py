@@ -17,7 +17,7 @@ from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.returned_files import MAX_LISTED, MAX_TASKS, returned_by
+from raftd.scheduler.rules.upstream_files import MAX_LISTED, MAX_TASKS, returned_by
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.indexes import order_of, task_of
 from raftd.scheduler.state.model import Job, RequestRecord, Task, TaskState

@@ -33,6 +33,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from raftd.scheduler.rules.after_each import with_at_once
 from raftd.scheduler.rules.blob_records import is_lost, refuse_files
 from raftd.scheduler.rules.creation import ResolvedTask, add_array, add_job, add_resolved
 from raftd.scheduler.rules.dependencies import (
@@ -51,12 +52,11 @@ from raftd.scheduler.rules.limits import (
     refuse_named_limits,
     refuse_queue,
 )
-from raftd.scheduler.rules.partners import with_at_once
+from raftd.scheduler.rules.pause_priority import pause_task, set_paused
 from raftd.scheduler.rules.request_ids import answer_known, record_request
-from raftd.scheduler.rules.returned_files import ReturnedFiles, sources_of, with_sources
 from raftd.scheduler.rules.reuse import reuse, whole_of
 from raftd.scheduler.rules.schedules import refuse_run_now, run_now
-from raftd.scheduler.rules.steering import pause_task, set_paused
+from raftd.scheduler.rules.upstream_files import ReturnedFiles, sources_of, with_sources
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Retry, SetPaused
 from raftd.scheduler.state.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE

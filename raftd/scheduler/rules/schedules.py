@@ -1,6 +1,6 @@
 """Schedules: tasks that never start. The command Fire copies one into a task that does, which is called a run.
 
-Only the leader reads a clock and a calendar (``raftd.leader.calendar``). The rules here compare the dates in its
+Only the leader reads a clock and a calendar (``raftd.leader.due_schedules``). The rules here compare the dates in its
 commands with those in the state, so that no date gets two runs, whatever the clocks of the leaders show.
 """
 

@@ -7,6 +7,7 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
+from raftd.scheduler.rules.after_each import pair_up
 from raftd.scheduler.rules.blob_records import record_holders, refuse_files
 from raftd.scheduler.rules.cancellation import end_pending
 from raftd.scheduler.rules.creation import (
@@ -37,11 +38,12 @@ from raftd.scheduler.rules.limits import (
     refuse_sizes,
     refuse_spec,
 )
-from raftd.scheduler.rules.merging import can_merge, specs_of, split
-from raftd.scheduler.rules.partners import pair_up
 from raftd.scheduler.rules.request_ids import answer_known, record_request
 from raftd.scheduler.rules.retries import validate_retry
-from raftd.scheduler.rules.returned_files import (
+from raftd.scheduler.rules.reuse import refuse_reused, reuse
+from raftd.scheduler.rules.schedules import add_schedule, refuse_schedule, with_same_name
+from raftd.scheduler.rules.submit_batching import can_merge, specs_of, split
+from raftd.scheduler.rules.upstream_files import (
     ReturnedFiles,
     refuse_inputs_of,
     refuse_source_in_graph,
@@ -49,8 +51,6 @@ from raftd.scheduler.rules.returned_files import (
     with_edges,
     with_task_ids,
 )
-from raftd.scheduler.rules.reuse import refuse_reused, reuse
-from raftd.scheduler.rules.schedules import add_schedule, refuse_schedule, with_same_name
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import (
     ArraySpec,

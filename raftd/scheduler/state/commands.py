@@ -491,7 +491,7 @@ class UseFormat(Record, tag=26):
 
 
 class CompareStates(Record, tag=27):
-    """Let all nodes compare their states after this entry (``raftd.node.comparison``). It changes nothing."""
+    """Let all nodes compare their states after this entry (``raftd.node.consistency_check``). It changes nothing."""
 
 
 class RecordBackup(Record, tag=35):

@@ -42,7 +42,7 @@ class MemberRecord(Record):
         promote: whether this learner becomes a voter when it has caught up.
         replaces: id of the member that is removed when this store becomes a voter; 0 for none.
         by: who has added it, or who removes it if it is leaving (``commands.Cancel``).
-        departing: whether the leader prepares its removal (``raftd.leader.departures``).
+        departing: whether the leader prepares its removal (``raftd.leader.decommission``).
     """
 
     name: str

@@ -281,7 +281,7 @@ class TaskSpec(SparseRecord, cache_hash=True):
         delay_ms: minimum time between the submission and the start.
         require: labels that the node must have, as (name, value), sorted by name.
         slots: how many slots of one node the task occupies at the same time.
-        owner: name of the user who submitted the task (``raftd.services.owners``).
+        owner: name of the user who submitted the task (``raftd.services.ownership``).
         files: blobs that the task reads, as (name, digest), sorted by name; kept until the task has ended.
         client: if not empty, the task is cancelled when this client has been silent for ``Settings.client_timeout_ms``.
         outputs: names and patterns of the files that the task returns.
@@ -923,7 +923,7 @@ class Invitation(Record):
 
 
 class Keys(Record):
-    """The keys that sign certificates, each as its fingerprint (``raftd.scheduler.rules.keys``).
+    """The keys that sign certificates, each as its fingerprint (``raftd.scheduler.rules.key_rotation``).
 
     Attributes:
         trusted: the valid keys. The first one signs. Empty if the cluster still has the key of its first join files.

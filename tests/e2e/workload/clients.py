@@ -25,7 +25,7 @@ from raftctl.client.routing.failures import error_of
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.security.encryption import Encryption, open_channel
+from raftd.security.tls import Encryption, open_channel
 from tests.e2e.workload.history import CANCEL, MAP, READ, RECORD, RESULT, SUBMIT, WATCH, History, TaskView
 
 CALL_S = 4.0

@@ -31,7 +31,7 @@ from raftd.blobs.ref import FRAME_BYTES
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
-from raftd.services import run_stream
+from raftd.services.scheduler import run_stream
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure

@@ -23,7 +23,7 @@ from raftctl.discovery.endpoints import NO_FILES, Endpoints
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors import HANDLER_FAILED, ExitCode
 from raftd.pb.admin_pb2 import Cut
-from raftd.security import encryption
+from raftd.security import tls
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.raftctl.harness.faults import Failure
@@ -552,7 +552,7 @@ def test_grpc_prints_nothing_between_the_output_of_programs(monkeypatch: pytest.
         return io.BytesIO()
 
     monkeypatch.setattr(grpc, "insecure_channel", create)
-    encryption._silence_handshakes.__wrapped__()
+    tls._silence_handshakes.__wrapped__()
     assert during == [("NONE", None)], "another thread may be reading os.environ for a task"
     assert look() == ("", None)
 

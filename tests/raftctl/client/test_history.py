@@ -8,7 +8,7 @@ from raftctl.client import errors
 from raftctl.client.models import ArrayRange, AttemptOutcome, Submission
 from raftctl.client.reads.history import AttemptRow
 from raftctl.client.sync_client import Client
-from raftd.services import attempt_list
+from raftd.services.scheduler import attempt_list
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import ThreadedCluster
 

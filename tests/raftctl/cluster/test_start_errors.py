@@ -14,7 +14,7 @@ from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
 from raftd.base import last_error
 from raftd.errors import ExitCode, RaftdError
-from raftd.storage.refusals import AlreadyInitialised, CopiedDirectory, EntryFailed, NotInitialised
+from raftd.storage.errors import AlreadyInitialised, CopiedDirectory, EntryFailed, NotInitialised
 from tests.raftctl.cluster.conftest import Raftctl
 from tests.raftctl.views import samples
 

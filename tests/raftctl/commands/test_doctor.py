@@ -24,7 +24,7 @@ from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import PeerProgress
 from raftd.scheduler.state.commands import SetEligibility
 from raftd.scheduler.state.model import Eligibility
-from raftd.storage.refusals import EntryFailed
+from raftd.storage.errors import EntryFailed
 from tests.operations import rows, shape
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -15,12 +15,12 @@ from raftctl.client.sync_client import Client
 from raftd.errors import RaftdError
 from raftd.pb.admin_pb2 import BackupRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.rpc import authorization
+from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state.commands import Uninvite
 from raftd.security import join_file
-from raftd.services import gate
-from raftd.services.callers import MemberCallers
-from raftd.services.serving_member import ServingMember
-from raftd.services.tokens import InvitationToken
+from raftd.services.member_service import ServingMember
+from raftd.services.revocation import MemberCallers
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.services.hosts import channel_to
@@ -29,7 +29,7 @@ from tests.support import wait_until
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "CHECK_S", 0.02)
+    monkeypatch.setattr(authorization, "CHECK_S", 0.02)
 
 
 def become(cluster: ThreadedCluster, joined: str, name: str, role: str) -> None:

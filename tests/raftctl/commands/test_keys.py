@@ -20,22 +20,22 @@ from raftd.errors import ExitCode, PeerUnreachable, Unauthenticated
 from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.rpc.permissions import Role
+from raftd.rpc.principal import ProvedCaller
 from raftd.scheduler.state.attach import AttachUp
 from raftd.scheduler.state.commands import NodeLost, RegisterNode
 from raftd.scheduler.state.model import NodeRole
 from raftd.security import join_file
 from raftd.security.certificates import create_key, create_signer, public_key, store_id_of
-from raftd.security.encryption import Encryption, Owner, open_channel
-from raftd.services.key_calls import UPDATE_KEYS
-from raftd.services.proved_caller import ProvedCaller
-from raftd.services.rights import Role
+from raftd.security.tls import Encryption, Owner, open_channel
+from raftd.services.admin.key_rotation import UPDATE_KEYS
 from raftd.transport.attach_client import AttachTransport
-from raftd.transport.caller import Caller, CallFailed
 from raftd.transport.channels import LocalNode, RemoteNode
-from raftd.transport.cuts import FaultTable
-from raftd.transport.member_calls import JOIN, NODE_INFO, join_cluster
+from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import Caller, CallFailed
 from raftd.transport.raft_sender import RaftSender
-from raftd.transport.stream import Stream
+from raftd.wire.stream import Stream
 from tests.certificates import TOKEN, certified, signer_of
 from tests.raftctl.commands.conftest import Ran
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster

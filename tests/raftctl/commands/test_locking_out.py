@@ -15,15 +15,15 @@ from raftd.errors import RaftdError, StoreRemoved, Unauthenticated
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.rpc import authorization
 from raftd.scheduler.state.commands import ForgetNode, NodeLost
 from raftd.security.certificates import create_key, issue, private_key, public_key, store_id_of
-from raftd.security.encryption import Encryption, Owner
-from raftd.services import gate
+from raftd.security.tls import Encryption, Owner
 from raftd.storage.key_files import read_own
-from raftd.transport.caller import Caller, CallFailed
 from raftd.transport.channels import LocalNode, RemoteNode
-from raftd.transport.cuts import FaultTable
-from raftd.transport.member_calls import JOIN, NODE_INFO, join_cluster
+from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import Caller, CallFailed
 from tests.certificates import client_encryption, signer_of
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
@@ -34,7 +34,7 @@ TRUSTED = signer_of(CLUSTER_ID).certificate
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "CHECK_S", 0.02)
+    monkeypatch.setattr(authorization, "CHECK_S", 0.02)
 
 
 def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:

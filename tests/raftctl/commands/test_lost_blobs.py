@@ -13,7 +13,7 @@ from raftctl.client.models import Submission
 from raftctl.cluster.readiness import after_repairs
 from raftctl.commands import doctor
 from raftd.base.digests import digest_of
-from raftd.base.pace import MIN_FRAME_BYTES
+from raftd.base.frame_size import MIN_FRAME_BYTES
 from raftd.errors import ExitCode
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -36,7 +36,7 @@ def _with_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def _no_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.leader.blob_upkeep.Repair.run", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr("raftd.leader.blob_repair.Repair.run", lambda *_: asyncio.sleep(0))
 
 
 def lose(cluster: ThreadedCluster) -> None:

@@ -11,7 +11,7 @@ from raftctl import Client, Submission
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Graph, GraphTask, Needs
 from raftd.pb import scheduler_pb2 as pb
-from raftd.slot.usage import asked_memory_error
+from raftd.slot.resource_limits import asked_memory_error
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 

@@ -15,7 +15,7 @@ from raftctl.client.models import ArrayRange
 from raftctl.commands.submit.shell_values import shell_words, words_like
 from raftctl.errors import UsageError
 from raftd.scheduler.state.model import Value
-from raftd.scheduler.state.values import fill
+from raftd.scheduler.state.placeholders import fill
 from raftd.slot.scripts import with_shell
 
 VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""

@@ -11,7 +11,7 @@ from raftctl.commands.waiting import reading
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.rules import retention
 from raftd.scheduler.rules.retention import MAX_PURGED
-from raftd.services import task_calls
+from raftd.services.scheduler import service
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -26,7 +26,7 @@ def failed(
     shell("submit", "shell", "--array", "1-6", "--name", "six", "--out", "*.txt", "--", "echo", "a {}")
     if request.param == "large":
         for module, name in (
-            (task_calls, "MAX_PAGE"), (task_calls, "WATCH_PAGE"), (task_calls, "MAX_IDS"), (retention, "MAX_PURGED"),
+            (service, "MAX_PAGE"), (service, "WATCH_PAGE"), (service, "MAX_IDS"), (retention, "MAX_PURGED"),
             (async_client, "PURGE_COUNT"), (reading, "PAGE_COUNT"), (reading, "READS_AT_ONCE"),
         ):  # fmt: skip
             monkeypatch.setattr(module, name, 2)

@@ -20,23 +20,23 @@ from msgspec.structs import replace
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.endpoints import Endpoints
+from raftd.app.bootstrap import create_founder_dir, create_joining_dir, create_worker_dir
 from raftd.app.credentials import accept_invitation
-from raftd.app.founding import create_founder_dir, create_joining_dir, create_worker_dir
 from raftd.base.config import ALLOW_ALL, Config
 from raftd.base.measured import Measured, Usage
 from raftd.codec.api import encode_task
-from raftd.codec.mirror import parse_id
 from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.file_names import SURROUNDINGS
 from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Refused
 from raftd.security import join_file
-from raftd.services.tokens import InvitationToken
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
 from raftd.storage.identity import Identity
 from raftd.tasks import surroundings
+from raftd.wire.proto_mapper import parse_id
 from tests.certificates import TOKEN, member_file, signer_of, write_join_file
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignoring_load

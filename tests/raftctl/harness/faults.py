@@ -16,13 +16,13 @@ from typing import Any, TypeVar, cast
 import grpc
 
 from raftd.pb import scheduler_pb2 as pb
-from raftd.services.client_port import ClientInterceptor
+from raftd.rpc.authentication.token_auth import ClientInterceptor
+from raftd.rpc.grpc_status import Context, OwnCall
+from raftd.rpc.handlers import Continuation, MethodHandler, behaviour_of, with_behaviour, write_answers
 from raftd.services.forwarding import was_forwarded
-from raftd.services.grpc_status import Context, OwnCall
-from raftd.services.handlers import Continuation, MethodHandler, behaviour_of, with_behaviour, write_answers
-from raftd.services.serving_member import ServingMember
-from raftd.services.submissions import Submissions
-from raftd.transport.caller import ERROR_KEY, LEADER_KEY, TRY_KEY, CallFailed
+from raftd.services.member_service import ServingMember
+from raftd.services.scheduler.submissions import Submissions
+from raftd.transport.peer_client import ERROR_KEY, LEADER_KEY, TRY_KEY, CallFailed
 
 T = TypeVar("T")
 

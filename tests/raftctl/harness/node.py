@@ -15,16 +15,16 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.routing.connections import Connections, Pick, Req, Res
+from raftd.app.components import Fatal
 from raftd.app.member_server import MemberServer
-from raftd.app.parts import Fatal
 from raftd.app.worker_server import WorkerServer
 from raftd.base.config import Config
 from raftd.blobs.cluster import Blobs
 from raftd.leader.leadership import Leadership
 from raftd.raft.types import NO_NODE, Event, Role
 from raftd.scheduler.rules.settings import LIMITS
-from raftd.services.serving import ServingNode
-from raftd.services.serving_member import ServingMember
+from raftd.services.context import ServingNode
+from raftd.services.member_service import ServingMember
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.tasks import registry
 from tests.raftctl.harness.faults import Faults, FaultyInterceptor, FaultySubmissions
@@ -163,10 +163,10 @@ class Node(Faults):
     @contextmanager
     def _replaced_parts(self) -> Iterator[None]:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("raftd.services.server.ClientInterceptor", partial(FaultyInterceptor, self))
-            patch.setattr("raftd.services.task_calls.Submissions", partial(FaultySubmissions, self))
+            patch.setattr("raftd.rpc.server.ClientInterceptor", partial(FaultyInterceptor, self))
+            patch.setattr("raftd.services.scheduler.service.Submissions", partial(FaultySubmissions, self))
             patch.setattr("raftd.app.member_server.Leadership", HeldLeadership)
-            patch.setattr("raftd.app.parts.Executor", PlayedExecutor)
+            patch.setattr("raftd.app.components.Executor", PlayedExecutor)
             patch.setattr("raftd.executor.executor.SlotPool", PlayedSlots)
             patch.setattr("raftd.executor.executor.SupervisorClient", NoSupervisor)
             patch.setattr(registry, "load", _registry)  # it reads the metadata of all installed packages

@@ -1,5 +1,5 @@
 """Python imports this module at its start if the directory is in PYTHONPATH: the machine then seems to lack memory."""
 
-from raftd.slot import kernel
+from raftd.slot import syscalls
 
-kernel.available_memory = lambda: 0.01
+syscalls.available_memory = lambda: 0.01

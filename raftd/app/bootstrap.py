@@ -1,0 +1,197 @@
+"""Open the data directory of a node. At the first start, create it from the join file.
+
+A founding member gets the genesis entry: entry 1 of the log, with the first members. It is identical on all of them. A
+member that joins later starts with an empty log and receives the entries from the leader. A worker has no log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftd.app.credentials import accept_invitation
+from raftd.app.startup_retry import keep_trying
+from raftd.base.config import Config, parse_member
+from raftd.base.filesystem import RealFileSystem
+from raftd.codec.entries import encode_genesis
+from raftd.errors import ConfigError
+from raftd.raft.types import Entry, EntryType, HardState
+from raftd.scheduler.state.members import FIRST_EPOCH, Genesis, Member
+from raftd.security.certificates import create_key, public_key, store_id_of
+from raftd.security.join_file import JoinFile, read_again
+from raftd.storage.directory import (
+    DataDirectory,
+    WorkerDirectory,
+    check_new,
+    has_store,
+    init_directory,
+    init_worker,
+)
+from raftd.storage.identity import Identity
+
+if TYPE_CHECKING:
+    from raftd.backup.archive import Restoration
+
+log = logging.getLogger(__name__)
+
+GENESIS_TERM = 1
+
+
+def open_member(config: Config, joined: JoinFile, runner: asyncio.Runner, *, moved: bool) -> DataDirectory:
+    """Open the data directory of a member. This waits for the other members if it founds the cluster, or was moved."""
+    path, cluster_id = str(config.data_dir), int(joined.cluster_id, 16)
+    if config.name != joined.name:
+        raise ConfigError(
+            f"{config.join_file} is the join file of {joined.name}, not of {config.name}",
+            try_="leave out --name: only workers can choose their names",
+        )
+    if config.idle_timeout or config.time_limit:
+        raise ConfigError(
+            f"{joined.name} is a member, and only workers can end by themselves",
+            try_="leave out --idle-timeout and --time-limit",
+        )
+    is_founder = not joined.address
+    if not has_store(path):
+        if is_founder:
+            _found(config, joined, runner)
+        else:
+            create_joining_dir(
+                config.data_dir, Identity(cluster_id, new_store_id(), joined.name), config.segment_bytes
+            )
+    directory = DataDirectory.open(
+        path,
+        name=joined.name,
+        cluster_id=cluster_id,
+        store_id=joined.store_id if is_founder else None,
+        segment_bytes=config.segment_bytes,
+        kept_entries=config.kept_entries,
+        kept_bytes=config.snapshot_log_bytes,
+        moved=moved,
+    )
+    if (torn := directory.recovered.torn_tail) is not None:
+        log.warning(
+            "a crash interrupted the last write to the log; it was never acknowledged and is removed: %s",
+            torn,
+        )
+    if directory.is_unconfirmed:
+        from raftd.app.relocation_check import confirm_copy  # slow to import, and few starts need it
+
+        try:
+            runner.run(confirm_copy(config, directory))
+            directory.begin()
+        except BaseException:
+            directory.close()
+            raise
+    return directory
+
+
+async def open_worker(config: Config, joined: JoinFile, until_ms: float, *, moved: bool) -> WorkerDirectory:
+    """Open the data directory of a worker. If it has no valid certificate, ask the members until ``until_ms``."""
+    path, cluster_id = str(config.data_dir), int(joined.cluster_id, 16)
+    if not has_store(path):
+        store_id = create_worker_dir(config.data_dir, config.name, cluster_id)
+        log.info("created the data directory %s of worker %s, store id %016x", path, config.name, store_id)
+    directory = WorkerDirectory.open(path, name=config.name, cluster_id=cluster_id, moved=moved)
+    try:
+        await keep_trying(
+            lambda: accept_invitation(path, read_again(config.join_file, joined), wait_ms=0), until_ms
+        )
+    except BaseException:
+        directory.close()
+        raise
+    return directory
+
+
+def _found(config: Config, joined: JoinFile, runner: asyncio.Runner) -> None:
+    """Create the data directory of a founding member, after all members have confirmed that it never had another."""
+    from raftd.app.first_start import confirm_first_start  # slow to import, and few starts need it
+
+    # If the directory or the backup cannot be used, report this now, and not when all members are up. The others wait
+    # for this member, so no member begins before all of them have the right backup.
+    _founders(joined.members)
+    check_new(str(config.data_dir))
+    backup = _checked_backup(config, joined) if joined.backup else None
+    runner.run(confirm_first_start(config, joined))
+    log.info("all members are up: creating the data directory %s of %s", config.data_dir, config.name)
+    create_founder_dir(
+        config.data_dir, joined.name, joined.cluster_id, joined.members, config.segment_bytes, backup
+    )
+
+
+def _checked_backup(config: Config, joined: JoinFile) -> Restoration:
+    """Return the backup from which the cluster is made, after reading all of it."""
+    from raftd.backup.archive import Restoration  # slow to import, and few starts need them
+    from raftd.backup.restore import check_restorable
+
+    backup = Restoration.parse(joined.backup, config.join_file.parent)
+    log.info("reading the backup %s", backup.path)
+    next(backup.parts())  # this refuses a missing file, and another backup
+    check_restorable(backup.path, accept_loss=backup.accept_loss)
+    return backup
+
+
+def create_founder_dir(
+    data_dir: Path,
+    name: str,
+    cluster_id: str,
+    members: Sequence[str],
+    segment_bytes: int,
+    backup: Restoration | None = None,
+) -> None:
+    """Create the data directory of a founding member.
+
+    Args:
+        cluster_id, members: as in a join file. ``name`` must be one of the members.
+        backup: contains the first state of the cluster; None for an empty cluster.
+    """
+    genesis = Genesis(int(cluster_id, 16), FIRST_EPOCH, _founders(members))
+    store_id = next(member.store_id for member in genesis.members if member.name == name)
+    path, identity = str(data_dir), Identity(genesis.cluster_id, store_id, name)
+    if backup is None:
+        entry = Entry(GENESIS_TERM, 1, EntryType.CONFIGURATION, encode_genesis(genesis))
+        init_directory(path, identity, HardState(GENESIS_TERM, 0, 1), (entry,), segment_bytes=segment_bytes)
+        return
+    from raftd.backup.restore import fill_from_backup  # slow to import, and few starts need it
+
+    def fill() -> None:
+        fill_from_backup(RealFileSystem(), data_dir, backup, genesis, GENESIS_TERM)
+
+    # The snapshot replaces the genesis entry, so the log is empty.
+    init_directory(path, identity, HardState(0, 0, 0), (), segment_bytes=segment_bytes, fill=fill)
+
+
+def create_joining_dir(data_dir: Path, identity: Identity, segment_bytes: int) -> None:
+    """Create the data directory of a member that will be added to a running cluster."""
+    # Term 0, no vote and no entry: the leader sends the node the whole log, or a snapshot.
+    init_directory(str(data_dir), identity, HardState(0, 0, 0), (), segment_bytes=segment_bytes)
+
+
+def create_worker_dir(data_dir: Path, name: str, cluster_id: int) -> int:
+    """Create the data directory of a worker with a new private key. Return the store id, which depends on the key."""
+    key = create_key()
+    store_id = store_id_of(public_key(key))
+    init_worker(str(data_dir), Identity(cluster_id, store_id, name, worker=True), key)
+    return store_id
+
+
+def new_store_id() -> int:
+    """Return a random store id. It has 64 bits, so it is practically impossible that two nodes get the same one."""
+    return secrets.randbelow((1 << 64) - 1) + 1
+
+
+def _founders(words: Sequence[str]) -> tuple[Member, ...]:
+    """Parse the members of a new cluster. Raises ``ConfigError`` if two share a name, a store id or an address."""
+    members = tuple(Member(*parse_member("members", word), voter=True) for word in words)
+    for what, values in (
+        ("name", [member.name for member in members]),
+        ("store id", [f"{member.store_id:016x}" for member in members]),
+        ("address", [member.address for member in members]),
+    ):
+        twice = next((value for value in values if values.count(value) > 1), None)
+        if twice is not None:
+            raise ConfigError(f"two members have the {what} {twice}")
+    return members

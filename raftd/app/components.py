@@ -1,0 +1,210 @@
+"""What members and workers both have: an identity, blobs, an executor, a server, and the way to start and stop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING
+
+from raftd.app.credentials import client_variables, member_node, worker_node
+from raftd.base.capacity import gpu_variable
+from raftd.base.config import ALLOW_ALL, Config
+from raftd.base.filesystem import RealFileSystem
+from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
+from raftd.blobs.local import LocalBlobs
+from raftd.blobs.packs import Packs
+from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
+from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatch
+from raftd.executor.executor import END_RESERVE_MS, Executor
+from raftd.node.member_directory import MemberView
+from raftd.output.replicas import Outbox
+from raftd.output.replicator import OutputCopier
+from raftd.raft.types import LostEntries
+from raftd.rpc.server import ServerHost
+from raftd.scheduler.state.members import Member
+from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory, WorkerDirectory
+from raftd.storage.errors import StorageFailed, WrongState
+from raftd.tasks import registry
+from raftd.transport.attach_client import AttachTransport
+from raftd.transport.channels import RemoteNode
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import Caller
+
+if TYPE_CHECKING:
+    from raftd.monitoring.metrics_server import Metrics
+
+log = logging.getLogger(__name__)
+
+SERVER_GRACE_S = 1.0
+
+Fatal = Callable[[BaseException], None]
+"""Called with the reason, from any thread, when the node cannot continue. It must end the process at once, so that
+nothing more is acknowledged."""
+
+
+class Parts:
+    """The parts of one node, connected but not started.
+
+    Raises:
+        ConfigError: the join file or the certificate cannot be read, or ``config.allow`` names an unknown task kind.
+
+    Attributes:
+        started: stops the parts that run, in the reverse order of their start. If one fails to stop, the others are
+            stopped anyway.
+    """
+
+    def __init__(self, config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> None:
+        identity = directory.identity
+        self.config = config
+        self.directory = directory
+        self.fatal = fatal
+        self.started = AsyncExitStack()
+        self.started_at_ms = time.time_ns() // 1_000_000
+        self.local = (worker_node if identity.worker else member_node)(config, identity, directory.start)
+        self.registry = registry.load()
+        self._allow = self.registry.opt_in_kinds if ALLOW_ALL in config.allow else config.allow
+        self.registry.check_allowed(self._allow)
+        for name, why in self.registry.broken.items():
+            log.warning("ignoring the entry point %s in %s: %s", name, registry.GROUP, why)
+        self.faults = FaultTable(identity.name, config.cuts_file)
+        self.caller = Caller(self.local, self.faults)
+        blobs = config.data_dir / BLOBS_DIRECTORY
+        files = DiskBlobs(blobs, spare_bytes=0 if identity.worker else SPARE_BYTES)  # a worker has no log
+        self.blobs = LocalBlobs(files, Packs(RealFileSystem(), str(blobs / "packs")))
+
+    def executor(self, role: str, leaders: LeaderWatch, blobs: BlobStore) -> Executor:
+        """Make the executor, which runs attempts for the current leader."""
+        config, local = self.config, self.local
+        return Executor(
+            ExecutorConfig(
+                node=config,
+                store_id=local.store_id,
+                start=local.start,
+                name=local.name,
+                role=role,
+                kinds=self.registry.offered(self._allow),
+                stall_timeouts_ms=self.registry.stall_timeouts_ms(),
+                client_variables=client_variables(config, local),
+                gpu_variable=gpu_variable(),
+            ),
+            incarnation=self.directory.incarnation,
+            next_incarnation=self.next_incarnation,
+            leaders=leaders,
+            transport=AttachTransport(self.caller),
+            blobs=blobs,
+            fatal=self.halt,
+        )
+
+    @asynccontextmanager
+    async def starting(self) -> AsyncIterator[AsyncExitStack]:
+        """Yield ``started``. If a part fails to start within the block, stop the parts that already run."""
+        async with self.started:
+            self.started.callback(self.directory.close)
+            yield self.started
+            running = self.started.pop_all()
+        self.started = running
+        log.info(
+            "%s (%s, store %016x of cluster %016x, incarnation %d) serves on %s",
+            self.local.name,
+            "worker" if self.directory.identity.worker else "member",
+            self.local.store_id,
+            self.local.cluster_id,
+            self.directory.incarnation,
+            self.config.listen,
+        )
+
+    async def stop(self) -> None:
+        """Stop all parts, and close the data directory."""
+        await self.started.aclose()
+        log.info("%s has stopped", self.local.name)
+
+    def keep_running(self, *works: Coroutine[object, object, None]) -> None:
+        """Run these coroutines until the node stops. If one fails, end the node."""
+        for work in works:
+            task = asyncio.create_task(work)
+            task.add_done_callback(self._on_ended)
+            self.started.push_async_callback(_cancel, task)
+
+    def _on_ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fatal(error)
+
+    async def serve(
+        self, host: ServerHost, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
+    ) -> OutputCopier:
+        """Answer calls, and copy the output of this node's attempts to members."""
+        self.started.push_async_callback(host.stop, SERVER_GRACE_S)
+        await host.start()
+        copier = OutputCopier(
+            Outbox(executor.logs),
+            lambda: [RemoteNode(one.name, one.store_id, one.address) for one in members() if one.voter],
+            self.caller,
+        )
+        self.started.push_async_callback(copier.finish)
+        self.keep_running(copier.run())
+        return copier
+
+    async def execute(self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Run the tasks that the leader sends. ``leave``: see ``Executor.stop``."""
+        self.started.push_async_callback(executor.stop, max(self.config.stop_grace_ms, END_RESERVE_MS), leave)
+        await executor.start()
+
+    def serve_metrics(self, executor: Executor, of_member: Callable[[], Metrics] = lambda: ()) -> None:
+        """Serve metrics on the address of ``--metrics`` until the node stops. Raises ``ConfigError`` if it cannot."""
+        from raftd.monitoring.metrics import executor_metrics, machine_metrics
+        from raftd.monitoring.metrics_server import MetricsServer  # slow to import
+
+        server = MetricsServer(
+            self.config.metrics,
+            lambda: (*executor_metrics(executor), *of_member()),
+            lambda: machine_metrics(self.config.data_dir, self.blobs, self.local.encryption.own),
+        )
+        self.started.callback(server.close)
+        self.keep_running(server.run())
+
+    async def next_incarnation(self) -> int:
+        """Increase the incarnation by one, durably, and return it.
+
+        Raises:
+            DiskFull: the disk is full; the call can be repeated.
+            StorageError: the file cannot be written.
+        """
+        try:
+            return await asyncio.to_thread(self.directory.next_incarnation)
+        except StorageFailed as error:
+            if not error.full:
+                raise
+            # The caller can repeat the call even after a failed fsync, because each call writes and syncs a new file.
+            raise DiskFull(
+                error.message, try_="free some space; the node then continues by itself"
+            ) from error
+
+    async def mark_stopped(self) -> None:
+        """Record that this node will write nothing more to its data directory.
+
+        Copies of the directory that are made after this call are complete.
+        """
+        try:
+            await asyncio.to_thread(self.directory.mark_stopped)
+        except StorageError as error:
+            log.warning(
+                "%s; 'raftd run --moved' will refuse a copy of the data directory, because it may be incomplete",
+                error.message,
+            )
+
+    def halt(self, error: BaseException) -> None:
+        """End this node. If its data directory is a copy, or its log or state is wrong, refuse later starts."""
+        if isinstance(error, OldCopy | StoreTwice | LostEntries | WrongState):
+            try:
+                self.directory.condemn(error.message, error.code)
+            except StorageError as failure:
+                log.error("%s", failure.message)
+        self.fatal(error)
+
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)

@@ -1,0 +1,88 @@
+"""Before a node uses a copy of its data directory: ask all other members whether the copy is complete.
+
+The original may have voted or acknowledged entries after the copy was made. Then the copy must not be used, because it
+lacks them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+
+from raftd.app.credentials import member_node
+from raftd.app.rollback_check import ask_members
+from raftd.base.config import Config
+from raftd.errors import Remedy
+from raftd.node.snapshots import committed_state, load_initial_state, registered_incarnations
+from raftd.storage.directory import DataDirectory
+from raftd.storage.errors import START_MOVED, UnconfirmedCopy
+from raftd.storage.start_history import Start
+from raftd.transport.channels import RemoteNode
+
+log = logging.getLogger(__name__)
+
+CONFIRM_S = 20.0
+"""How long to wait for the answers of all other members."""
+
+
+async def confirm_copy(config: Config, directory: DataDirectory) -> None:
+    """Return when all other members have confirmed that a copied data directory has the latest start of its store.
+
+
+    Raises:
+        UnconfirmedCopy: a member knows a later start, or not all members have answered in time.
+        ConfigError: the node cannot listen on its address.
+    """
+    identity = directory.identity
+    local = member_node(config, identity)
+    recovered = directory.recovered
+    committed = committed_state(load_initial_state(directory), recovered.entries, recovered.hard_state.commit)
+    registered = registered_incarnations(recovered.entries)
+    missing: Mapping[str, str] = {}
+
+    def latest(store_id: int) -> Start:
+        heard = directory.starts.latest(store_id)
+        known = [node.incarnation for node in committed.state.nodes.values() if node.store_id == store_id]
+        return Start(max(heard.incarnation, registered.get(store_id, 0), *known), heard.number)
+
+    def note_missing(reasons: Mapping[str, str]) -> None:
+        nonlocal missing
+        missing = reasons
+        if reasons:
+            log.info("this data directory is a copy; asking %s", ", ".join(reasons))
+
+    try:
+        async with asyncio.timeout(CONFIRM_S):
+            await ask_members(
+                config,
+                local,
+                [RemoteNode(one.name, one.store_id, one.address) for one in committed.members],
+                removed_stores=committed.state.removed_stores,
+                latest=latest,
+                why="waits until the other members have confirmed its copied data directory",
+                check=lambda remote, known, _: _check(directory, remote, known),
+                on_missing=note_missing,
+            )
+    except TimeoutError:
+        silent = "; ".join(f"{name}: {why}" for name, why in missing.items())
+        raise UnconfirmedCopy(
+            f"the data directory of {identity.name} is a copy, and some members have not confirmed that it is "
+            f"complete: {silent}",
+            try_=f"start all other members, then {START_MOVED} again. If one of them is lost for good, replace that "
+            "one first: raftctl node replace NODE. If too few members can start for that: raftd recover",
+            remedy=Remedy.MOVE,
+        ) from None
+
+
+def _check(directory: DataDirectory, remote: RemoteNode, known: Start) -> None:
+    """Raise ``UnconfirmedCopy`` if a member knows a later start than the copy does."""
+    if directory.starts.lacks(known):
+        raise UnconfirmedCopy(
+            f"{directory.path} is an old copy of the data directory of {directory.identity.name}: the copy was made "
+            f"after start {directory.incarnation} of this store, and lacks a start that {remote.name} knows. So votes "
+            "and entries may be missing in it",
+            try_="start the node in the original directory. If that is gone, replace the node: "
+            "raftctl node replace NODE",
+            remedy=Remedy.REPLACE,
+        )

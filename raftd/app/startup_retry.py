@@ -1,0 +1,91 @@
+"""How a node that starts waits for what may come by itself after a boot: names, addresses, routes and members."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import math
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from raftd.base.addresses import DEFAULT_PORT, split_address
+from raftd.base.config import Config
+from raftd.errors import Unavailable
+from raftd.security.join_file import JoinFile, read_again
+from raftd.slot.syscalls import boottime_ms
+
+log = logging.getLogger(__name__)
+
+PAUSE_S = 0.5
+
+T = TypeVar("T")
+
+
+async def keep_trying(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
+    """Repeat a step while it raises ``Unavailable``, and log why. Raise that error after this ``boottime_ms``."""
+    reason = ""
+    while True:
+        try:
+            return await step()
+        except Unavailable as error:
+            if boottime_ms() >= until_ms:
+                raise
+            if error.message != reason:
+                log.warning("waiting, because %s. If this lasts, %s", error.message, error.try_)
+            reason = error.message
+        await asyncio.sleep(PAUSE_S)
+
+
+async def wait_for_network(config: Config, joined: JoinFile, until_ms: float = math.inf) -> Config:
+    """Wait until this machine has the addresses on which the node listens. Return the settings with them."""
+
+    def look() -> Config:
+        for address in filter(None, (config.listen, config.metrics)):
+            _check_own(address)
+        if not config.any_host:
+            return config
+        members = [address for _, address in read_again(config.join_file, joined).addresses]
+        return replace(config, listen=f"{_own_host(members)}:{DEFAULT_PORT}")
+
+    return await keep_trying(lambda: asyncio.to_thread(look), until_ms)
+
+
+def _check_own(address: str) -> None:
+    """Raise ``Unavailable`` if the host of an address is unknown, or is not this machine."""
+    host, _ = split_address(address)
+    with suppress(socket.gaierror, UnicodeError):
+        for family, kind, protocol, _, found in socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM):
+            try:
+                with socket.socket(family, kind, protocol) as probe:
+                    probe.bind(found)
+            except OSError as error:  # the server reports all other errors when it tries to listen
+                if error.errno == errno.EADDRNOTAVAIL:
+                    continue
+            return
+    raise Unavailable(
+        f"{host} is not a name or an address of this machine", try_="correct --listen or --metrics"
+    )
+
+
+def _own_host(addresses: Sequence[str]) -> str:
+    """Return the IP address from which this machine reaches the members. They reach this machine there, too.
+
+    Raises:
+        Unavailable: there is no way to any of them.
+    """
+    for host, port in map(split_address, addresses):
+        with suppress(socket.gaierror):
+            for family, kind, protocol, _, found in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
+                with suppress(OSError), socket.socket(family, kind, protocol) as probe:
+                    probe.connect(found)  # this sends nothing: the kernel only chooses an address
+                    own: str = probe.getsockname()[0]
+                    return f"[{own}]" if ":" in own else own
+    raise Unavailable(
+        f"this machine has no way to {', '.join(addresses)}",
+        try_="check the names and the network of this machine",
+    )

@@ -1,0 +1,141 @@
+"""Put the logs of the remaining nodes together, after a majority of the disks is lost.
+
+First, entries that contradict a commit index or a snapshot are left out. Of the other logs, the one that would win an
+election gives the last entry: highest last term, then highest index. That alone would not be enough. The paper shows
+that the winner has all committed entries only if it has won against a majority (§5.4, figure 8).
+
+Going back from the last entry, a damaged entry may be taken from another log only if that log contains the same later
+entry: then everything before it is equal, too (§5.3). Never join logs by index alone. A leader that was cut off has
+entries that were replaced later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import chain
+
+from raftd.backup.salvage_log import START, EntryId, LogRemains
+from raftd.raft.types import Entry
+
+
+@dataclass(frozen=True, slots=True)
+class ChosenLog:
+    """What to apply to get the latest state.
+
+    Attributes:
+        base: the entry whose snapshot to begin with; ``START`` for the empty state.
+        entries: the entries after it, in order.
+        lost_index: the last entry that is missing or damaged in all logs, and without which later entries cannot be
+            applied; 0 if there is none. Then ``entries`` ends before it.
+        end_index: the last entry that any of the logs is known to have had.
+    """
+
+    base: EntryId
+    entries: tuple[Entry, ...]
+    lost_index: int
+    end_index: int
+
+    @property
+    def last(self) -> EntryId:
+        """The last entry whose effect can be restored."""
+        return EntryId(self.entries[-1].term, self.entries[-1].index) if self.entries else self.base
+
+    def ids(self) -> set[EntryId]:
+        """Return the ids of the base and of all entries."""
+        return {self.base, *(EntryId(entry.term, entry.index) for entry in self.entries)}
+
+
+def choose_log(logs: Sequence[LogRemains], snapshots: Collection[EntryId]) -> ChosenLog:
+    """Return the log that would win an election, of those that can contain all committed entries.
+
+    Args:
+        logs: the logs of the remaining nodes, at least one.
+        snapshots: the last entries of the intact snapshots. Snapshots contain only committed entries.
+    """
+    known = _Known(logs, snapshots)
+    last = max([*known.committed.values(), *(log.last for log in logs if known.is_possible(log.last))])
+    base, entries = known.path_to(last)
+    if base in known.begins:
+        return ChosenLog(base, entries, 0, last.index)
+    # The entries after the damage cannot be applied. What is left of the logs are earlier states of them, so the same
+    # rule finds the one with all committed entries. Leave out entries that were replaced in all logs. Their term can be
+    # higher than that of the entries that have replaced them, and that can be committed (figure 8 of the paper).
+    ends = known.begins | set(filter(known.is_possible, _present(logs)))
+    best = max(one for one in known.complete() if one.index < base.index and one in ends)
+    return ChosenLog(*known.path_to(best), base.index, last.index)
+
+
+def _present(logs: Sequence[LogRemains]) -> set[EntryId]:
+    """Return the intact entries that were not replaced in at least one of the logs."""
+    return {
+        one
+        for log in logs
+        for entry, _ in chain(log.entries, log.corrected)
+        if (one := EntryId(entry.term, entry.index)) not in log.replaced
+    }
+
+
+class _Known:
+    """All intact entries of all logs, and their order."""
+
+    def __init__(self, logs: Sequence[LogRemains], snapshots: Collection[EntryId]) -> None:
+        self.begins = {START, *snapshots}
+        self._entries: dict[EntryId, Entry] = {}
+        self._before: dict[EntryId, EntryId] = {}
+        self.committed = {one.index: one for one in self.begins}
+        for log in logs:
+            self.committed.update(log.committed)
+        for entry, before in chain(*(log.entries for log in logs), *(log.corrected for log in logs)):
+            one = EntryId(entry.term, entry.index)
+            self._entries.setdefault(one, entry)
+            if before is not None:
+                self._before.setdefault(one, before)
+        self._last_committed = {one.term: one.index for one in sorted(self.committed.values())}
+        """For each term, the highest index of an entry that is known to be committed."""
+        self._limits = [*self._last_committed.items()]
+        """Terms and indexes: no committed entry up to this index has a higher term."""
+        # If the entry at the commit index of a log is damaged, its term is at most that of the last entry.
+        self._limits += [(log.last.term, log.commit_index) for log in logs if not log.has_lost_end]
+        self._cuts: dict[int, int] = {}
+        """For each term, the lowest index of an entry that is impossible, or follows an impossible one."""
+        for one in sorted(self._entries, key=lambda one: one.index):
+            if not (self.is_possible(one) and self.is_possible(self._entry_before(one) or one)):
+                self._cuts.setdefault(one.term, one.index)
+
+    def is_possible(self, one: EntryId) -> bool:
+        """Return whether an entry can be in one log with all committed entries, as far as that is known."""
+        # A leader never replaces its own entries. So if one of them is impossible, its later ones are, too.
+        if one.term in self._cuts and one.index >= self._cuts[one.term]:
+            return False
+        # In a log, the terms never decrease.
+        if any(one.index <= index and one.term > term for term, index in self._limits):
+            return False
+        return not any(one.index >= index and one.term < term for term, index in self._last_committed.items())
+
+    def path_to(self, last: EntryId) -> tuple[EntryId, tuple[Entry, ...]]:
+        """Return the entries up to ``last``, and what is before them: a snapshot, or an entry that is damaged."""
+        entries: list[Entry] = []
+        one = last
+        while one not in self.begins and one in self._entries:
+            entries.append(self._entries[one])
+            one = self._entry_before(one) or EntryId(0, one.index - 1)
+        return one, tuple(reversed(entries))
+
+    def complete(self) -> set[EntryId]:
+        """Return all entries up to which nothing is missing."""
+        found = set(self.begins)
+        for one in sorted(self._entries, key=lambda one: one.index):
+            if self._entry_before(one) in found:
+                found.add(one)
+        return found
+
+    def _entry_before(self, one: EntryId) -> EntryId | None:
+        """Return the entry before this one in every log that contains this one; None if that is not known."""
+        if one in self._before:
+            return self._before[one]
+        # A leader never replaces its own entries. So an entry of the same leader must be the one.
+        same_leader = EntryId(one.term, one.index - 1)
+        if same_leader in self._entries or same_leader in self.begins:
+            return same_leader
+        return self.committed.get(one.index - 1)

@@ -1,0 +1,224 @@
+"""Read what is left of the log of a node that is stopped. Nothing is changed on the disk.
+
+A node refuses a log with damage (``raftd.storage.replay``), because other nodes can send it everything. If a majority
+of the disks is lost, they cannot. Then this module reads everything that is intact, also after damage, and ``choice``
+puts the logs of several nodes together.
+
+If one flipped bit explains the damage of a record, the bit is corrected.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from raftd.base.filesystem import FileSystem
+from raftd.raft.types import Entry, LostEntries
+from raftd.storage.errors import DamagedLog
+from raftd.storage.replay import Recovered, walk_log
+from raftd.storage.segment import (
+    SECTOR_BYTES,
+    Damage,
+    Record,
+    RecordKind,
+    SegmentHeader,
+    correct_header,
+    correct_record,
+    decode_header,
+    encode_seal,
+    find_record,
+    parse_segment_name,
+    scan_record,
+)
+from raftd.storage.wal import LogEnd, check_end, read_mark
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class EntryId:
+    """Identifies an entry in all logs of a cluster. The log with the highest last id wins an election (paper, §5.4.1).
+
+    If two logs contain an entry with the same id, then all entries before it are equal, too (§5.3).
+    """
+
+    term: int
+    index: int
+
+
+START = EntryId(0, 0)
+"""What is before entry 1."""
+
+
+class Found(NamedTuple):
+    """An intact entry, and the id of the entry before it; None if that one is damaged."""
+
+    entry: Entry
+    before: EntryId | None
+
+
+@dataclass(slots=True)
+class LogRemains:
+    """What is left of one log.
+
+    Attributes:
+        last: the last entry that the log is known to have had. The entry itself may be damaged.
+        entries: the intact entries, also those that were replaced later.
+        corrected: entries in which a flipped bit was corrected. An intact copy in another log is better.
+        replaced: those of the entries that a later leader has replaced.
+        committed: entries that are known to be committed, by index.
+        commit_index: the highest commit index in the log.
+        intact: the log as a node would read it when it starts; None if the log is damaged.
+        damage: what the damage is; empty if there is none.
+        has_lost_end: whether there may have been further entries after ``last``.
+    """
+
+    last: EntryId = START
+    entries: list[Found] = field(default_factory=list)
+    corrected: list[Found] = field(default_factory=list)
+    replaced: set[EntryId] = field(default_factory=set)
+    committed: dict[int, EntryId] = field(default_factory=dict)
+    commit_index: int = 0
+    intact: Recovered | None = None
+    damage: str = ""
+    has_lost_end: bool = False
+
+
+def read_remains(
+    fs: FileSystem, directory: str, *, cluster_id: int, store_id: int, mark_path: str
+) -> LogRemains:
+    """Read the log in a directory, as far as it is intact. The arguments are those of ``wal.open_log``."""
+    try:
+        mark = read_mark(fs, mark_path)
+    except OSError:
+        mark = None
+    try:
+        walk = walk_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
+        check_end(directory, walk, mark)
+    except (DamagedLog, LostEntries, OSError) as error:
+        reader = _Reader(fs, directory, (cluster_id, store_id))
+        reader.read_all(mark)
+        reader.remains.damage = error.message if isinstance(error, DamagedLog | LostEntries) else str(error)
+        return reader.remains
+    return _intact(walk.recovered)
+
+
+def _intact(log: Recovered) -> LogRemains:
+    before = EntryId(log.base_term, log.base_index)
+    entries = []
+    for entry in log.entries:
+        entries.append(Found(entry, before))
+        before = EntryId(entry.term, entry.index)
+    commit_index = log.hard_state.commit
+    term = log.term(commit_index)
+    committed = {} if term is None else {commit_index: EntryId(term, commit_index)}
+    return LogRemains(before, entries, committed=committed, commit_index=commit_index, intact=log)
+
+
+class _Reader:
+    """Reads the segments of one damaged log."""
+
+    def __init__(self, fs: FileSystem, directory: str, ids: tuple[int, int]) -> None:
+        self._fs = fs
+        self._directory = directory
+        self._ids = ids
+        self._present: list[EntryId] = []
+        """The intact entries that were not replaced, in order."""
+        self._terms = {0: 0}
+        """The terms of the entries in the log, by index, as far as they are known. Those after the last are old."""
+        self.remains = LogRemains()
+
+    def read_all(self, mark: LogEnd | None) -> None:
+        """Read all segments. ``mark`` is where the log ended when the node last acknowledged something."""
+        end, seal_chain, is_sealed = LogEnd(0, 0, 0), 0, False
+        for name in list_names(self._fs, self._directory):
+            if (numbers := parse_segment_name(name)) is None:
+                continue
+            sequence, first_index = numbers
+            raw = self._fs.read(f"{self._directory}/{name}")
+            raw = raw[: len(raw) // SECTOR_BYTES * SECTOR_BYTES]
+            header, chain, raw = self._read_header(raw)
+            if header is None or (header.sequence, header.previous_chain) != (end.sequence + 1, seal_chain):
+                self._lose()
+            if header is not None:
+                # The header says which entry was the last one when this segment was created.
+                self._ends_with(EntryId(header.previous_term, first_index - 1))
+            offset, seal_chain, is_sealed = self._read_records(raw, chain)
+            end = LogEnd(sequence, offset, self.remains.last.index)
+            if header is not None and len(raw) < header.size_bytes:
+                self._lose()
+        if is_sealed or not end.sequence or (mark is not None and end < mark):
+            self._lose()
+
+    def _read_header(self, raw: bytes) -> tuple[SegmentHeader | None, int | None, bytes]:
+        """Return the header of a segment, its checksum, and the segment, perhaps with a corrected bit."""
+        for segment in (raw, correct_header(raw)):
+            try:
+                header, chain = decode_header(segment or b"")
+            except ValueError:
+                continue
+            if (header.cluster_id, header.store_id) == self._ids:
+                return header, chain, segment or b""
+        return None, None, raw
+
+    def _read_records(self, raw: bytes, header_chain: int | None) -> tuple[int, int, bool]:
+        """Read the records of a segment. Return where they end, the checksum of the seal, and whether there is one."""
+        place = find_record(raw, SECTOR_BYTES) if header_chain is None else (SECTOR_BYTES, 1, header_chain)
+        while place is not None:
+            offset, number, chain = place
+            found, is_corrected = scan_record(raw, offset, number=number, chain=chain), False
+            if isinstance(found, Damage) and (corrected := correct_record(raw, offset, chain)) is not None:
+                again = scan_record(corrected, offset, number=number, chain=chain)
+                if not isinstance(again, Damage):
+                    raw, found, is_corrected = corrected, again, True
+            if isinstance(found, Damage):
+                self._lose()
+                place = find_record(raw, offset + SECTOR_BYTES)
+            elif not isinstance(found, Record):
+                return offset, encode_seal(number=number, offset=offset, chain=chain)[1], False
+            elif found.kind is RecordKind.SEAL:
+                return offset, found.chain, True
+            else:
+                self._apply(found, self.remains.corrected if is_corrected else self.remains.entries)
+                place = found.end, number + 1, found.chain
+        return len(raw), 0, False
+
+    def _apply(self, record: Record, entries: list[Found]) -> None:
+        """Add the content of a record; its entries are added to ``entries``."""
+        if record.base is not None:
+            index, term = record.base
+            self._ends_with(EntryId(term, index))
+        for entry in record.entries:
+            term_before = self._terms.get(entry.index - 1)
+            before = None if term_before is None else EntryId(term_before, entry.index - 1)
+            entries.append(Found(entry, before))
+            self._append(EntryId(entry.term, entry.index))
+        if record.hard_state is not None:
+            commit_index = record.hard_state.commit
+            self.remains.commit_index = max(self.remains.commit_index, commit_index)
+            if commit_index in self._terms:
+                self.remains.committed[commit_index] = EntryId(self._terms[commit_index], commit_index)
+
+    def _append(self, one: EntryId) -> None:
+        """Note an entry. It replaces all entries from its index on."""
+        while self._present and self._present[-1].index >= one.index:
+            self.remains.replaced.add(self._present.pop())
+        self._present.append(one)
+        self.remains.replaced.discard(one)
+        self._ends_with(one)
+
+    def _ends_with(self, last: EntryId) -> None:
+        """Note which entry is the last one now."""
+        self._terms[last.index] = last.term
+        self.remains.last, self.remains.has_lost_end = last, False
+
+    def _lose(self) -> None:
+        """Note that something is missing here. It may have replaced any of the entries before it."""
+        self._terms = {0: 0}
+        self.remains.has_lost_end = True
+
+
+def list_names(fs: FileSystem, directory: str) -> list[str]:
+    """Return the names in a directory, sorted; none if it is missing or cannot be read."""
+    try:
+        return fs.listdir(directory)
+    except OSError:
+        return []

@@ -1,0 +1,48 @@
+"""What an entry of the log contains, in a few words."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+
+from raftd.codec.entries import decode_batch, decode_conf_change
+from raftd.raft.types import Entry, EntryType
+from raftd.scheduler.rules.submit_batching import submission_count
+from raftd.scheduler.state.commands import NameBlob, RemoveBlobName
+
+NO_OP = "no-op"
+NAMED = 3
+"""The content of an entry names at most this many tasks for each command."""
+
+
+def content_of(entry: Entry) -> str:
+    """Return a few words about the content of a log entry, for example ``submit, occupy t17 t18``."""
+    if entry.type is EntryType.CONFIGURATION:
+        return "first members"
+    if entry.type is EntryType.CONF_CHANGE:
+        changes = decode_conf_change(entry.data) if entry.data else ()
+        words = [f"{one.kind.name.replace('_', ' ').lower()} {one.name}".rstrip() for one in changes]
+        return ", ".join(words) or "end of the change of members"
+    if not entry.data:
+        return NO_OP
+    subjects: defaultdict[str, list[str]] = defaultdict(list)
+    for command in decode_batch(entry.data).commands:
+        task_id, name = getattr(command, "task_id", None), getattr(command, "name", "")
+        if isinstance(command, NameBlob | RemoveBlobName):
+            name = ""  # the name of a blob is enough to read it, and all roles may read the log
+        subject = f"t{task_id}" if task_id else name
+        subjects[_words(type(command).__name__)] += [subject] * submission_count(command)
+    return ", ".join(_command(verb, named) for verb, named in subjects.items())
+
+
+def _command(verb: str, subjects: Sequence[str]) -> str:
+    """Return a command with its tasks or names. If there are many, or they have none, return their number instead."""
+    if all(subjects) and len(subjects) <= NAMED:
+        return " ".join((verb, *subjects))
+    return verb if len(subjects) == 1 else f"{verb} ({len(subjects)})"
+
+
+def _words(name: str) -> str:
+    """Return the name of a command as words: ``occupy new`` for ``OccupyNew``."""
+    return re.sub(r"(?<!^)(?=[A-Z])", " ", name).lower()

@@ -1,0 +1,352 @@
+"""The session of one attached executor, and the conversion of its messages into commands."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from raftd.base.config import check_name, split_reachable_address
+from raftd.errors import ConfigError, InvalidArguments, InvalidRequest, RaftdError, Unavailable
+from raftd.scheduler.reads.queries import assignment
+from raftd.scheduler.rules.nodes import MAX_KINDS, MAX_NAME_CHARS, refuse_values
+from raftd.scheduler.rules.occupy_vacate import outputs_error, result_error
+from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptEnded, AttemptProgress, Hello
+from raftd.scheduler.state.commands import RegisterNode, Vacate
+from raftd.scheduler.state.model import (
+    MAX_LABELS,
+    MAX_REASON_CHARS,
+    MAX_SLOTS,
+    AttemptOutcome,
+    BlobRef,
+    FencingToken,
+    NodeRole,
+    Settings,
+    Task,
+    encoded_bytes,
+)
+from raftd.scheduler.state.replicated import State
+from raftd.security.attempt_tokens import SECRET_BYTES, token_of
+from raftd.tasks.files import check_name as check_file_name
+
+MAX_PER_MESSAGE = 256
+MESSAGE_BYTES = 1024 * 1024
+"""The maximum size of a message, unless a single assignment is larger.
+
+gRPC refuses messages over its own limit. That would end the stream, and each new stream would fail with the same
+message.
+"""
+
+MAX_QUEUED_MESSAGES = 4096
+"""The maximum number of messages that wait for an executor.
+
+If there are more, the stream ends, and the executor must open a new one.
+"""
+
+MAX_WORK = 64
+"""How many heartbeats and results of one executor are handled at the same time. Further ones wait in its stream."""
+
+MAX_PROGRESS_CHARS = 200
+
+
+class Session:
+    """The stream of one executor. Its queues are limited, so an executor cannot fill this node's memory.
+
+    Attributes:
+        hello: the executor's first message.
+        invitation: the id of the invitation in its certificate; empty for a member.
+        ends_at_ms: the cluster time at which the worker ends by itself; 0 means never.
+        registered: whether the node has registered in the replicated state with the incarnation (start number) in
+            ``hello``. Before that, it receives no tasks.
+        confirmed: whether the executor has answered the leader's first message (the Welcome), so both directions work.
+        leaving: whether the node is shutting down. It still reports results, but refuses new tasks.
+        error: the reason why the stream ends; None while it is open.
+        progress: the last reported progress of the attempts that it runs.
+        waiting: the attempts that wait for other tasks.
+        setting_waiting: a lock, which is held while ``waiting`` is written to the log.
+        last_heard_ms: monotonic time of its last message.
+        earlier_heard_ms: the same for the earlier session of this node; None if this leader knows of none.
+        memory_noted_ms: monotonic time at which the leader last wrote to the log that the executor's machine is out of
+            memory; None if never.
+        work: the asyncio tasks that handle the executor's messages.
+    """
+
+    def __init__(self, hello: Hello) -> None:
+        self.hello = hello
+        self.invitation = ""
+        self.ends_at_ms = 0
+        self.registered = False
+        self.confirmed = False
+        self.leaving = False
+        self.error: RaftdError | None = None
+        self.progress: dict[FencingToken, AttemptProgress] = {}
+        self.waiting: tuple[FencingToken, ...] = ()
+        self.setting_waiting = asyncio.Lock()
+        self.last_heard_ms = 0
+        self.earlier_heard_ms: int | None = None
+        self.memory_noted_ms: int | None = None
+        self.work: set[asyncio.Task[None]] = set()
+        self._queue: deque[AttachDown] = deque()
+        self._wake = asyncio.Event()
+        self._ended = asyncio.Event()
+
+    @property
+    def attached(self) -> bool:
+        """Whether the executor can receive and start tasks."""
+        return self.registered and self.confirmed and not self.leaving and self.error is None
+
+    def push(self, message: AttachDown) -> None:
+        """Queue a message for the executor."""
+        if len(self._queue) >= MAX_QUEUED_MESSAGES:
+            self.end(Unavailable(f"{self.hello.name} does not read its messages"))
+            return
+        self._queue.append(message)
+        self._wake.set()
+
+    def assignment(self, task: Task) -> Assignment:
+        """Return the assignment for the current attempt of a task on this executor, with its access token."""
+        attempt = task.attempts[-1]
+        return assignment(task, token_of(self.hello.secret, attempt.seal, task.id, attempt.token))
+
+    def push_starts(self, assignments: Iterable[Assignment]) -> None:
+        """Queue new attempts, in messages of limited size."""
+        part: list[Assignment] = []
+        size = 0
+        for wanted in assignments:
+            more = assignment_bytes(wanted)
+            if part and (len(part) == MAX_PER_MESSAGE or size + more > MESSAGE_BYTES):
+                self.push(AttachDown(start=tuple(part)))
+                part, size = [], 0
+            part.append(wanted)
+            size += more
+        if part:
+            self.push(AttachDown(start=tuple(part)))
+
+    async def next(self) -> AttachDown | None:
+        """Wait for the next message; return None when the session has ended.
+
+        Queued messages are merged into one if that does not change their meaning.
+        """
+        while not self._queue and self.error is None:
+            self._wake.clear()
+            await self._wake.wait()
+        return self._take() if self.error is None else None
+
+    def end(self, error: RaftdError) -> None:
+        """End the stream with this error. Only the first error counts."""
+        if self.error is None:
+            self.error = error
+            self._ended.set()
+            self._wake.set()
+
+    async def ended(self) -> RaftdError:
+        """Wait for the end of the stream; return the reason."""
+        await self._ended.wait()
+        assert self.error is not None, "set before the event"
+        return self.error
+
+    async def room(self) -> None:
+        """Wait until fewer than ``MAX_WORK`` messages are being handled."""
+        while len(self.work) >= MAX_WORK:
+            await asyncio.wait(tuple(self.work), return_when=asyncio.FIRST_COMPLETED)
+
+    def progressed(self, current: Collection[FencingToken], progress: Iterable[AttemptProgress]) -> None:
+        """Replace the progress of the attempts. Attempts that are not in ``current`` are ignored."""
+        self.progress = {
+            said.token: AttemptProgress(
+                said.token, _fraction(said.fraction), said.message[:MAX_PROGRESS_CHARS]
+            )
+            for said in progress
+            if said.token in current
+        }
+
+    def _take(self) -> AttachDown:
+        message = self._queue.popleft()
+        size = message_bytes(message)
+        while (
+            self._queue and len(message.start) + len(message.stop) + len(message.recorded) < MAX_PER_MESSAGE
+        ):
+            following = self._queue[0]
+            size += message_bytes(following)
+            if size > MESSAGE_BYTES or following.welcome is not None:
+                break
+            if message.renewal and following.renewal:
+                break
+            if message.stop and (following.start or following.renewal):
+                break  # the executor would handle these parts before the stop
+            self._queue.popleft()
+            message = AttachDown(
+                welcome=message.welcome,
+                renewal=following.renewal or message.renewal,
+                start=message.start + following.start,
+                stop=message.stop + following.stop,
+                recorded=message.recorded + following.recorded,
+            )
+        return message
+
+
+def assignment_bytes(assignment: Assignment) -> int:
+    """Return the approximate size of an assignment in a message. It is at most three times as large."""
+    payload_bytes = 0 if assignment.payload_ref is None else assignment.payload_ref.size_bytes
+    return encoded_bytes(assignment) + payload_bytes
+
+
+def message_bytes(message: AttachDown) -> int:
+    """Return the approximate size of a message."""
+    assignments = message.start if message.welcome is None else (*message.welcome.desired, *message.start)
+    return 64 + sum(map(assignment_bytes, assignments)) + 32 * (len(message.recorded) + len(message.stop))
+
+
+def _fraction(said: float) -> float:
+    """Return the reported progress, limited to the range from 0 to 1; -1 for unknown progress (negative or NaN)."""
+    if said > 1:
+        return 1.0
+    return said if said >= 0 else -1.0
+
+
+# --- what an executor says is checked here, before it reaches the log -------------------------------------------------
+
+_ROLES = {role.name.lower(): role for role in NodeRole}
+
+
+def check_hello(hello: Hello) -> None:
+    """Refuse values that the state machine would refuse, or that other nodes and clients could not use.
+
+    Raises:
+        InvalidRequest: a value is empty, unknown, malformed or over its limit.
+    """
+    source = f"the Hello of executor {hello.name[:MAX_NAME_CHARS]!r}"
+    try:
+        check_name("the name", hello.name)
+        split_reachable_address("the address", hello.address)
+    except ConfigError as error:
+        raise InvalidRequest(f"{source} is refused: {error.message}", try_=error.try_) from None
+    if (hello.role, hello.name) == ("worker", "leader"):
+        raise InvalidRequest(
+            f"{source} is refused: commands use this word for the member that leads",
+            try_="start it with another --name and a new --data-dir",
+        )
+    texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
+    if (
+        hello.role not in _ROLES
+        or refuse_values(registration(hello)) is not None
+        or len(hello.secret) > SECRET_BYTES
+        or len(hello.version) > MAX_NAME_CHARS
+        or not all(text.isprintable() for text in texts)
+    ):
+        raise InvalidRequest(
+            f"{source} contains a value that is empty, unknown, too long or not printable",
+            try_=f"use at most {MAX_SLOTS} slots, {MAX_KINDS} kinds and {MAX_LABELS} labels, with printable names",
+        )
+
+
+def registration(hello: Hello) -> RegisterNode:
+    """Return the command that registers an executor."""
+    return RegisterNode(
+        name=hello.name,
+        store_id=hello.store_id,
+        incarnation=hello.incarnation,
+        role=_ROLES[hello.role],
+        slots=hello.slots,
+        labels=tuple(sorted(hello.labels.items())),
+        kinds=tuple(sorted(hello.kinds)),
+        address=hello.address,
+        temporary=hello.temporary,
+    )
+
+
+def in_cluster_time(end: AttemptEnded, clock_ms: int, now_ms: int) -> AttemptEnded:
+    """Return the end of an attempt with its times converted to cluster time.
+
+    Args:
+        end: as reported.
+        clock_ms: the executor's clock when it sent the report.
+        now_ms: the cluster time when the report arrived.
+    """
+
+    def converted(time_ms: int) -> int:
+        return min(max(1, now_ms - (clock_ms - time_ms)), now_ms) if time_ms else 0
+
+    return replace(end, started_at_ms=converted(end.started_at_ms), ended_at_ms=converted(end.ended_at_ms))
+
+
+def checked_end(end: AttemptEnded, state: State) -> AttemptEnded:
+    """Return the end of an attempt with only results and files that exist. If one does not, the attempt has failed."""
+    end = replace(end, blob_holders=())  # the log has the holders of all that an executor has stored
+    if not end.output_files and not isinstance(end.result, BlobRef):
+        return end
+    # Only these blobs are certain to exist until the end is applied.
+    stored = set(state.tasks[end.task_id].stored)
+
+    def known(ref: BlobRef) -> BlobRef:
+        record = state.blob(ref.digest) if ref.digest in stored else None
+        if record is None:
+            raise InvalidArguments(f"it has returned blob {ref.digest[:12]!r}, which it has not stored")
+        return replace(ref, size_bytes=record.ref.size_bytes)
+
+    if reason := outputs_error(end.output_files):
+        return _without_result(end, reason)
+    try:
+        files = tuple([(check_file_name(name), known(ref)) for name, ref in end.output_files])
+        result = known(end.result) if isinstance(end.result, BlobRef) else end.result
+    except InvalidArguments as error:
+        return _without_result(end, error.message)
+    return replace(end, result=result, output_files=files)
+
+
+def _without_result(end: AttemptEnded, reason: str) -> AttemptEnded:
+    if end.outcome is AttemptOutcome.SUCCEEDED:
+        end = replace(end, outcome=AttemptOutcome.FAILED, reason=reason)
+    return replace(end, result=None, output_files=())
+
+
+def vacate(end: AttemptEnded, settings: Settings) -> Vacate:
+    """Return the command that records the end of an attempt.
+
+    If the result is too large for the log, the attempt counts as failed. The state machine has the same rule, but it
+    sees a result only after the result is in the log.
+    """
+    if reason := result_error(end.result, settings):
+        end = _without_result(end, reason)
+    return Vacate(
+        task_id=end.task_id,
+        attempt=end.attempt,
+        token=end.token,
+        outcome=end.outcome,
+        reason=end.reason[:MAX_REASON_CHARS],
+        result=end.result,
+        blob_holders=end.blob_holders,
+        started_at_ms=end.started_at_ms,
+        ended_at_ms=end.ended_at_ms,
+        output_files=end.output_files,
+        measured=end.measured,
+    )
+
+
+def vacate_bytes(command: Vacate) -> int:
+    """Return how many bytes a command that ends an attempt takes in a log entry, approximately."""
+    result = len(command.result) if isinstance(command.result, bytes) else 0
+    files = sum(80 + 4 * len(name) for name, _ in command.output_files)
+    return (
+        256 + 4 * len(command.reason) + result + files + sum(4 * len(name) for name in command.blob_holders)
+    )
+
+
+def split_vacates(vacates: Sequence[Vacate]) -> Iterator[tuple[tuple[Vacate, ...], int]]:
+    """Split a list of commands that end attempts. Yield each part with its approximate size in bytes.
+
+    Each part fits into one log entry, and its answers fit into one message.
+    """
+    part: list[Vacate] = []
+    size = 0
+    for command in vacates:
+        more = vacate_bytes(command)
+        if part and (len(part) == MAX_PER_MESSAGE or size + more > MESSAGE_BYTES):
+            yield tuple(part), size
+            part, size = [], 0
+        part.append(command)
+        size += more
+    if part:
+        yield tuple(part), size

@@ -1,0 +1,214 @@
+"""Keep each blob on a majority of all voters: the leader finds those that lack copies, and asks voters to hold them.
+
+No bytes pass through the leader. A voter that is asked verifies its own copy, or fetches one (``Blobs.hold``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from raftd.base.backoff import GrowingPause, until_next_multiple_s
+from raftd.blobs.local import in_groups, is_small
+from raftd.errors import RaftdError
+from raftd.node.blob_directory import ASK_TIMEOUT_S, select
+from raftd.node.member_context import Member
+from raftd.scheduler.reads import blob_replication
+from raftd.scheduler.state.commands import RecordBlob
+from raftd.scheduler.state.indexes import blob_key
+from raftd.scheduler.state.model import BlobRecord
+
+log = logging.getLogger(__name__)
+
+CHECK_S = 1.0
+"""How often the leader looks for blobs that lack copies."""
+
+AGAIN_S = 60.0
+"""The longest pause before the leader tries again with blobs that could not be copied."""
+
+GROUPS_AT_ONCE = 4
+"""How many groups of blobs to copy at the same time."""
+
+RECORD_BYTES = 128
+"""About the size of a command that records a new holder."""
+
+
+class Repair:
+    """One attempt to get ``wanted`` copies of some blobs on some nodes.
+
+    Args:
+        nodes: the nodes whose copies count.
+        unverified: by digest, recorded holders that do not count until they have answered ``Hold``. It is updated.
+
+    Attributes:
+        silent: by name, why a node is not asked any more. Otherwise a paused node would delay each group.
+        failures: by digest, the last reason why a node could not hold a blob.
+    """
+
+    def __init__(
+        self, member: Member, nodes: Sequence[str], wanted: int, unverified: dict[str, tuple[str, ...]]
+    ) -> None:
+        self._member = member
+        self._nodes = nodes
+        self._wanted = wanted
+        self._unverified = unverified
+        self.silent: dict[str, str] = {}
+        self.failures: dict[str, str] = {}
+        self.tried_count = 0
+
+    def is_lacking(self, record: BlobRecord) -> bool:
+        """Return whether too few copies of a blob count."""
+        return len(self._counted(record)) < self._wanted
+
+    def _counted(self, record: BlobRecord) -> set[str]:
+        return (
+            set(record.holders)
+            .intersection(self._nodes)
+            .difference(self._unverified.get(record.ref.digest, ()))
+        )
+
+    async def run(self, records: Iterable[BlobRecord]) -> None:
+        """Copy blobs, and record each new holder. Raises ``RaftdError`` if that cannot be written to the log."""
+        groups = iter(_groups_by_holders(records))
+
+        async def work() -> None:
+            for group in groups:
+                await self._copy(group)
+                self.tried_count += len(group)
+
+        for outcome in await asyncio.gather(*(work() for _ in range(GROUPS_AT_ONCE)), return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+    async def _copy(self, group: Sequence[BlobRecord]) -> None:
+        # The holders come first, because they only read their disks. The digest spreads new copies over the others.
+        first = blob_key(group[0].ref.digest) % max(len(self._nodes), 1)
+        nodes = sorted(
+            (*self._nodes[first:], *self._nodes[:first]), key=lambda name: name not in group[0].holders
+        )
+        # If all of them fail, ask the other holders, too. Those that have lost their copies then leave the record.
+        for name in dict.fromkeys((*nodes, *group[0].holders)):
+            records = filter(None, (self._member.state.blob(one.ref.digest) for one in group))
+            asked = [one for one in records if self.is_lacking(one) and name not in self._counted(one)]
+            if asked and name not in self.silent:
+                await self._ask(name, asked)
+
+    async def _ask(self, name: str, group: Sequence[BlobRecord]) -> None:
+        try:
+            failures = await self._member.blobs.hold_on(name, group)
+        except RaftdError as error:
+            self.silent[name] = error.message
+            return
+        self.failures.update({digest: f"{name}: {reason}" for digest, reason in failures.items()})
+        held = [one for one in group if one.ref.digest not in failures]
+        if commands := [
+            RecordBlob(one.ref, (name,), is_copy=True) for one in held if name not in one.holders
+        ]:
+            await self._member.node.propose(
+                commands, timeout=ASK_TIMEOUT_S, size_bytes=RECORD_BYTES * len(commands), can_wait=True
+            )
+        for one in held:
+            if names := self._unverified.get(one.ref.digest):
+                self._unverified[one.ref.digest] = tuple(other for other in names if other != name)
+
+    def reason(self, digest: str) -> str:
+        """Return why a blob still lacks copies."""
+        return self.failures.get(digest) or "; ".join(self.silent.values()) or "too few voters are up"
+
+
+class Upkeep:
+    """Replaces copies that are damaged, or lost because voters leave or stay down. Only the leader does this.
+
+    It also copies the small inputs of unfinished tasks to all voters. One of them, the environment, may belong to
+    thousands of tasks. So these tasks can still run if only one disk is left (``raftd recover``).
+    """
+
+    def __init__(
+        self,
+        member: Member,
+        *,
+        check_s: float = CHECK_S,
+        again_s: float = AGAIN_S,
+        lost_after_ms: int = blob_replication.LOST_AFTER_MS,
+    ) -> None:
+        self._member = member
+        self._directory = member.blobs.directory
+        self._check_s = check_s
+        self._pause = GrowingPause(again_s / 32, again_s)
+        self._lost_after_ms = lost_after_ms
+        self._tried: set[int] = set()
+        """The keys of the blobs that still lacked copies after the last check."""
+        self._inputs: set[str] = set()
+        """The inputs at the last check."""
+
+    async def run(self) -> None:
+        """Restore missing copies whenever this node is the leader, until cancelled."""
+        loop = asyncio.get_running_loop()
+        seen: list[str] = []
+        again_at_s = 0.0
+        while True:
+            leads = self._member.node.leads
+            up = list(filter(self._directory.is_up, self._directory.voters())) if leads else []
+            if up != seen:
+                self._pause.reset()
+            if up != seen or loop.time() >= again_at_s:
+                self._tried, self._inputs = set(), set()
+                seen, again_at_s = up, loop.time() + self._pause.take()
+            if leads:
+                with suppress(RaftdError):  # this node has lost its leadership or its quorum
+                    await self._spread_inputs(up)
+                    await self._restore()
+            await asyncio.sleep(until_next_multiple_s(self._check_s))
+
+    async def _spread_inputs(self, voters: Sequence[str]) -> None:
+        """Copy small inputs that are new since the last check to all of these voters."""
+        before, self._inputs = self._inputs, set(self._member.state.indexes.inputs.digests)
+        repair = self._repair(voters, len(voters))
+        records = filter(None, map(self._directory.record, sorted(self._inputs - before)))
+        if lacking := [one for one in records if is_small(one.ref) and repair.is_lacking(one)]:
+            await repair.run(lacking)
+
+    async def _restore(self) -> None:
+        """Copy the blobs that have begun to lack copies since the last check."""
+        member = self._member
+        counted = blob_replication.counted_voters(
+            member.state, member.cluster_clock.now_ms(), self._lost_after_ms
+        )
+
+        def lacking() -> set[int]:
+            return set().union(*blob_replication.lacking_blobs(member.state, counted).values())
+
+        before = lacking()
+        if not (new := before - self._tried):
+            self._tried = before
+            return
+        repair = self._repair(
+            counted, blob_replication.majority_of(blob_replication.staying_voters(member.state))
+        )
+        async for records in select(member.state, lambda one: blob_key(one.ref.digest) in new):
+            await repair.run(records)
+        self._tried = before & lacking()
+        if failed := new & self._tried:
+            digest = f"{min(failed):064x}"
+            log.warning(
+                "%d blobs lack copies, for example %s: %s", len(failed), digest[:12], repair.reason(digest)
+            )
+        else:
+            log.info("%d blobs have enough copies again", len(new))
+
+    def _repair(self, nodes: Sequence[str], wanted: int) -> Repair:
+        repair = Repair(self._member, nodes, wanted, {})
+        down = (name for name in self._directory.members() if not self._directory.is_up(name))
+        repair.silent = {name: f"{name} is down" for name in down}
+        return repair
+
+
+def _groups_by_holders(records: Iterable[BlobRecord]) -> list[list[BlobRecord]]:
+    """Split blobs into groups whose blobs have the same holders."""
+    by_holders = defaultdict(list)
+    for record in records:
+        by_holders[record.holders].append(record)
+    return [group for same in by_holders.values() for group in in_groups(same)]

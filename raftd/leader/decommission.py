@@ -1,0 +1,272 @@
+"""The check that the cluster can do without the disk of a member. A removed member can never join again.
+
+The record of a blob may name a holder whose copy is damaged, or whose disk has just failed. So a copy counts only if
+its node answers, and has verified or received it during this check. Each blob of the member needs such copies:
+
+- on a majority of the next voters, before a member that answers is removed;
+- on one of the next voters, before a member that does not answer is removed. That restores the cluster sooner;
+- on a majority of the voters, before the directory of a removed member is deleted.
+
+During the check, the member is marked as *departing* in the log. New blobs then also go to a majority of the next
+voters (``raftd.blobs.quorum_write``). Otherwise the check would never end on a busy cluster.
+
+After the blobs, a member that answers hands over its output (``raftd.output.handoff``). A failure of that does not
+stop the removal. The result is in the log, because another node may lead when the command asks for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from raftd.base.backoff import until_next_multiple_s
+from raftd.blobs.ref import UNREADABLE
+from raftd.errors import InvalidChange, NotLeader, RaftdError
+from raftd.leader.blob_repair import CHECK_S, Repair
+from raftd.node.blob_directory import ASK_TIMEOUT_S, select
+from raftd.node.member_context import Member
+from raftd.node.member_directory import members_of
+from raftd.scheduler.reads.blob_replication import majority_of, staying_voters
+from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
+from raftd.scheduler.state.model import BlobRecord
+
+log = logging.getLogger(__name__)
+
+ABANDONED_S = 10.0
+"""A check ends if no caller has waited for it for this long. Until then, a repeated request continues it."""
+
+LONG_HAND_OVER_S = 1.0
+"""If the hand-over of output takes longer, the blobs are checked again: a voter may have failed meanwhile."""
+
+NAMED_COUNT = 3
+"""How many blobs a refusal names."""
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """How far a check is, and how many blobs of the member lack verified copies elsewhere."""
+
+    is_done: bool
+    lacking_count: int
+
+
+class Departures:
+    """The checks that this node runs as the leader."""
+
+    def __init__(self, member: Member, *, check_s: float = CHECK_S, abandoned_s: float = ABANDONED_S) -> None:
+        self._member = member
+        self._check_s = check_s
+        self._abandoned_s = abandoned_s
+        self._checks: dict[tuple[str, str], _Check] = {}
+
+    async def check(self, name: str, successor: str, wait_s: float | None) -> Checked:
+        """Verify and copy the blobs of a member that will leave, or that has left.
+
+        Args:
+            successor: the learner that becomes a voter in the same step; empty for none.
+            wait_s: return after this long, although the check goes on; None for no limit.
+
+        Raises:
+            InvalidChange: it is still a member, and must not be removed.
+            RaftdError: this node does not lead, or has no quorum.
+        """
+        check = self._checks.get((name, successor))
+        if check is None:
+            check = self._checks[name, successor] = _Check(self._member, name, successor, self._check_s)
+        return await check.wait(wait_s)
+
+    async def run(self) -> None:
+        """End abandoned checks, and remove their marks and those of earlier leaders, until cancelled."""
+        node = self._member.node
+        try:
+            while True:
+                await asyncio.sleep(until_next_multiple_s(self._check_s))
+                for key, check in list(self._checks.items()):
+                    if not node.leads or check.is_abandoned(self._abandoned_s):
+                        self._checks.pop(key).cancel()
+                names = {name for name, _ in self._checks}
+                stale = [
+                    one.name for one in self._member.state.members if one.departing and one.name not in names
+                ]
+                if stale and node.leads:
+                    with suppress(RaftdError):  # the next round or the next leader tries again
+                        await node.propose(
+                            [SetDeparting(name, False) for name in stale], timeout=ASK_TIMEOUT_S
+                        )
+        finally:
+            for check in self._checks.values():
+                check.cancel()
+
+
+class _Check:
+    """The check of one member. It runs in a task of its own, because it can take longer than any request."""
+
+    def __init__(self, member: Member, name: str, successor: str, pause_s: float) -> None:
+        self._member = member
+        self._name = name
+        self._successor = successor
+        self._pause_s = pause_s
+        self._unverified: dict[str, tuple[str, ...]] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._waiter_count = 0
+        self._waited_at_s = 0.0
+        self._voters: list[str] = []
+        self._lacking: list[BlobRecord] = []
+        self._repair = Repair(member, (), 0, {})
+
+    async def wait(self, wait_s: float | None) -> Checked:
+        if self._task is None or self._task.done():  # an earlier result may not be true any more
+            self._task = asyncio.create_task(self._run())
+            # Retrieve the exception, so that asyncio does not log it if no caller waits.
+            self._task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        task = self._task
+        self._waiter_count += 1
+        try:
+            await asyncio.wait([task], timeout=wait_s)
+        finally:
+            self._waiter_count -= 1
+            self._waited_at_s = asyncio.get_running_loop().time()
+        if task.cancelled():
+            raise NotLeader(f"{self._member.local.name} does not lead any more")
+        if task.done():
+            task.result()
+        return Checked(task.done(), len(self._lacking) - self._repair.tried_count)
+
+    def is_abandoned(self, for_s: float) -> bool:
+        return not self._waiter_count and asyncio.get_running_loop().time() - self._waited_at_s >= for_s
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        await self._copy_blobs()
+        for _ in range(2):  # the second round sends what has ended during the first
+            began_s, is_repeated = loop.time(), self._name in self._member.state.lacking_output
+            await self._hand_over_output()
+            if loop.time() - began_s > LONG_HAND_OVER_S:
+                await self._copy_blobs()
+            elif is_repeated:
+                return
+
+    async def _hand_over_output(self) -> None:
+        member, name, silent = self._member, self._name, self._repair.silent
+        leaving = next(
+            (one for one in members_of(member.state) if one.name == name and not one.leaving), None
+        )
+        if leaving is None or name in silent:
+            return
+        before = member.state.lacking_output.get(name)
+        voters = [one for one in self._voters if one not in silent]
+        try:
+            count = await member.calls.hand_over_output(
+                leaving.remote, voters, majority_of(self._voters), is_repeated=before is not None
+            )
+        except RaftdError as error:
+            log.warning("%s has not handed over its output: %s", name, error.message)
+            return
+        if count != before:
+            await member.node.propose([CountLackingOutput(name, count, before or 0)], timeout=ASK_TIMEOUT_S)
+
+    async def _copy_blobs(self) -> None:
+        tried: set[str] = set()
+        failed: set[str] = set()
+        was_silent: set[str] = set()
+        while True:
+            last = self._repair
+            await self._find_lacking()
+            if not self._lacking and not await self._recover_unrecorded():
+                return
+            digests = {record.ref.digest for record in self._lacking}
+            if was_silent - self._repair.silent.keys():  # an operator has just started a member
+                tried, failed = set(), set()
+            was_silent = set(self._repair.silent)
+            if hopeless := sorted(digests & failed):
+                if self._is_member():
+                    raise self._refusal(hopeless, last)
+                return
+            # Try each blob twice: a node may just be starting.
+            failed, tried = digests & tried, digests
+            if failed:
+                await asyncio.sleep(self._pause_s)
+            await self._repair.run(self._lacking)
+
+    async def _find_lacking(self) -> None:
+        """Find the blobs of the member that lack verified copies now, and prepare their repair."""
+        member, name = self._member, self._name
+        while True:
+            # This is also a write barrier: it waits for records of blobs that were proposed before.
+            await member.node.propose([SetDeparting(name, True)], timeout=ASK_TIMEOUT_S, can_wait=True)
+            members, is_member = member.state.members, self._is_member()
+            if self._unverified is None:
+                parts = select(member.state, lambda _: True)
+                self._unverified = {one.ref.digest: one.holders async for part in parts for one in part}
+            voters = [
+                one.name for one in members if one.name == self._successor and not one.voter and is_member
+            ]
+            voters += [other for other in staying_voters(member.state) if other != name]
+            has_blobs = await anext(select(member.state, self._is_meant), None) is not None
+            silent = await member.blobs.silent_members() if has_blobs or is_member else {}
+            wanted = 1 if name in silent else majority_of(voters)
+            repair = Repair(member, [one for one in voters if one not in silent], wanted, self._unverified)
+            repair.silent = silent
+            parts = select(member.state, self._is_meant)
+            lacking = [one async for part in parts for one in part if repair.is_lacking(one)]
+            if member.state.members == members:
+                self._repair, self._lacking, self._voters = repair, lacking, voters
+                return
+
+    async def _recover_unrecorded(self) -> bool:
+        """Ask the member for the blobs without a reachable holder, and return whether it has any.
+
+        A read error takes a member off the holders, although it may have the last intact replica.
+
+        Raises:
+            InvalidChange: such a replica is still unreadable.
+        """
+        state, name, silent = self._member.state, self._name, self._repair.silent
+        if name in silent or not self._is_member():
+            return False
+        repair = Repair(self._member, [name], 1, {})
+        repair.silent = dict(silent)
+        parts = select(state, lambda record: {name, *silent}.issuperset(record.holders))
+        records = [record async for part in parts for record in part]
+        await repair.run(records)
+        digests = [record.ref.digest for record in records]
+        if name in repair.silent:
+            raise self._refusal(digests, repair)
+        if unreadable := [digest for digest in digests if UNREADABLE in repair.reason(digest)]:
+            raise self._refusal(unreadable, repair)
+        return any(name in record.holders for record in filter(None, map(state.blob, digests)))
+
+    def _is_meant(self, record: BlobRecord) -> bool:
+        return self._name in record.holders or (record.last_removed == self._name and not self._is_member())
+
+    def _is_member(self) -> bool:
+        return any(one.name == self._name for one in self._member.state.members)
+
+    def _refusal(self, digests: Sequence[str], repair: Repair) -> InvalidChange:
+        name = self._name
+        named = ", ".join(digest[:12] for digest in digests[:NAMED_COUNT]) + ", ..." * (
+            len(digests) > NAMED_COUNT
+        )
+        blobs = f"{len(digests)} of its blobs ({named})"
+        force = f"raftctl node {f'replace {name} {self._successor}' if self._successor else f'remove {name}'} --force"
+        if name in repair.silent:
+            return InvalidChange(
+                f"{name} does not answer, and no other voter can verify a copy of {blobs}",
+                try_=f"start {name}, and repeat the command; if these blobs may be lost: {force}",
+            )
+        if UNREADABLE in repair.reason(digests[0]):
+            return InvalidChange(
+                f"{name} cannot hand over {blobs}: {repair.reason(digests[0])}",
+                try_=f"check that node's disk, and repeat the command; if these blobs may be lost: {force}",
+            )
+        return InvalidChange(
+            f"without {name}, {blobs} would have too few copies: {repair.reason(digests[0])}",
+            try_=f"make sure that the other voters are up and have free space, and repeat the command; or {force}",
+        )

@@ -1,0 +1,288 @@
+"""Changes the members of the cluster for operators."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from raftd.errors import (
+    DeadlinePassed,
+    InvalidChange,
+    NodeNotFound,
+    RaftdError,
+    TransferFailed,
+)
+from raftd.leader.decommission import Checked, Departures
+from raftd.node.member_context import Member
+from raftd.node.member_directory import MemberView
+from raftd.raft.types import NO_NODE, NodeId, Role
+from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
+from raftd.transport.channels import RemoteNode
+
+log = logging.getLogger(__name__)
+
+CHECK_S = 0.2
+"""How often a leader checks its learners.
+
+A learner is promoted when it has all entries that were committed at the previous check. A slower learner would delay
+commits as a voter (thesis §4.2.1).
+"""
+
+CHANGE_S = 10.0
+ANSWER_S = 2.0
+LEADER_CHECK_S = 0.05
+
+COPY_AGAIN_S = 2.0
+"""The pause after the data of a member that is being replaced could not be copied."""
+
+
+class MemberChanges:
+    """Adds, promotes and removes members, and transfers the leadership.
+
+    Args:
+        departures: copies the blobs of a member to other nodes before it is removed.
+    """
+
+    def __init__(self, member: Member, departures: Departures) -> None:
+        self._node, self._members, self._calls = member.node, member.members, member.calls
+        self._departures = departures
+        self._goals: dict[NodeId, int] = {}
+
+    async def add(
+        self,
+        name: str,
+        store_id: int,
+        address: str,
+        *,
+        learner: bool,
+        replaces: str,
+        timeout: float,
+        by: str = "",
+    ) -> int:
+        """Add a store as a learner. Without ``learner``, it becomes a voter as soon as it has the whole log.
+
+        Args:
+            learner: whether the node stays a learner.
+            replaces: the name of the voter to remove when the new node becomes a voter; empty for none. The only voter
+                of a cluster stays, and the caller must ``remove`` it.
+            timeout: seconds.
+            by: who has sent the request (``commands.Cancel``).
+
+        Returns:
+            The index of the entry that added it.
+
+        Raises:
+            RaftdError: as ``Node.change_membership``.
+            NodeNotFound: there is no member to replace.
+            WrongIdentity, PeerUnreachable: that store is not at that address, or belongs to another cluster.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout
+        known = self._members.by_store_id(store_id)
+        if known is not None and (known.name, known.address) == (name, address):
+            # The store was added already: this call repeats an earlier one whose answer was lost.
+            return await self._node.read_barrier(timeout=timeout)
+        replaced = self._named(replaces).store_id if replaces else 0
+        await self._calls.check_identity(RemoteNode(name, store_id, address), timeout)
+        change = MembershipChange(
+            MembershipChangeKind.ADD_LEARNER, store_id, name, address, not learner, replaced, by
+        )
+        return await self._node.change_membership(
+            (change,), timeout=deadline - asyncio.get_running_loop().time()
+        )
+
+    async def promote(self, name: str, *, force: bool = False, timeout: float, by: str = "") -> int:
+        """Make a learner a voter as soon as it has the whole log. Return the index of the entry with this change.
+
+        Args:
+            force: as for ``remove``, for the member that it replaces.
+
+        Raises:
+            RaftdError: as ``Node.change_membership``.
+            NodeNotFound: there is no such member.
+            InvalidChange: it is a voter already, or the data of the member that it replaces cannot be copied.
+            DeadlinePassed: it did not catch up in time, or this data was not copied in time.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        while True:
+            member = self._named(name)
+            if member.voter:
+                raise InvalidChange(f"{name} is a voter already")
+            if self._has_caught_up(member.store_id):
+                if not force:
+                    await self._save_data(member.replaces, name, deadline)
+                return await self._node.change_membership(
+                    self._promotion(member, by), timeout=deadline - loop.time()
+                )
+            if loop.time() + CHECK_S > deadline:
+                raise DeadlinePassed(
+                    f"{name} has not caught up with the log",
+                    try_=f"see raftctl raft status, and check that {name} is running",
+                )
+            await asyncio.sleep(CHECK_S)
+
+    async def remove(self, name: str, *, force: bool = False, timeout: float, by: str = "") -> int:
+        """Remove a member. Return the index of the entry that removed it. Its store can never join again.
+
+        Args:
+            force: remove it even if its blobs have too few verified copies elsewhere.
+            timeout: seconds.
+            by: who has sent the request (``commands.Cancel``).
+
+        Raises:
+            RaftdError: as ``Node.change_membership``.
+            NodeNotFound: there is no such member.
+            InvalidChange, DeadlinePassed: the data of this member could not be copied to enough other nodes in time.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        member = self._named(name)
+        if not force:
+            await self._save_data(member.store_id, "", deadline)
+        kind = MembershipChangeKind.REMOVE
+        change = MembershipChange(kind, member.store_id, member.name, member.address, by=by)
+        return await self._node.change_membership((change,), timeout=deadline - loop.time())
+
+    async def transfer(self, target: str, *, timeout: float) -> tuple[str, int]:
+        """Transfer the leadership to a voter, or (``target`` is empty) to the one with the longest log.
+
+        Returns:
+            The name of the new leader and its term.
+
+        Raises:
+            NotLeader: this node does not lead.
+            NodeNotFound, InvalidChange: there is no such voter.
+            TransferFailed: the target did not take over within an election timeout, and this node still leads.
+            DeadlinePassed: after ``timeout`` seconds, this node knows of no new leader. There may be one soon.
+        """
+        to = NO_NODE
+        if target:
+            member = self._named(target)
+            if not member.voter:
+                raise InvalidChange(
+                    f"{target} is a learner: it cannot lead", try_=f"raftctl node promote {target}"
+                )
+            to = member.store_id
+        own = self._node.status().id
+        self._node.transfer_leadership(to)
+        if to == own:
+            return target, self._node.status().term
+        try:
+            async with asyncio.timeout(timeout):
+                await self._until_handed_over()
+        except TimeoutError:
+            raise DeadlinePassed("no leader is known yet", try_="see raftctl raft status") from None
+        return self._members.name_of(self._node.leader), self._node.status().term
+
+    async def hand_over(self, timeout: float) -> None:
+        """Transfer the leadership before this node stops, if it leads and another node can take over."""
+        if not self._node.leads:
+            return
+        try:
+            leader, term = await self.transfer("", timeout=timeout)
+            log.info("transferred the leadership to %s in term %d", leader, term)
+        except RaftdError as error:
+            log.info("no other node took over the leadership before this node stops: %s", error.message)
+
+    async def run(self) -> None:
+        """Promote learners while this node leads, until cancelled."""
+        while True:
+            learns = any(member.promote and not member.voter for member in self._members.all())
+            if not self._node.leads or not learns:
+                self._goals.clear()
+                await self._node.leader_changed()  # this also returns when the members have changed
+                continue
+            await self._promote_ready()
+            await asyncio.sleep(CHECK_S)
+
+    async def _until_handed_over(self) -> None:
+        own = self._node.status().id
+        while (leader := self._node.leader) in (NO_NODE, own):
+            status = self._node.status()
+            if leader == own and status.role is Role.LEADER and status.transfer_target == NO_NODE:
+                raise TransferFailed(
+                    "the target did not take over the leadership within an election timeout",
+                    try_="see raftctl raft status: the target may lack entries or be cut off",
+                )
+            try:
+                async with asyncio.timeout(LEADER_CHECK_S):
+                    await self._node.leader_changed()
+            except TimeoutError:
+                continue  # The core may have given up the transfer without a change of the leader. Check its status.
+
+    async def _promote_ready(self) -> None:
+        for member in self._members.all():
+            if not member.promote or member.voter or not self._has_caught_up(member.store_id):
+                continue
+            try:
+                await self._save_data(member.replaces, member.name, None)
+            except RaftdError as error:
+                log.warning("%s is not promoted yet: %s; try: %s", member.name, error.message, error.try_)
+                await asyncio.sleep(COPY_AGAIN_S)
+                continue
+            try:
+                index = await self._node.change_membership(
+                    self._promotion(member, member.by), timeout=CHANGE_S
+                )
+            except RaftdError as error:
+                log.info("%s is not promoted yet: %s", member.name, error.message)
+            else:
+                log.info("%s has caught up and became a voter in entry %d", member.name, index)
+            return
+
+    async def check_departure(self, name: str, successor: str, wait_s: float | None) -> Checked:
+        """See ``Departures.check``."""
+        # The only voter cannot be removed, and stays if it is replaced (``_promotion``).
+        if [one.name for one in self._members.all() if one.voter] == [name]:
+            return Checked(True, 0)
+        return await self._departures.check(name, successor, wait_s)
+
+    async def _save_data(self, store_id: NodeId, successor: str, deadline: float | None) -> None:
+        """Wait until a member may leave, if there is one. Raises as ``Departures.check``, and ``DeadlinePassed``."""
+        if not (name := self._members.name_of(store_id)):
+            return
+        wait_s = None
+        if deadline is not None:  # keep some of the time for the change itself and for the answer
+            left_s = deadline - asyncio.get_running_loop().time()
+            wait_s = left_s - min(ANSWER_S, left_s / 2)
+        if not (await self.check_departure(name, successor, wait_s)).is_done:
+            raise DeadlinePassed(
+                f"the blobs or the output of {name} are still being verified and copied",
+                try_="repeat the command with a longer --timeout; the finished copies are kept",
+            )
+
+    def _promotion(self, member: MemberView, by: str) -> tuple[MembershipChange, ...]:
+        kind = MembershipChangeKind.ADD_VOTER
+        promotion = MembershipChange(kind, member.store_id, member.name, member.address, by=by)
+        replaced = self._members.by_store_id(member.replaces) if member.replaces else None
+        # Only voters get new blobs. So the only voter must stay until there is a second one, which has its blobs.
+        if replaced is None or [one for one in self._members.all() if one.voter] == [replaced]:
+            return (promotion,)
+        # Promote one node and remove the other in one step, so that the number of voters stays the same.
+        return promotion, MembershipChange(
+            MembershipChangeKind.REMOVE, replaced.store_id, replaced.name, replaced.address
+        )
+
+    def _has_caught_up(self, store_id: NodeId) -> bool:
+        """Return whether a learner now has all entries that were committed at the previous call for this learner.
+
+        The first call returns False.
+        """
+        status = self._node.status()
+        row = next((row for row in status.progress if row.node == store_id), None)
+        goal = self._goals.get(store_id)
+        self._goals[store_id] = status.commit
+        return (
+            row is not None
+            and row.recent_active
+            and row.state == "replicate"
+            and goal is not None
+            and row.match_index >= goal
+        )
+
+    def _named(self, name: str) -> MemberView:
+        member = self._members.by_name(name)
+        if member is None:
+            names = ", ".join(member.name for member in self._members.all())
+            raise NodeNotFound(f"there is no member {name}", try_=f"the members are {names}")
+        return member

@@ -1,0 +1,367 @@
+"""Copies of output: other nodes store the output of ended attempts, in case the node that ran an attempt is lost.
+
+Output is copied in batches. A batch is a line of JSON, which lists pieces of the output of many attempts, followed by
+the bytes of all these pieces. ``Outbox`` makes the batches. ``CopyStore`` keeps each batch in one file, because a file
+for each attempt would take several times as much CPU time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from bisect import insort
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from raftd.errors import InvalidRequest, LogsGone
+from raftd.output.store import KEPT_BYTES, KEPT_COUNT, AttemptLogs, Kept, Key, OutputStore, Place, Segment
+
+PIECE_BYTES = 256 * 1024
+BATCH_BYTES = 1024 * 1024
+BATCH_PIECES = 1024
+
+Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 60)]
+
+
+class Piece(NamedTuple):
+    """A piece of a stream, as the first line of a batch describes it.
+
+    Attributes:
+        task_id, attempt: the attempt that wrote it.
+        stream: ``stdout`` or ``stderr``.
+        start: the position of its first byte in the stream.
+        size: its size in bytes. 0 only if it marks the end of a stream; see ``Segment``.
+        piece_count: how many pieces the whole output of this attempt has.
+    """
+
+    task_id: Natural
+    attempt: Annotated[int, msgspec.Meta(ge=1)]
+    stream: Annotated[str, msgspec.Meta(pattern=r"^std(out|err)\Z")]
+    start: Natural
+    size: Natural
+    piece_count: Natural
+
+
+_PIECES = msgspec.json.Decoder(Annotated[list[Piece], msgspec.Meta(max_length=BATCH_PIECES)])
+
+
+@dataclass(slots=True)
+class Batch:
+    """Output that is about to be copied.
+
+    Attributes:
+        ended_ns: the highest ``ended_ns`` (see ``streams.Ended``) up to which a node has all output when it has this
+            batch and the earlier ones.
+        pieces: each piece, with the file that contains it and its position in this file.
+        size_bytes: the size of all pieces.
+    """
+
+    ended_ns: int
+    pieces: list[tuple[Piece, Path, int]] = field(default_factory=list)
+    size_bytes: int = 0
+
+    def read(self) -> bytes:
+        """Read the pieces from the disk and return the encoded batch.
+
+        Leave out pieces that were removed from the disk meanwhile. If none is left, the result is empty.
+        """
+        found = []
+        for piece, path, offset in self.pieces:
+            with suppress(FileNotFoundError):
+                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                try:
+                    data = os.pread(fd, piece.size, offset)
+                finally:
+                    os.close(fd)
+                found.append((piece._replace(size=len(data)), data))
+        return _encode(found) if found else b""
+
+
+class Output(NamedTuple):
+    """Where the output of an ended attempt is on this node's disk. ``ended_ns`` is 0 for a copy."""
+
+    key: Key
+    kept: Kept
+    place: Place
+    ended_ns: int = 0
+
+
+def own_outputs(logs: OutputStore, after_ns: int = 0) -> Iterator[Output]:
+    """Yield the output of this node's attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
+    for key, ended in logs.ended_after(after_ns):
+        yield Output(key, ended.kept, partial(logs.place, key), ended.ended_ns)
+
+
+def in_batches(outputs: Iterable[Output], copied_ns: int = 0) -> Iterator[Batch]:
+    """Cut output into pieces, and yield them in batches."""
+    batch = Batch(copied_ns)
+    for output in outputs:
+        places = [
+            (stream, segment, offset)
+            for stream, segments in output.kept.items()
+            for segment in segments
+            for offset in range(0, max(segment.size, 1), PIECE_BYTES)
+        ]
+        for stream, segment, offset in places:
+            size = min(PIECE_BYTES, segment.size - offset)
+            if batch.size_bytes + size > BATCH_BYTES or len(batch.pieces) >= BATCH_PIECES:
+                yield batch
+                batch = Batch(batch.ended_ns)
+            piece = Piece(*output.key, stream, segment.start + offset, size, len(places))
+            path, first = output.place(stream, segment.start)
+            batch.pieces.append((piece, path, first + offset))
+            batch.size_bytes += size
+        batch.ended_ns = output.ended_ns
+    yield batch
+
+
+class Outbox:
+    """Records which output of this node was copied to which other node, also across restarts.
+
+    For each other node there is an empty file. Its modification time is the ``ended_ns`` of the last output that was
+    copied to that node. One time is enough, because output is copied in the order in which the attempts ended.
+
+    Args:
+        logs: the output of the attempts of this node.
+    """
+
+    def __init__(self, logs: OutputStore) -> None:
+        self._logs = logs
+        self._copied: dict[int, int] = {}
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether this node has no output of ended attempts."""
+        return not self._logs.latest_ended_ns
+
+    def copied_ns(self, store_id: int) -> int | None:
+        """Return the highest ``ended_ns`` up to which a node has all output, or None if it has everything."""
+        if store_id not in self._copied:
+            try:
+                self._copied[store_id] = self._file(store_id).stat().st_mtime_ns
+            except OSError:  # sending output twice is harmless
+                self._copied[store_id] = 0
+        copied_ns = self._copied[store_id]
+        return copied_ns if copied_ns < self._logs.latest_ended_ns else None
+
+    def batches(self, copied_ns: int) -> Iterator[Batch]:
+        """Yield the output of all attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
+        return in_batches(own_outputs(self._logs, copied_ns), copied_ns)
+
+    def confirm(self, store_id: int, batch: Batch) -> None:
+        """Record that the node with this store id has received a batch."""
+        self._copied[store_id] = batch.ended_ns
+        with suppress(OSError):  # without the file, the output is copied again after a restart
+            self._file(store_id).touch(0o600)
+            os.utime(self._file(store_id), ns=(batch.ended_ns, batch.ended_ns))
+
+    def _file(self, store_id: int) -> Path:
+        return self._logs.directory / f"copied-to-{store_id:016x}"
+
+
+@dataclass(slots=True)
+class Copy:
+    """The copied output of one attempt.
+
+    Attributes:
+        kept: the pieces of each stream, in order.
+        places: the place of each piece, by its stream and its start: the number of the batch, and the position in the
+            file of this batch.
+        is_complete: whether all pieces have arrived.
+    """
+
+    kept: dict[str, list[Segment]] = field(default_factory=dict)
+    places: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
+    is_complete: bool = False
+
+
+def attempts_in(batch: bytes) -> set[Key]:
+    """Return the attempts whose output is in a batch. Raises ``InvalidRequest``."""
+    line = batch[: batch.find(b"\n") + 1]
+    return {(piece.task_id, piece.attempt) for piece in _parse(line, len(batch))}
+
+
+def part_of(batch: bytes, attempts: set[Key]) -> bytes:
+    """Return a batch with only the output of these attempts. Raises ``InvalidRequest``."""
+    end = batch.find(b"\n") + 1
+    kept = []
+    for piece in _parse(batch[:end], len(batch)):
+        end += piece.size
+        if (piece.task_id, piece.attempt) in attempts:
+            kept.append((piece, batch[end - piece.size : end]))
+    return _encode(kept)
+
+
+def _encode(pieces: list[tuple[Piece, bytes]]) -> bytes:
+    return b"".join((msgspec.json.encode([one for one, _ in pieces]), b"\n", *(data for _, data in pieces)))
+
+
+class CopyStore:
+    """Stores copies of output from other nodes. Output that arrives twice is stored only once.
+
+    Args:
+        directory: the directory of the files. Their names are numbers; later batches have higher numbers. Batches
+            that were handed over have negative numbers, and count as the oldest.
+        kept_count, kept_bytes: how many copies, and how many bytes, are kept. The oldest batch is removed first.
+    """
+
+    def __init__(self, directory: Path, kept_count: int = KEPT_COUNT, kept_bytes: int = KEPT_BYTES) -> None:
+        self._directory = directory
+        self._kept_count = kept_count
+        self._kept_bytes = kept_bytes
+        self._copies: dict[Key, Copy] = {}
+        self._batches: OrderedDict[int, tuple[int, set[Key]]] = OrderedDict()  # their sizes and attempts
+        self._total_bytes = 0
+        self._latest = 0  # the number of the latest batch, without its sign
+
+    def load(self) -> None:
+        """Find the copies from earlier runs of this node. Delete batches that a crash has interrupted."""
+        self._directory.mkdir(0o700, parents=True, exist_ok=True)
+        for number in sorted(
+            int(name) for name in os.listdir(self._directory) if name.removeprefix("-").isdecimal()
+        ):
+            with self._path(number).open("rb") as file:
+                line = file.readline()
+                size_bytes = os.fstat(file.fileno()).st_size
+            try:
+                self._add(number, _parse(line, size_bytes), len(line), size_bytes)
+            except InvalidRequest:
+                self._path(number).unlink()
+            self._latest = max(self._latest, abs(number))
+
+    async def store(self, batch: bytes, *, is_handed_over: bool = False) -> None:
+        """Store a batch. If this node already has all its pieces, do nothing.
+
+        Args:
+            is_handed_over: store only what fits, and remove it first. It may be older than all other copies.
+
+        Raises:
+            InvalidRequest: this is not a batch.
+            OSError: the disk is full or fails.
+        """
+        if is_handed_over:
+            batch = part_of(batch, self._fitting(batch))
+        line = batch[: batch.find(b"\n") + 1]
+        pieces = _parse(line, len(batch))
+        if all(self._has(piece) for piece in pieces):
+            return
+        # If the caller gives up, its call is cancelled. The thread still writes the file, so `_add` must record it:
+        # otherwise nothing would ever delete it.
+        await asyncio.shield(self._write_and_add(batch, pieces, len(line), is_oldest=is_handed_over))
+
+    def _fitting(self, batch: bytes) -> set[Key]:
+        """Return the attempts of a batch for which there is room without removing anything."""
+        line = batch[: batch.find(b"\n") + 1]
+        sizes: Counter[Key] = Counter()
+        for piece in _parse(line, len(batch)):
+            sizes[piece.task_id, piece.attempt] += piece.size
+        free_count = self._kept_count - len(self._copies)
+        free_bytes = self._kept_bytes - self._total_bytes - len(line)
+        fitting = set()
+        for key, size in sizes.items():
+            if size <= free_bytes and (free_count or key in self._copies):
+                fitting.add(key)
+                free_count -= key not in self._copies
+                free_bytes -= size
+        return fitting
+
+    async def _write_and_add(
+        self, batch: bytes, pieces: list[Piece], offset: int, *, is_oldest: bool
+    ) -> None:
+        self._latest += 1
+        number = -self._latest if is_oldest else self._latest
+        try:
+            await asyncio.to_thread(self._write, number, batch)
+        except OSError:
+            self._path(number).unlink(missing_ok=True)
+            raise
+        self._add(number, pieces, offset, len(batch), is_oldest=is_oldest)
+
+    def _has(self, piece: Piece) -> bool:
+        copy = self._copies.get((piece.task_id, piece.attempt))
+        return copy is not None and (piece.stream, piece.start) in copy.places
+
+    def open(self, task_id: int, attempt: int) -> AttemptLogs:
+        """Return the output of an attempt.
+
+        Raises:
+            LogsGone: this node has no complete copy.
+        """
+        copy = self._copies.get((task_id, attempt))
+        if copy is None or not copy.is_complete:
+            raise LogsGone(f"this node has no copy of the output of t{task_id}, attempt {attempt}")
+        return AttemptLogs((task_id, attempt), copy.kept, partial(self._place, copy), None)
+
+    def outputs(self) -> Iterator[Output]:
+        """Yield all complete copies."""
+        for key, copy in self._copies.items():
+            if copy.is_complete:
+                yield Output(key, copy.kept, partial(self._place, copy))
+
+    def _place(self, copy: Copy, stream: str, start: int) -> tuple[Path, int]:
+        number, offset = copy.places[stream, start]
+        return self._path(number), offset
+
+    def _path(self, number: int) -> Path:
+        return self._directory / str(number)
+
+    def _write(self, number: int, batch: bytes) -> None:
+        with open(self._path(number), "xb", opener=partial(os.open, mode=0o600)) as file:
+            file.write(batch)
+
+    def _add(
+        self, number: int, pieces: list[Piece], offset: int, size_bytes: int, *, is_oldest: bool = False
+    ) -> None:
+        """Add the pieces of a batch. The first one begins at ``offset`` in the file."""
+        keys = set()
+        for piece in pieces:
+            key = (piece.task_id, piece.attempt)
+            copy = self._copies.get(key)
+            if copy is None:
+                copy = self._copies[key] = Copy()
+            if not copy.is_complete:
+                keys.add(key)
+                place = (piece.stream, piece.start)
+                if place not in copy.places:
+                    # Two nodes may send the same output at once, so the pieces can arrive in any order.
+                    segments = copy.kept.setdefault(piece.stream, [])
+                    insort(segments, Segment(piece.start, piece.size), key=lambda one: one.start)
+                copy.places[place] = (number, offset)
+                copy.is_complete = len(copy.places) == piece.piece_count
+            offset += piece.size
+        self._batches[number] = (size_bytes, keys)
+        self._batches.move_to_end(number, last=not is_oldest)
+        self._total_bytes += size_bytes
+        while self._batches and (
+            len(self._copies) > self._kept_count or self._total_bytes > self._kept_bytes
+        ):
+            self._remove_oldest()
+
+    def _remove_oldest(self) -> None:
+        number, (size_bytes, keys) = self._batches.popitem(last=False)
+        self._total_bytes -= size_bytes
+        self._path(number).unlink(missing_ok=True)
+        for key in keys:
+            self._copies.pop(key, None)
+
+
+def _parse(line: bytes, size_bytes: int) -> list[Piece]:
+    """Return the pieces that the first line of a batch lists.
+
+    Raises:
+        InvalidRequest: the line is damaged, or the batch does not have this size.
+    """
+    try:
+        pieces = _PIECES.decode(line)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"this is not a batch of output: {error}") from None
+    if len(line) + sum(piece.size for piece in pieces) != size_bytes:
+        raise InvalidRequest("a part of this batch of output is missing")
+    return pieces

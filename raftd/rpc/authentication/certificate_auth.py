@@ -1,0 +1,131 @@
+"""Proves the callers on the port for nodes from their certificates, and passes their calls to ``raftd.rpc.authorization``.
+
+TLS has already refused callers without a certificate of this cluster. A call must come from the store that the
+certificate names, and this store must not be removed. It fails if a test has cut the network between the two nodes.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import grpc
+from msgspec.structs import replace
+
+from raftd.errors import PeerUnreachable, RaftdError, StoreRemoved, WrongIdentity
+from raftd.rpc.authorization import Callers, Gate
+from raftd.rpc.grpc_status import Context, abort_with
+from raftd.rpc.handlers import Continuation, MethodHandler, refusing, refusing_unknown, with_behaviour
+from raftd.rpc.permissions import Role
+from raftd.rpc.principal import ProvedCaller
+from raftd.security.certificates import signing_key_of
+from raftd.security.tls import owner_of
+from raftd.transport.admission import Admission, Stores
+from raftd.transport.channels import CallerIdentity, LocalNode, caller_identity, hex_id
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import BROKEN_KEY, CALLER_KEY, PEER_REFUSED_KEY
+
+CONSENSUS_SERVICE = "/raftd.v1.Consensus/"
+RAFT_STREAM = "/raftd.v1.Consensus/Stream"
+ATTACH = "/raftd.v1.Scheduler/Attach"
+
+_PEER_REFUSED = (PEER_REFUSED_KEY, "1")
+"""Marks the refusal of a node. If that node has forwarded a client's request, the client can ask another node."""
+
+_BROKEN = (BROKEN_KEY, "1")
+"""Tells a ``PeerUnreachable`` about this connection from that of a handler, which is about a third node."""
+
+
+class NodeInterceptor(grpc.aio.ServerInterceptor):
+    """Refuses calls of nodes that have not proved that they belong to the cluster, and applies simulated cuts."""
+
+    def __init__(self, local: LocalNode, faults: FaultTable, stores: Stores, callers: Callers) -> None:
+        self._local = local
+        self._faults = faults
+        self._admission = Admission(local, stores)
+        self._callers = callers
+
+    async def intercept_service(
+        self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
+    ) -> MethodHandler:
+        """See ``grpc.aio.ServerInterceptor``."""
+        handler = await continuation(handler_call_details)
+        method, metadata = handler_call_details.method, dict(handler_call_details.invocation_metadata)
+        sender = caller_identity(metadata)
+        try:
+            self._admission.check(sender, means_store=method.startswith(CONSENSUS_SERVICE))
+        except RaftdError as error:
+            return refusing(error, _PEER_REFUSED)
+        # A real partition does not end Raft's stream either. Its messages are dropped instead.
+        if method != RAFT_STREAM and self._faults.drops_from(sender.name):
+            return refusing(self._cut(sender.name), _BROKEN)
+        if handler is None:
+            return refusing_unknown(handler_call_details)
+        return self._certified(handler, method, sender, str(metadata.get(CALLER_KEY, "")))
+
+    def _certified(
+        self, handler: MethodHandler, method: str, sender: CallerIdentity, passed_on: str
+    ) -> MethodHandler:
+        """Return a handler that first checks the certificate: gRPC shows it only to handlers, not to interceptors."""
+        # The handlers of these two streams apply cuts themselves. Their messages do not pass through this class.
+        ends_in_cut = method not in (RAFT_STREAM, ATTACH)
+
+        async def answer(request: Any, context: Context) -> Any:
+            def check_cut() -> None:
+                if ends_in_cut and self._faults.separates(sender.name):
+                    raise self._cut(sender.name)
+
+            try:
+                response = await self._gate(method, _prove(context, sender, self._local), passed_on).run(
+                    handler, request, context, check_cut
+                )
+                check_cut()
+            except PeerUnreachable as error:
+                await abort_with(context, error, more=(_BROKEN,))
+            except RaftdError as error:
+                is_about_node = isinstance(error, WrongIdentity | StoreRemoved)
+                await abort_with(context, error, more=(_PEER_REFUSED,) if is_about_node else ())
+            return response
+
+        return with_behaviour(handler, answer)
+
+    def _gate(self, method: str, node: ProvedCaller, passed_on: str) -> Gate:
+        """Return the gate for a call of a node. If a member passes a caller on, both must be allowed."""
+        # What a worker says about callers counts for nothing.
+        caller = node
+        if passed_on and node.role is Role.MEMBER:
+            caller = replace(ProvedCaller.from_header(passed_on), key=node.key)
+
+        def check() -> None:
+            if method != RAFT_STREAM:  # its handler first takes the last messages of a leader that leaves
+                self._admission.check_store(node.node, node.store_id)
+            self._local.encryption.check_keys(node.key)
+            self._callers.check(node)
+            if caller is not node:
+                self._callers.check(caller)
+
+        return Gate(method, caller, check)
+
+    def _cut(self, peer: str) -> PeerUnreachable:
+        return PeerUnreachable(f"{self._local.name} cannot reach {peer}: the network between them is cut")
+
+
+def _prove(context: Context, sender: CallerIdentity, local: LocalNode) -> ProvedCaller:
+    """Return the node that makes a call. Refuse it if its certificate belongs to another store."""
+    shown = context.auth_context()
+    owner = owner_of(shown.get("x509_subject_alternative_name", ()))
+    if sender.store_id != owner.store_id:
+        raise WrongIdentity(
+            f"the call names store {hex_id(sender.store_id)} as its sender, but the certificate belongs to store "
+            f"{hex_id(owner.store_id)}",
+            try_="start each node with its own join file and data directory",
+        )
+    (certificate,) = shown["x509_pem_cert"]
+    key = signing_key_of(certificate, local.encryption.trusted)
+    return ProvedCaller(
+        Role.MEMBER if owner.is_member else Role.WORKER,
+        node=sender.name,
+        store_id=owner.store_id,
+        key=key,
+        invitation=owner.invitation,
+        invited_index=owner.invited_index,
+    )

@@ -1,0 +1,115 @@
+"""Proves the callers on the port for clients from their tokens, and passes their calls to ``raftd.rpc.authorization``."""
+
+from __future__ import annotations
+
+import hmac
+from collections import Counter
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, cast
+from urllib.parse import unquote
+
+import grpc
+
+from raftd.errors import RaftdError, Refused, Unauthenticated
+from raftd.rpc import permissions
+from raftd.rpc.anonymous_limits import StrangerLimits
+from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
+from raftd.rpc.authorization import Callers, Gate
+from raftd.rpc.grpc_status import Context, abort_with
+from raftd.rpc.handlers import Continuation, MethodHandler, refusing, refusing_unknown, with_behaviour
+from raftd.rpc.permissions import Role
+from raftd.rpc.principal import ProvedCaller
+from raftd.rpc.stream_limits import CountedStream
+from raftd.transport.channels import FROM_NAME, USER_KEY, LocalNode
+from raftd.transport.peer_client import FORWARDED_KEY
+
+MAX_USER_CHARS = 64
+"""The longest name of a user that the log contains."""
+
+
+class ClientInterceptor(grpc.aio.ServerInterceptor):
+    """Refuses calls without a valid token: that of the cluster, of an invitation, or of a running attempt.
+
+    Calls contain the token as ``authorization: Bearer ...``. A worker does not have the cluster's token. It accepts
+    only tokens of the attempts that it runs.
+    """
+
+    def __init__(self, local: LocalNode, callers: Callers) -> None:
+        self._local = local
+        self._strangers = StrangerLimits()
+        self._callers = callers
+        self._unread: Counter[tuple[str, bool]] = Counter()
+
+    async def intercept_service(
+        self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
+    ) -> MethodHandler:
+        """See ``grpc.aio.ServerInterceptor``."""
+        handler = await continuation(handler_call_details)
+        method, metadata = handler_call_details.method, dict(handler_call_details.invocation_metadata)
+        if handler and permissions.is_for_strangers(method) and not self._key_of(_token(metadata)):
+            return self._strangers.limited(handler)
+        try:
+            caller = await self._prove(metadata)
+            if handler is None:
+                return refusing_unknown(handler_call_details)
+            gate = Gate(method, caller, partial(self._check, caller))
+        except RaftdError as error:
+            return refusing(error)
+
+        async def answer(request: Any, context: Context) -> Any:
+            try:
+                if handler.response_streaming:
+                    context = cast("Context", CountedStream(context, method, caller, self._unread))
+                return await gate.run(handler, request, context)
+            except RaftdError as error:
+                await abort_with(context, error)
+
+        return with_behaviour(handler, answer)
+
+    def _check(self, caller: ProvedCaller) -> None:
+        if caller.key:
+            self._local.encryption.check_keys(caller.key)
+        self._callers.check(caller)
+
+    def _key_of(self, token: bytes) -> str:
+        """Return the valid signing key to which a token of the cluster belongs; empty for any other token."""
+        for key in self._local.encryption.keys:
+            # Compare in constant time, so that the duration does not reveal how much of a wrong token is right.
+            if key in self._local.tokens and hmac.compare_digest(token, self._local.tokens[key].encode()):
+                return key
+        return ""
+
+    async def _prove(self, metadata: Mapping[str, str | bytes]) -> ProvedCaller:
+        """Return the owner of the token in a call.
+
+        Raises:
+            Unauthenticated: the token is missing, wrong, or no longer valid.
+            Refused: the call claims to come from a node.
+            RaftdError: this node cannot know whether the token is still valid.
+        """
+        if FROM_NAME in metadata or FORWARDED_KEY in metadata:
+            raise Refused(
+                "this is a call between nodes, which need a certificate",
+                try_="start the node with its join file: raftd run --join-file FILE",
+            )
+        token = _token(metadata)
+        if key := self._key_of(token):
+            # This token has no name, so the word of the client counts.
+            user = unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS]
+            return ProvedCaller(Role.OPERATOR, user, key=key)
+        if (attempt := AttemptId.read(token)) is not None:
+            return await self._callers.of_attempt(attempt, token.decode())
+        if (invitation := InvitationToken.read(token)) is not None:
+            return self._callers.of_invitation(invitation)
+        raise Unauthenticated(
+            f"the call has {'a wrong token' if token else 'no token'}",
+            try_="use a join file of this cluster: raftctl --join-file FILE",
+        )
+
+
+def _token(metadata: Mapping[str, str | bytes]) -> bytes:
+    """Return the token of a call; empty if it has none."""
+    value = metadata.get("authorization", b"")
+    text = value if isinstance(value, bytes) else value.encode()
+    return text.removeprefix(b"Bearer ") if text.startswith(b"Bearer ") else b""

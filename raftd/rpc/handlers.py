@@ -1,0 +1,76 @@
+"""The handlers with which interceptors answer a call themselves, or wrap the handler of a service."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from typing import Any, TypeAlias
+
+import grpc
+
+from raftd import __version__
+from raftd.errors import RaftdError, UnknownFormat
+from raftd.rpc.grpc_status import Context, abort_with
+from raftd.transport.channels import VERSION_KEY
+
+MethodHandler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
+Continuation: TypeAlias = "Callable[[grpc.HandlerCallDetails], Awaitable[MethodHandler | None]]"
+
+
+def behaviour_of(handler: MethodHandler) -> Callable[..., Any]:
+    """Return the function that answers the calls of a handler."""
+    behaviour: Callable[..., Any] | None = (
+        (handler.stream_stream if handler.response_streaming else handler.stream_unary)
+        if handler.request_streaming
+        else (handler.unary_stream if handler.response_streaming else handler.unary_unary)
+    )
+    assert behaviour is not None, "the handler has no function for its kind of call (unary or stream)"
+    return behaviour
+
+
+def with_behaviour(handler: MethodHandler, behaviour: Callable[..., Any]) -> MethodHandler:
+    """Return a handler of the same kind (unary or stream) that calls ``behaviour``."""
+    make: Callable[..., MethodHandler] = {
+        (False, False): grpc.unary_unary_rpc_method_handler,
+        (False, True): grpc.unary_stream_rpc_method_handler,
+        (True, False): grpc.stream_unary_rpc_method_handler,
+        (True, True): grpc.stream_stream_rpc_method_handler,
+    }[handler.request_streaming, handler.response_streaming]
+    return make(behaviour, handler.request_deserializer, handler.response_serializer)
+
+
+def refusing(error: RaftdError, *more: tuple[str, str]) -> MethodHandler:
+    """Return a handler that refuses a call before its request has arrived.
+
+    It has the type of a stream, because gRPC calls such a handler at once. A unary handler is called after the whole
+    request was received and parsed, so many refused calls could use up the memory of this node.
+    """
+
+    async def refuse(_: Any, context: Context) -> None:
+        await abort_with(context, error, more=more)
+
+    return grpc.stream_stream_rpc_method_handler(refuse)
+
+
+def refusing_unknown(call: grpc.HandlerCallDetails) -> MethodHandler:
+    """Return the handler of a call that this version does not know. gRPC's own error would not name the versions."""
+    version = str(dict(call.invocation_metadata).get(VERSION_KEY, "(unknown)"))
+    return refusing(
+        UnknownFormat(
+            f"this node has raftd {__version__}, which does not know the call "
+            f"{call.method.rpartition('/')[2]} of version {version}",
+            try_="install the same version of raftctl and raftd",
+        )
+    )
+
+
+async def write_answers(answers: Any, write: Callable[[Any], Awaitable[None]]) -> None:
+    """Run the handler of a stream. It either yields its answers, or is a coroutine that writes them itself."""
+    if not inspect.isasyncgen(answers):
+        await answers
+        return
+    async with aclosing(answers):
+        async for answer in answers:
+            await write(answer)
+            del answer  # see ``raftd.rpc.stream_limits``

@@ -1,0 +1,129 @@
+"""The table that says which roles may make each call. ``raftd.rpc.authorization`` checks each call against it."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from raftd.errors import Refused
+
+
+class Role(StrEnum):
+    """The kind of a caller. It follows from what the caller shows."""
+
+    VIEWER = "viewer"  # the token of an invitation with this role
+    SUBMITTER = "submitter"  # the same
+    OPERATOR = "operator"  # the same, or the token of the cluster
+    ATTEMPT = "attempt"  # the token of a running attempt
+    NEW_WORKER = "new worker"  # the token of an invitation for workers
+    WORKER = "worker"  # the certificate of a worker
+    MEMBER = "member"  # the certificate of a member
+
+
+_MEMBERS = (Role.MEMBER,)
+_NODES = (Role.WORKER, *_MEMBERS)
+_OPERATORS = (Role.OPERATOR, *_MEMBERS)
+_SUBMITTERS = (Role.SUBMITTER, Role.ATTEMPT, *_OPERATORS)
+_VIEWERS = (Role.VIEWER, *_SUBMITTERS)
+
+RIGHTS: dict[str, tuple[Role, ...]] = {
+    # Look at tasks and at the cluster.
+    "Scheduler/Get": _VIEWERS,
+    "Scheduler/GetJob": _VIEWERS,
+    "Scheduler/List": _VIEWERS,
+    "Scheduler/ListJobs": _VIEWERS,
+    "Scheduler/ListAttempts": _VIEWERS,
+    "Scheduler/Status": _VIEWERS,
+    "Scheduler/Explain": _VIEWERS,
+    "Scheduler/GetDemand": _VIEWERS,
+    "Scheduler/Watch": _VIEWERS,
+    "Scheduler/Logs": _VIEWERS,
+    "Scheduler/WhoAmI": _VIEWERS,
+    "Admin/Members": _VIEWERS,
+    "Admin/WatchRaft": _VIEWERS,
+    "Admin/ReadLog": _VIEWERS,
+    "Admin/NodeInfo": (*_VIEWERS, Role.WORKER),
+    "Admin/WatchMembers": (*_VIEWERS, Role.WORKER),
+    # Submit and change tasks. For submitters and attempts, only their own: see ``raftd.services.ownership``.
+    "Scheduler/Submit": _SUBMITTERS,
+    "Scheduler/SubmitGraph": _SUBMITTERS,
+    "Scheduler/Run": _SUBMITTERS,
+    "Scheduler/Retry": _SUBMITTERS,
+    "Scheduler/Cancel": _SUBMITTERS,
+    "Scheduler/Purge": _SUBMITTERS,
+    "Scheduler/SetPriority": _SUBMITTERS,
+    "Scheduler/SetPaused": _SUBMITTERS,
+    "Scheduler/EndInterpreters": _SUBMITTERS,
+    "Scheduler/Signal": _SUBMITTERS,
+    "Scheduler/ConfirmOutput": _SUBMITTERS,
+    "Scheduler/KeepAlive": _SUBMITTERS,
+    "Scheduler/DeclareWaiting": (Role.ATTEMPT,),
+    # Blobs have no owner. A digest is enough to read one, so only operators may list them.
+    "Blobs/Get": (*_VIEWERS, Role.WORKER),
+    "Blobs/Stat": (*_VIEWERS, Role.WORKER),
+    "Blobs/Record": (*_SUBMITTERS, Role.WORKER),
+    "Blobs/Put": _SUBMITTERS,
+    "Blobs/Name": _SUBMITTERS,
+    "Blobs/List": _OPERATORS,
+    "Blobs/Remove": _OPERATORS,
+    "Blobs/Verify": _OPERATORS,
+    # Operate the cluster.
+    "Admin/AddMember": _OPERATORS,
+    "Admin/PromoteMember": _OPERATORS,
+    "Admin/RemoveMember": _OPERATORS,
+    "Admin/CheckDeparture": _OPERATORS,
+    "Admin/TransferLeadership": _OPERATORS,
+    "Admin/TakeSnapshot": _OPERATORS,
+    "Admin/Backup": _OPERATORS,
+    "Admin/RecordBackup": _OPERATORS,
+    "Admin/SetEligibility": _OPERATORS,
+    "Admin/SetLabels": _OPERATORS,
+    "Admin/DeclareDead": _OPERATORS,
+    "Admin/ForgetNode": _OPERATORS,
+    "Admin/GetSettings": _OPERATORS,
+    "Admin/SetSettings": _OPERATORS,
+    "Admin/Invite": _OPERATORS,
+    "Admin/Uninvite": _OPERATORS,
+    "Admin/GetInvitations": _OPERATORS,
+    "Admin/RenewKey": _OPERATORS,
+    "Admin/UpdateKeys": _MEMBERS,
+    # Run tasks.
+    "Admin/Join": (Role.NEW_WORKER, Role.WORKER),
+    "Scheduler/Attach": _NODES,
+    "Scheduler/StoreLogs": _NODES,
+    "Blobs/PutCopies": _NODES,
+    "Blobs/GetCopies": _NODES,
+    "Blobs/RenewCopies": _NODES,
+    # Keep enough copies of blobs and of output.
+    "Scheduler/HandOverLogs": _MEMBERS,
+    "Blobs/Hold": _MEMBERS,
+    "Blobs/DropCopies": _MEMBERS,
+    # Replicate the log.
+    "Consensus/Stream": _MEMBERS,
+    "Consensus/InstallSnapshot": _MEMBERS,
+    "Consensus/GetReadIndex": _MEMBERS,
+    "Consensus/GetLatestStart": _MEMBERS,
+    "Consensus/CompareStates": _MEMBERS,
+}
+"""For each call, the roles that may make it. The least powerful role comes first: a refusal names it."""
+
+
+def is_for_strangers(method: str) -> bool:
+    """Return whether a call needs no token. Such calls reveal only whether this node works, and its methods."""
+    return method.startswith(("/grpc.health.v1.", "/grpc.reflection."))
+
+
+def check(role: Role, method: str) -> None:
+    """Raise ``Refused`` unless the table lets a role make a call, such as ``/raftd.v1.Scheduler/Get``."""
+    call = method.removeprefix("/raftd.v1.")
+    roles = RIGHTS.get(call, ())
+    if role in roles or is_for_strangers(method):
+        return
+    if not roles:
+        raise Refused(f"no role may make the call {call}")
+    if roles[0] in (Role.VIEWER, Role.SUBMITTER, Role.OPERATOR):
+        advice = f"use another join file. An operator makes one with: raftctl cluster invite NAME --role {roles[0]}"
+    else:
+        advice = "only nodes and running tasks make this call. To start a node: raftd run --join-file FILE"
+    raise Refused(
+        f"the call {call} needs the role {roles[0]}, but the caller has the role {role}", try_=advice
+    )

@@ -1,0 +1,251 @@
+"""The gRPC server of a node: its ports, its services, health checking and reflection."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+import grpc
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection
+
+from raftd.base.addresses import split_address
+from raftd.base.fd_limits import max_connections
+from raftd.errors import ConfigError, PortInUse
+from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
+from raftd.pb.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
+from raftd.pb.blobs_pb2_grpc import BlobsServicer, add_BlobsServicer_to_server
+from raftd.pb.consensus_pb2_grpc import ConsensusServicer, add_ConsensusServicer_to_server
+from raftd.pb.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server
+from raftd.rpc.authentication.certificate_auth import NodeInterceptor
+from raftd.rpc.authentication.token_auth import ClientInterceptor
+from raftd.rpc.authorization import Callers
+from raftd.security.tls import Encryption, node_address
+from raftd.transport.admission import Stores
+from raftd.transport.channels import MAX_MESSAGE_BYTES, LocalNode
+from raftd.transport.partitions import FaultTable
+
+SCHEDULER = scheduler_pb2.DESCRIPTOR.services_by_name["Scheduler"].full_name
+ADMIN = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
+CONSENSUS = consensus_pb2.DESCRIPTOR.services_by_name["Consensus"].full_name
+BLOBS = blobs_pb2.DESCRIPTOR.services_by_name["Blobs"].full_name
+
+MAX_CALLS = 4096
+"""The maximum number of simultaneous calls on one connection. Further calls of the same client wait."""
+
+_SERVING = health_pb2.HealthCheckResponse.SERVING
+_NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
+
+
+def server_options() -> list[tuple[str, int]]:
+    """Return the options of each of the two servers of a node.
+
+    Peers ping every 10 s, also on idle connections. A server with default settings would close such connections. A
+    second server on the same port gets an error. Connections over the limit are closed at once: otherwise clients could
+    use up all file descriptors of this process.
+
+    A connection may send at most 1 MiB ahead of what this process reads. By default, gRPC measures the connection and
+    allows more and more: then clients without a token could fill the memory with requests that are refused.
+
+    The server also pings its clients, and waits a minute for each answer (gRPC's default). It must not wait less: on a
+    slow connection, the answer arrives only after the snapshot or blob that is being received.
+    """
+    return [
+        ("grpc.so_reuseport", 0),
+        ("grpc.max_allowed_incoming_connections", max_connections() // 2),
+        ("grpc.max_concurrent_streams", MAX_CALLS),
+        ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+        ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", 1024 * 1024),
+        ("grpc.keepalive_time_ms", 20_000),
+        ("grpc.keepalive_timeout_ms", 10_000),
+    ]
+
+
+class LeaderKnown(Protocol):
+    """Knows whether there is a leader, for health checking."""
+
+    @property
+    def leader_known(self) -> bool:
+        """Whether a leader is known."""
+
+    async def leader_changed(self) -> None:
+        """Return when ``leader_known`` may have changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Services:
+    """The services of a node. A worker has no ``consensus``.
+
+    Attributes:
+        stores: knows which data directories (stores) belong to members of the cluster.
+        callers: knows who is allowed to make calls.
+    """
+
+    scheduler: SchedulerServicer
+    admin: AdminServicer
+    blobs: BlobsServicer
+    stores: Stores
+    callers: Callers
+    consensus: ConsensusServicer | None = None
+
+
+class Ports:
+    """The two gRPC ports of a node: one for clients, and the next one for other nodes.
+
+    Args:
+        listen: ``host:port`` of the port for clients.
+        add_services: adds the services to a server. It is called for each port.
+
+    Raises:
+        ConfigError: a port is in use, or the address does not belong to this machine.
+    """
+
+    def __init__(
+        self,
+        listen: str,
+        encryption: Encryption,
+        add_services: Callable[[grpc.aio.Server], None],
+        for_clients: ClientInterceptor,
+        for_nodes: NodeInterceptor,
+    ) -> None:
+        # Each port has a server of its own, because a server has the same interceptors for all its ports.
+        clients = grpc.aio.server(interceptors=(for_clients,), options=server_options())
+        nodes = grpc.aio.server(interceptors=(for_nodes,), options=server_options())
+        self._servers = (clients, nodes)
+        for server in self._servers:
+            add_services(server)
+        _bind(clients, listen, encryption.server_credentials(for_nodes=False))
+        _bind(nodes, node_address(listen), encryption.server_credentials(for_nodes=True))
+
+    async def start(self) -> None:
+        """Start to answer calls."""
+        for server in self._servers:
+            await server.start()
+
+    async def stop(self, grace_s: float) -> None:
+        """Accept no new calls, give running ones ``grace_s`` seconds, then end them. Release the ports."""
+        await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
+
+
+class ServerHost:
+    """Serves one node.
+
+    Args:
+        listen: ``host:port`` of the port for clients.
+        node: knows whether there is a leader, for health checking.
+
+    Raises:
+        ConfigError: the port is in use, or the address does not belong to this machine.
+    """
+
+    def __init__(
+        self, listen: str, local: LocalNode, faults: FaultTable, node: LeaderKnown, services: Services
+    ) -> None:
+        self._node = node
+        self._health = health.aio.HealthServicer()
+        self._health_task: asyncio.Task[None] | None = None
+        self._services = services
+        self._always = [ADMIN, BLOBS]
+        if services.consensus is not None:
+            self._always.append(CONSENSUS)
+        self._ports = Ports(
+            listen,
+            local.encryption,
+            self._add_services,
+            ClientInterceptor(local, services.callers),
+            NodeInterceptor(local, faults, services.stores, services.callers),
+        )
+
+    async def start(self) -> None:
+        """Start to answer calls."""
+        for service in self._always:
+            await self._health.set(service, _SERVING)
+        await self._tell_health(self._node.leader_known)
+        await self._ports.start()
+        self._health_task = asyncio.create_task(self._follow_leader(), name="health")
+
+    async def stop(self, grace_s: float) -> None:
+        """Accept no new calls, give running ones ``grace_s`` seconds, then end them."""
+        if self._health_task is not None:
+            self._health_task.cancel()
+            await asyncio.gather(self._health_task, return_exceptions=True)
+            self._health_task = None
+        await self._health.enter_graceful_shutdown()
+        await self._ports.stop(grace_s)
+
+    def _add_services(self, server: grpc.aio.Server) -> None:
+        services = self._services
+        add_SchedulerServicer_to_server(services.scheduler, server)
+        add_AdminServicer_to_server(services.admin, server)
+        if services.consensus is not None:
+            add_ConsensusServicer_to_server(services.consensus, server)
+        add_BlobsServicer_to_server(services.blobs, server)
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
+        reflection.enable_server_reflection(
+            (SCHEDULER, *self._always, health.SERVICE_NAME, reflection.SERVICE_NAME), server
+        )
+
+    async def _follow_leader(self) -> None:
+        told = not self._node.leader_known
+        while True:
+            # There must be no `await` between this check and `leader_changed`. Otherwise a change in between would be
+            # missed.
+            if told != self._node.leader_known:
+                told = self._node.leader_known
+                await self._tell_health(told)
+            else:
+                await self._node.leader_changed()
+
+    async def _tell_health(self, leader_known: bool) -> None:
+        for service in ("", SCHEDULER):
+            await self._health.set(service, _SERVING if leader_known else _NOT_SERVING)
+
+
+def _bind(server: grpc.aio.Server, listen: str, credentials: grpc.ServerCredentials) -> None:
+    try:
+        server.add_secure_port(listen, credentials)
+    except RuntimeError as error:
+        raise _cannot_listen(listen, str(error)) from None
+
+
+def _cannot_listen(listen: str, otherwise: str) -> ConfigError:
+    """Return the error that says why the server cannot listen on an address.
+
+    gRPC does not give the reason, so this function tries to open a normal socket there.
+
+    Args:
+        listen: the address, as ``host:port``.
+        otherwise: the reason to report if the normal socket can be opened.
+    """
+    host, port = split_address(listen)
+    try:
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except socket.gaierror as error:
+        return ConfigError(
+            f"cannot listen on {listen}: {error.strerror}", try_="use an address of this machine"
+        )
+    for family, kind, protocol, _, address in addresses:
+        with socket.socket(family, kind, protocol) as probe:
+            try:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(address)
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:
+                    return PortInUse(
+                        f"port in use: another process listens on {listen}",
+                        try_="choose another port, or stop that process",
+                    )
+                return ConfigError(
+                    f"cannot listen on {listen}: {os.strerror(error.errno or 0)}",
+                    try_="use an address of this machine",
+                )
+    return ConfigError(f"cannot listen on {listen}: {otherwise}")

@@ -1,0 +1,582 @@
+"""Occupy and Vacate: how an attempt starts on a slot, how it ends, and what its end changes in its task.
+
+The commands are checked against the replicated state only, not against what the leader knew when it proposed them.
+
+A slot executes at most one task. Further attempts can be *reserved* on it: they have a number and a fencing token, and
+wait on the slot in the order of their reservations. When a command of a log entry has vacated the slot, the next
+attempt takes it after all commands of that entry were applied. This needs no further command. The executor does not
+wait for this: it may have started the next attempt, or even ended it, before the state contains the end of the previous
+one. So the end of a reserved attempt counts like that of a running one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import IntEnum
+from itertools import pairwise
+from types import MappingProxyType
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftd.base.measured import NOT_MEASURED, Measured, Usage
+from raftd.scheduler.rules.blob_records import is_valid_ref, record_holders
+from raftd.scheduler.state import stored_strings
+from raftd.scheduler.state.capacity import room_of
+from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
+from raftd.scheduler.state.model import (
+    MAX_FILE_NAME_CHARS,
+    MAX_FILES,
+    MAX_REASON_CHARS,
+    MAX_TIME_MS,
+    Attempt,
+    AttemptOutcome,
+    Backoff,
+    BlobRef,
+    Eligibility,
+    FencingToken,
+    Health,
+    Needs,
+    Node,
+    Settings,
+    StopReason,
+    Task,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.node_slots import NodeSlots
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import (
+    CHANGE_TO,
+    Accepted,
+    Assigned,
+    Merged,
+    Occupied,
+    Refused,
+    Reply,
+    SlotFreed,
+    TaskChange,
+    Vacated,
+    no_task,
+)
+from raftd.scheduler.state.resources import MAX_MEMORY_MIB, MIB
+
+# --- state changes, and what the end of an attempt costs its task ----------------------------------------------------
+
+
+# This part has tables and pure functions that read them; the next part changes the records. ``settle`` decides by how
+# the attempt ended, whether it had been asked to stop, and the failures and crashes of the task so far:
+#
+# - An error of the task or its run timeout is a *failure*. It uses up one retry.
+# - The death of the worker process or the loss of the node is a *crash*. Crashes do not use up retries. They have a
+#   limit of their own, so that a task that always kills its node is not retried forever. A lost node counts as a crash
+#   because the cluster cannot tell a node that the task has killed from one that is cut off from the network.
+# - If the machine of the lost node had run out of memory, the task may be the cause. After two such nodes the task
+#   fails, so that it does not take down a third node. It runs again only after ``raftctl task retry``.
+# - An attempt that never started, or that the node gave back without being asked, is a *return*. It costs only a short
+#   wait.
+# - A reserved attempt that is withdrawn, or whose node is lost before its turn, costs nothing.
+# - An attempt that was asked to stop ends as the request says, whatever the executor reports. The exception is an
+#   attempt that succeeded before the request reached it: its result counts. An attempt that was stopped because of a
+#   drain costs nothing, and its task returns to the queue at once.
+
+MOVES: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
+    {
+        TaskState.PENDING: (
+            TaskState.RUNNING,
+            TaskState.RESERVED,
+            TaskState.FAILED,  # its queue timeout has passed
+            TaskState.CANCELLED,
+        ),
+        # A reserved task can end without having been RUNNING in the replicated state. The executor starts it when the
+        # previous task on the slot ends. Both tasks may have ended before the end of the previous one is applied.
+        TaskState.RESERVED: (
+            TaskState.PENDING,
+            TaskState.RUNNING,
+            TaskState.SUCCEEDED,
+            TaskState.FAILED,
+            TaskState.CANCELLED,
+        ),
+        TaskState.RUNNING: (
+            TaskState.PENDING,
+            TaskState.SUCCEEDED,
+            TaskState.FAILED,
+            TaskState.CANCELLED,
+        ),
+        TaskState.SCHEDULED: (TaskState.FAILED, TaskState.CANCELLED),
+        TaskState.SUCCEEDED: (),
+        TaskState.FAILED: (),
+        TaskState.CANCELLED: (),
+    }
+)
+"""For each state, the states that can follow. Terminal states have none."""
+
+
+class Charge(IntEnum):
+    """Which counter of its task an attempt increases when it ends, for example ``Task.failures``."""
+
+    NOTHING = 0
+    FAILURE = 1
+    CRASH = 2
+    RETURN = 3
+
+
+CHARGES: Mapping[AttemptOutcome, Charge] = MappingProxyType(
+    {
+        AttemptOutcome.SUCCEEDED: Charge.NOTHING,
+        AttemptOutcome.FAILED: Charge.FAILURE,
+        AttemptOutcome.TIMED_OUT: Charge.FAILURE,
+        # This line is only for attempts that a node has stopped although the cluster did not ask for it. ``settle``
+        # handles attempts that the cluster has cancelled.
+        AttemptOutcome.CANCELLED: Charge.RETURN,
+        AttemptOutcome.CRASHED: Charge.CRASH,
+        AttemptOutcome.LOST: Charge.CRASH,
+        AttemptOutcome.NOT_STARTED: Charge.RETURN,
+        AttemptOutcome.WITHDRAWN: Charge.NOTHING,
+        AttemptOutcome.OUT_OF_MEMORY: Charge.CRASH,
+    }
+)
+"""Which counter of the task increases after each outcome of an attempt. ``settle`` handles special cases, for example
+attempts that the cluster has cancelled."""
+
+MAX_NODES_OUT_OF_MEMORY = 2
+"""If this many nodes have run out of memory and died while they ran the same task, the task is not started again."""
+
+RETURN_BACKOFF_FIRST_MS = 200
+RETURN_BACKOFF_MAX_MS = 10_000
+
+
+class Settlement(Struct, frozen=True, gc=False):
+    """What happens to a task after an attempt has ended.
+
+    Attributes:
+        delay_ms: how long a task waits before its next attempt.
+        reason: why the task failed or was cancelled.
+    """
+
+    state: TaskState
+    charge: Charge
+    delay_ms: int
+    reason: str
+
+
+def settle(
+    task: Task, outcome: AttemptOutcome, reason: str, measured: Measured, crash_limit: int, random_u64: int
+) -> Settlement:
+    """Decide what happens to a running or reserved task whose current attempt has ended.
+
+    Args:
+        random_u64: the random number of the log entry. It spreads retries that would start at the same time.
+    """
+    attempt = task.attempts[-1]
+    if outcome is AttemptOutcome.SUCCEEDED:
+        return Settlement(TaskState.SUCCEEDED, Charge.NOTHING, 0, "")
+    if attempt.stopping is StopReason.CANCELLED:
+        if attempt.reason and measured.killed_after_grace:
+            reason = stored_strings.KILLED_AFTER_GRACE.format(stop_reason=attempt.reason, reason=reason)
+            return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, reason)
+        return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, attempt.reason or reason)
+    if attempt.stopping is StopReason.DRAINED:
+        # The attempt was stopped because its node is drained. So its outcome says nothing about the task.
+        return Settlement(TaskState.PENDING, Charge.NOTHING, 0, "")
+    if attempt.stopping is StopReason.TIMED_OUT:
+        outcome = AttemptOutcome.TIMED_OUT
+    if outcome is AttemptOutcome.LOST and task.state is TaskState.RESERVED:
+        # The node was lost before it reported the start of this attempt. So do not count this as a crash of the task.
+        return Settlement(TaskState.PENDING, Charge.NOTHING, 0, "")
+    charge = CHARGES[outcome]
+    if charge is Charge.NOTHING:
+        return Settlement(TaskState.PENDING, charge, 0, "")
+    if charge is Charge.FAILURE:
+        failures = task.failures + 1
+        if failures > task.spec.retries:
+            return Settlement(
+                TaskState.FAILED, charge, 0, reason or stored_strings.DEFAULT_FAILURE_REASONS[outcome]
+            )
+        backoff = task.spec.backoff or Backoff()
+        delay_ms = backoff_ms(failures, backoff.first_ms, backoff.max_ms, mix(random_u64, task.id))
+        return Settlement(TaskState.PENDING, charge, delay_ms, "")
+    if charge is Charge.CRASH:
+        crashes = task.crashes + 1
+        if outcome is AttemptOutcome.OUT_OF_MEMORY and (hold := _hold_reason(task)):
+            return Settlement(TaskState.FAILED, charge, 0, hold)
+        if crashes >= crash_limit:
+            return Settlement(
+                TaskState.FAILED, charge, 0, stored_strings.CRASH_LIMIT.format(count=crashes, reason=reason)
+            )
+        return Settlement(TaskState.PENDING, charge, 0, "")
+    delay_ms = backoff_ms(
+        task.returns + 1, RETURN_BACKOFF_FIRST_MS, RETURN_BACKOFF_MAX_MS, mix(random_u64, task.id)
+    )
+    return Settlement(TaskState.PENDING, charge, delay_ms, "")
+
+
+def _hold_reason(task: Task) -> str:
+    """Return why a task is put on hold after its node was lost for lack of memory, or "" if it can be placed again."""
+    ended = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY}
+    nodes = sorted(ended | {task.attempts[-1].node})
+    if len(nodes) < MAX_NODES_OUT_OF_MEMORY:
+        return ""
+    return stored_strings.on_hold(task.id, nodes)
+
+
+def backoff_ms(times: int, first_ms: int, max_ms: int, random_u64: int) -> int:
+    """Return the delay before a retry. It doubles with each retry up to ``max_ms``, and is then reduced by up to half.
+
+    The reduction is random, so that tasks that failed together do not start together. All nodes compute the same delay,
+    because only integers are used.
+
+    Args:
+        times: number of the retry, from 1.
+    """
+    full_ms = min(first_ms << min(times - 1, 40), max(first_ms, max_ms))
+    half_ms = full_ms // 2
+    return full_ms - half_ms + random_u64 % (half_ms + 1)
+
+
+def mix(random_u64: int, salt: int) -> int:
+    """Derive another 64-bit random number for each salt (finalizer of SplitMix64, Steele et al. 2014)."""
+    mask = (1 << 64) - 1
+    value = (random_u64 + salt * 0x9E3779B97F4A7C15) & mask
+    value = ((value ^ (value >> 30)) * 0xBF58476D1CE4E5B9) & mask
+    value = ((value ^ (value >> 27)) * 0x94D049BB133111EB) & mask
+    return value ^ (value >> 31)
+
+
+def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
+    """Start an attempt of a pending task on a free slot of a node that is up and ready.
+
+    With ``reserve`` the slot may be occupied. Then the attempt waits until the attempts before it on the slot have
+    ended.
+    """
+    state = ctx.state
+    task = state.tasks.get(command.task_id)
+    if task is None:
+        return no_task(command.task_id)
+    if task.state is not TaskState.PENDING:
+        return _refuse_for_now(f"task t{task.id} is {task.state.name.lower()}, not pending")
+    if task.after:
+        return _refuse_for_now(
+            f"task t{task.id} depends on {len(task.after)} tasks or jobs that have not ended"
+        )
+    if task.spec.paused:
+        return _refuse_for_now(f"task t{task.id} is paused")
+    if task.not_before_ms > ctx.now_ms:
+        return _refuse_for_now(f"task t{task.id} must not start before cluster time {task.not_before_ms}")
+    node = state.nodes.get(command.node)
+    if node is None:
+        return Refused("node_not_found", f"no node {command.node!r} has registered")
+    slots = ctx.slots_of(node)
+    refusal = _refuse_node(node, command) or _refuse_slots(slots, command, task.spec)
+    if refusal is not None:
+        return refusal
+    # If the slot has become free since the command was proposed, the attempt starts at once.
+    waits = command.reserve and slots.is_occupied(command.slot)
+    if waits:
+        refusal = _refuse_reservation(state, slots, command.slot)
+        if refusal is not None:
+            return refusal
+    needs = task.spec.needs
+    gpus = (
+        () if needs is None else _pick_gpus(state, slots, needs, command.slot // task.spec.slots, waits=waits)
+    )
+    if isinstance(gpus, Refused):
+        return gpus
+    state.token_counter += 1
+    attempt = Attempt(
+        number=task.attempts[-1].number + 1 if task.attempts else 1,
+        node=node.name,
+        slot=command.slot,
+        incarnation=node.incarnation,
+        token=FencingToken(state.epoch, state.token_counter),
+        occupied_at_ms=0 if waits else ctx.now_ms,
+        extra_slots=command.extra_slots,
+        seal=command.seal,
+        gpus=gpus,
+    )
+    kept = task.attempts[-(state.settings.max_attempts_kept - 1) :] if task.attempts else ()
+    placed = replace(
+        task,
+        state=TaskState.RESERVED if waits else TaskState.RUNNING,
+        attempts=(*kept, attempt),
+        changed_index=ctx.index,
+    )
+    state.replace_task(task, placed)
+    ctx.effects.append(Assigned(ctx.index, node.name, node.incarnation, placed, attempt))
+    if waits:
+        # Only the executor learns about the reservation. For users the task is still pending.
+        slots.reserve(command.slot, task.id)
+    else:
+        slots.run(attempt.slots, task.id)
+        _report_running(ctx, placed, node.name)
+    return Occupied(task.id, attempt.number, attempt.token)
+
+
+def occupy_new(ctx: ApplyContext, command: OccupyNew) -> Reply:
+    """Start an attempt of a task that a submission in the same entry has just created."""
+    made = ctx.replies[command.position] if 0 <= command.position < len(ctx.replies) else None
+    offset = command.offset
+    if isinstance(made, Merged) and 0 <= offset < len(made.replies):
+        made, offset = made.replies[offset], 0
+    if not isinstance(made, Accepted) or made.duplicate:
+        return _refuse_for_now(f"command {command.position} of this entry has created no task")
+    if not 0 <= offset < made.count:
+        return _refuse_for_now(
+            f"command {command.position} of this entry has created only {made.count} tasks, so none has the "
+            f"offset {offset}"
+        )
+    task_id = made.first_task_id + offset
+    place = (command.node, command.incarnation, command.slot, command.extra_slots)
+    return occupy(ctx, Occupy(task_id, *place, seal=command.seal))
+
+
+def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
+    """End the current attempt of a task. Refuse the command if it names another attempt or fencing token."""
+    state = ctx.state
+    task = state.tasks.get(command.task_id)
+    if task is None:
+        return no_task(command.task_id)
+    attempt = task.current
+    if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
+        return Refused(
+            "stale_token",
+            f"attempt {command.attempt} of t{task.id} with token {command.token} is not the current one",
+        )
+    outcome, reason, result = command.outcome, command.reason, command.result
+    output_files = command.output_files
+    unusable = result_error(result, state.settings) or (outputs_error(output_files) if output_files else "")
+    if unusable:
+        # The result or the output files are not valid. Do not refuse this command: the slot would then stay occupied
+        # for ever. End the attempt without a result.
+        if outcome is AttemptOutcome.SUCCEEDED:
+            outcome, reason = AttemptOutcome.FAILED, unusable
+        result, output_files = None, ()
+    measured = command.measured
+    if measured.exit_status is not None and not 0 <= measured.exit_status < 256:
+        measured = replace(measured, exit_status=None)
+    if measured.usage is not None and not _is_possible(measured.usage):
+        measured = replace(measured, usage=None)
+    slots = ctx.slots_of(state.nodes[attempt.node])
+    times_ms = None
+    if command.started_at_ms:
+        times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.ended_at_ms, ctx.now_ms)
+    ended = end_attempt(ctx, task, outcome, reason, result, output_files, times_ms, measured)
+    if measured.usage is not None and task.job_id is not None:
+        _add_usage(ctx, task.job_id, measured.usage)
+    if isinstance(ended.result, BlobRef):
+        record_holders(state, ended.result, command.blob_holders)
+    if attempt.node in state.lacking_output and command.started_at_ms and not measured.silent:
+        state.lacking_output[attempt.node] += 1  # the member may be removed before it hands over again
+    slots.remove(attempt.slots, task.id)
+    return Vacated(task.id, ended.state)
+
+
+def _is_possible(usage: Usage) -> bool:
+    return 0 <= usage.peak_memory_bytes <= MAX_MEMORY_MIB * MIB and 0 <= usage.cpu_ms <= MAX_TIME_MS
+
+
+def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:
+    """Add what an attempt has used to the figures of its job, which may have too many tasks to read them all."""
+    job = ctx.state.jobs[job_id]
+    before = job.usage or Usage()
+    peak_bytes = max(before.peak_memory_bytes, usage.peak_memory_bytes)
+    total = Usage(peak_bytes, min(before.cpu_ms + usage.cpu_ms, MAX_TIME_MS))
+    ctx.state.put_job(replace(job, usage=total, changed_index=ctx.index))
+
+
+def write_slots(ctx: ApplyContext) -> None:
+    """Write the changed slots to the records of their nodes, and start the next reserved task on each free slot.
+
+    This happens after all commands of the entry. The entry may contain the ends of several short tasks that ran on the
+    same slot one after the other. Then only the next task is marked as running, and not each of those that have ended.
+    """
+    read, ctx.slots = ctx.slots, {}
+    for slots in read.values():
+        if not slots.changed:
+            continue
+        promoted = slots.promote()
+        ctx.state.put_node(slots.to_record(ctx.index))
+        for task_id in promoted:
+            _promote(ctx, ctx.state.tasks[task_id])
+
+
+def _promote(ctx: ApplyContext, task: Task) -> None:
+    """Let a reserved attempt run, because its slot has become free."""
+    attempt = task.attempts[-1]
+    # Only a reserved attempt can be withdrawn. This one runs now, so drop the request to withdraw it.
+    withdrawn = attempt.stopping is StopReason.WITHDRAWN
+    promoted = replace(
+        attempt,
+        occupied_at_ms=ctx.now_ms,
+        reason="" if withdrawn else attempt.reason,
+        stopping=None if withdrawn else attempt.stopping,
+    )
+    running = replace(
+        task, state=TaskState.RUNNING, attempts=(*task.attempts[:-1], promoted), changed_index=ctx.index
+    )
+    ctx.state.replace_task(task, running)
+    _report_running(ctx, running, promoted.node)
+
+
+def _report_running(ctx: ApplyContext, task: Task, node: str) -> None:
+    ctx.count_in_job(task.job_id, TaskState.PENDING, TaskState.RUNNING)
+    ctx.task_changed(TaskChange.RUNNING, task, node)
+
+
+def end_attempt(
+    ctx: ApplyContext,
+    task: Task,
+    outcome: AttemptOutcome,
+    reason: str,
+    result: bytes | BlobRef | None = None,
+    output_files: tuple[tuple[str, BlobRef], ...] = (),
+    times_ms: tuple[int, int] | None = None,
+    measured: Measured = NOT_MEASURED,
+) -> Task:
+    """End the current attempt of a running or reserved task and update the task. The caller frees the slot.
+
+    Args:
+        times_ms: when the attempt started and ended. Without it, the attempt has not started, and ends now.
+
+    Returns:
+        The new record of the task.
+    """
+    state = ctx.state
+    attempt = task.attempts[-1]
+    waited = task.state is TaskState.RESERVED
+    reason = reason[:MAX_REASON_CHARS]
+    started_at_ms, ended_at_ms = times_ms or (0, ctx.now_ms)
+    settlement = settle(task, outcome, reason, measured, state.settings.crash_limit, ctx.random_u64)
+    ended = replace(
+        attempt,
+        started_at_ms=started_at_ms,
+        ended_at_ms=ended_at_ms,
+        outcome=outcome,
+        reason=reason or attempt.reason,
+        measured=measured,
+        seal=b"",
+    )
+    settled = _settled_task(ctx, task, ended, settlement, result)
+    if output_files and settled.state is TaskState.SUCCEEDED:
+        settled = replace(settled, output_files=output_files)
+    state.replace_task(task, settled)
+    ctx.effects.append(
+        SlotFreed(ctx.index, attempt.node, attempt.incarnation, attempt.slot, task.id, attempt.token)
+    )
+    if settled.state is TaskState.PENDING and settlement.charge is Charge.NOTHING and waited:
+        return settled  # users see a reserved task as pending, so nothing has changed for them
+    ctx.task_changed(CHANGE_TO[settled.state], settled, attempt.node, ended.reason)
+    ctx.count_in_job(task.job_id, task.state, settled.state)
+    return settled
+
+
+def _settled_task(
+    ctx: ApplyContext, task: Task, ended: Attempt, settlement: Settlement, result: bytes | BlobRef | None
+) -> Task:
+    terminal = settlement.state.terminal
+    # The result of a failed attempt describes the error. Keep it only if there is no retry.
+    own_error = settlement.state is TaskState.FAILED and ended.outcome is AttemptOutcome.FAILED
+    charge, delay_ms = settlement.charge, settlement.delay_ms
+    return replace(
+        task,
+        state=settlement.state,
+        not_before_ms=min(ctx.now_ms + delay_ms, MAX_TIME_MS) if delay_ms else task.not_before_ms,
+        attempts=(*task.attempts[:-1], ended),
+        failures=task.failures + (charge is Charge.FAILURE),
+        crashes=task.crashes + (charge is Charge.CRASH),
+        returns=task.returns + (charge is Charge.RETURN),
+        result=result if own_error or settlement.state is TaskState.SUCCEEDED else None,
+        reason=settlement.reason,
+        finished_at_ms=ctx.now_ms if terminal else 0,
+        changed_index=ctx.index,
+        stored=(),
+        keeps_files=settlement.state is TaskState.FAILED,
+    )
+
+
+def _refuse_node(node: Node, command: Occupy) -> Refused | None:
+    if node.health is not Health.UP or node.incarnation != command.incarnation:
+        return _refuse_for_now(f"incarnation {command.incarnation} of node {node.name!r} is not up")
+    if node.eligibility is not Eligibility.READY:
+        return _refuse_for_now(f"node {node.name!r} is {node.eligibility.name.lower()}")
+    return None
+
+
+def _refuse_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Refused | None:
+    node, wanted = slots.node, (command.slot, *command.extra_slots)
+    if len(wanted) != spec.slots:
+        return _refuse_for_now(f"task t{command.task_id} needs {spec.slots} slots, not {len(wanted)}")
+    if command.extra_slots and any(not lower < upper for lower, upper in pairwise(wanted)):
+        return _refuse_for_now("the slots of an attempt must be in ascending order")
+    for slot in wanted:
+        if not 0 <= slot < len(slots.executing):
+            return _refuse_for_now(f"node {node.name!r} has no slot {slot}")
+        if slots.is_occupied(slot) and not (command.reserve and len(wanted) == 1):
+            return _refuse_for_now(f"slot {slot} of node {node.name!r} is occupied")
+    if not slots.has_room(len(wanted)) and not any(map(slots.is_occupied, wanted)):
+        return _refuse_for_now(f"all slots of node {node.name!r} are busy")
+    for name, value in spec.require:
+        # The label may have been removed after the command was proposed.
+        if (name, value) not in node.all_labels:
+            return _refuse_for_now(
+                f"node {node.name!r} has no label {name}={value}, which t{command.task_id} requires"
+            )
+    return None
+
+
+def _refuse_reservation(state: State, slots: NodeSlots, slot: int) -> Refused | None:
+    name, running_id = slots.node.name, slots.executing[slot]
+    if running_id is not None and state.tasks[running_id].attempts[-1].extra_slots:
+        return _refuse_for_now(
+            f"no task can be reserved on slot {slot} of node {name!r}, because t{running_id} occupies several slots"
+        )
+    if running_id in slots.waiting:
+        return _refuse_for_now(
+            f"no task can be reserved on slot {slot} of node {name!r}, because t{running_id} waits for other tasks"
+        )
+    depth = state.settings.reserve_depth
+    if len(slots.reserved[slot]) >= depth:
+        return _refuse_for_now(
+            f"slot {slot} of node {name!r} already has {depth} reserved attempts, which is the limit"
+        )
+    return None
+
+
+def _pick_gpus(
+    state: State, slots: NodeSlots, needs: Needs, position: int, *, waits: bool
+) -> tuple[str, ...] | Refused:
+    """Return the GPUs for a new attempt, or which of its needs are not met now."""
+    if waits:
+        # The executor starts a reserved attempt without asking, so nothing could be checked at that time.
+        return _refuse_for_now("a task that needs memory, GPUs or a limit cannot be reserved")
+    for name, most in needs.limits:
+        if len(state.indexes.limits[name].running) >= most:
+            return _refuse_for_now(f"the limit {name}={most} is reached")
+    gpus = room_of(state, slots.node, slots.executing).pick(needs, position)
+    if gpus is None:
+        return _refuse_for_now(f"node {slots.node.name!r} has too little free memory or too few free GPUs")
+    return gpus
+
+
+def _refuse_for_now(message: str) -> Refused:
+    return Refused("rejected", message, retryable=True)
+
+
+def result_error(result: bytes | BlobRef | None, settings: Settings) -> str:
+    """Return why a result is not valid; empty if it is."""
+    if isinstance(result, BlobRef):
+        return "" if is_valid_ref(result) else stored_strings.INVALID_RESULT
+    if result is not None and len(result) > settings.max_inline_result_bytes:
+        return stored_strings.RESULT_TOO_LARGE.format(
+            size=len(result), limit=settings.max_inline_result_bytes
+        )
+    return ""
+
+
+def outputs_error(files: tuple[tuple[str, BlobRef], ...]) -> str:
+    """Return why output files are not valid; empty if they are."""
+    if len(files) > MAX_FILES:
+        return stored_strings.TOO_MANY_OUTPUTS.format(count=len(files), limit=MAX_FILES)
+    if all(0 < len(name) <= MAX_FILE_NAME_CHARS and is_valid_ref(ref) for name, ref in files):
+        return ""
+    return stored_strings.INVALID_OUTPUT

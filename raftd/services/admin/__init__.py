@@ -1,0 +1,1 @@
+"""The Admin gRPC service: membership, settings, invitations, key rotation and Raft inspection."""

@@ -1,0 +1,117 @@
+"""Invitations on a member: make and withdraw them, and let new workers join."""
+
+from __future__ import annotations
+
+import hashlib
+
+from raftd.base.config import check_name
+from raftd.errors import InvalidRequest, NameTaken, Refused, StoreRemoved, Unauthenticated
+from raftd.pb import admin_pb2 as pb
+from raftd.rpc.authentication.tokens import InvitationToken
+from raftd.rpc.grpc_status import Context, served
+from raftd.rpc.principal import ProvedCaller, proved_caller
+from raftd.scheduler.rules.invitations import current_invitations
+from raftd.scheduler.state.commands import Invite, Uninvite
+from raftd.scheduler.state.replies import Uninvited
+from raftd.security.certificates import store_id_of
+from raftd.security.join_file import INVITED_ROLES
+from raftd.services.member_service import MemberService, on_leader
+from raftd.transport.channels import hex_id
+
+
+class InvitationCalls(MemberService):
+    """The calls of the Admin service that concern invitations."""
+
+    @served
+    @on_leader()
+    async def Invite(self, request: pb.InviteRequest, context: Context) -> pb.InviteResponse:
+        """Make a token for a person or for workers; see admin.proto."""
+        if request.role not in INVITED_ROLES:
+            raise InvalidRequest(f"{request.role!r} is not a role", try_=f"one of {', '.join(INVITED_ROLES)}")
+        secret = InvitationToken.make_secret(request.role, check_name("the name", request.name))
+        digest = hashlib.sha256(secret.encode()).digest()
+        command = Invite(request.name, request.role, digest, request.duration_ms, by=proved_caller().user)
+        await self._execute(command, context)
+        return pb.InviteResponse(token=f"{secret}@{self._member.state.applied_index}")
+
+    @served
+    @on_leader()
+    async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
+        """Withdraw such a token; see admin.proto."""
+        command = Uninvite(request.name, proved_caller().user, request.now)
+        reply = await self._execute(command, context)
+        assert isinstance(reply, Uninvited)
+        return pb.UninviteResponse(workers={one.name: one.running for one in reply.workers})
+
+    @served
+    async def GetInvitations(
+        self, request: pb.GetInvitationsRequest, context: Context
+    ) -> pb.GetInvitationsResponse:
+        """Return the invitations that are valid or still have workers."""
+        await self._member.forwarder.until_current(context)
+        state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
+        found = {
+            one.id: pb.Invitation(
+                name=one.name,
+                role=one.role,
+                left_ms=max(0, one.ends_ms - now_ms),
+                state="valid" if one.is_valid(now_ms) else "withdrawn" if one.withdrawn else "expired",
+            )
+            for one in current_invitations(state, now_ms)
+        }
+        for node in state.nodes.values():
+            if node.invitation and not node.is_locked_out:
+                found[node.invitation].workers.append(node.name)
+        return pb.GetInvitationsResponse(invitations=found.values())
+
+    @served
+    async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
+        """Return what a new worker needs for its calls to other nodes. Only here does it get any credentials.
+
+        It gets only a certificate, and no token or key with which it could make the calls of others.
+        """
+        # The store id depends on the key, so a worker cannot choose it. Still never sign for the store of a member: the
+        # worker could then answer in its place.
+        store_id = store_id_of(request.public_key)
+        if member := self._member.members.name_of(store_id):
+            raise NameTaken(
+                f"store {hex_id(store_id)} belongs to the member {member}", try_="use a new data directory"
+            )
+        if self._member.members.is_removed(store_id):
+            raise StoreRemoved(
+                f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
+            )
+        caller = proved_caller()
+        if caller.store_id not in (0, store_id):
+            raise Refused(
+                f"{caller.node} can renew only the certificate of its own store",
+                try_="start a further worker with a join file: raftd run --join-file FILE",
+            )
+        # A removed member can make any certificate with the old key. It does not have the token of the invitation.
+        if caller.key and caller.key != self._member.local.encryption.keys[0]:
+            _check_token(caller, request.token)
+        if not self._admits(caller, store_id):
+            await self._member.forwarder.until_current(context)  # this node may lack the record of the worker
+            if not self._admits(caller, store_id):
+                raise Unauthenticated(
+                    "the invitation has ended, and admits no new workers",
+                    try_="ask an operator for a new one: raftctl cluster invite NAME --role worker",
+                )
+        return pb.JoinResponse(
+            certificate=self._member.signing_keys.sign_worker(request.public_key, caller.invitation),
+            trusted=self._member.local.encryption.trusted,
+        )
+
+    def _admits(self, caller: ProvedCaller, store_id: int) -> bool:
+        state = self._member.state
+        return state.admits(caller.invitation, state.node_of(store_id), self._member.cluster_clock.now_ms())
+
+
+def _check_token(worker: ProvedCaller, text: str) -> None:
+    """Refuse a worker unless this is the token of its invitation, which may have ended."""
+    token = InvitationToken.read(text.encode())
+    if token is None or token.invitation != worker.invitation:
+        raise Unauthenticated(
+            f"{worker.node} needs the token of its invitation to get a certificate of the new signing key",
+            try_=f"give it its join file again, or: raftctl node remove {worker.node} --force",
+        )

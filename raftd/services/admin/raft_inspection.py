@@ -1,0 +1,65 @@
+"""What clients see of the Raft algorithm on one node: its latest events, and the end of its log.
+
+A node answers from its own memory. So this also works for a node that is cut off from the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from raftd.codec.entry_summary import content_of
+from raftd.monitoring.raft_events import RaftEvent
+from raftd.pb import admin_pb2 as pb
+from raftd.rpc.grpc_status import Context, served
+from raftd.services.member_service import MemberService
+
+MAX_ENTRIES = 500
+
+
+class RaftCalls(MemberService):
+    """The calls of the Admin service that show Raft."""
+
+    @served
+    async def WatchRaft(
+        self, request: pb.WatchRaftRequest, context: Context
+    ) -> AsyncIterator[pb.WatchRaftResponse]:
+        """Yield all events that are kept, and then new ones if the client wants to follow."""
+        events, number = self._member.raft_events, 0
+        while True:
+            found = events.after(number)
+            yield pb.WatchRaftResponse(
+                node=self._member.local.name,
+                started_at_ms=self._member.started_at_ms,
+                since_us=events.since_us,
+                now_us=events.now_us(),
+                events=map(self._encode, found),
+            )
+            number = found[-1].number if found else number
+            if not request.follow:
+                return
+            while not events.after(number):
+                await events.changed()
+
+    def _encode(self, event: RaftEvent) -> pb.RaftEvent:
+        return pb.RaftEvent(
+            number=event.number,
+            time_us=event.time_us,
+            term=event.term,
+            event=event.kind,
+            peers=event.peers,
+            index=event.index,
+            message=event.sentence(self._member.local.name),
+        )
+
+    @served
+    async def ReadLog(self, request: pb.ReadLogRequest, context: Context) -> pb.ReadLogResponse:
+        """Return the last entries of the log."""
+        entries = self._member.node.last_entries(min(request.entry_count, MAX_ENTRIES))
+        status = self._member.node.status()
+        describe = (lambda _: "") if request.only_terms else content_of
+        return pb.ReadLogResponse(
+            node=self._member.local.name,
+            entries=[pb.LogRow(index=one.index, term=one.term, content=describe(one)) for one in entries],
+            commit_index=status.commit,
+            last_index=status.last_index,
+        )

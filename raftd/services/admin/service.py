@@ -1,0 +1,393 @@
+"""The Admin service of a member: its identity and status, the membership, the leadership, nodes and settings.
+
+A node answers questions about itself, so this works without a leader. Changes are forwarded to the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+
+from msgspec.structs import fields
+
+from raftd.base.config import check_name, parse_hex_id, split_reachable_address
+from raftd.base.frame_size import Pace
+from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound, RaftdError
+from raftd.pb import admin_pb2 as pb
+from raftd.pb.admin_pb2_grpc import AdminServicer
+from raftd.raft.ready import Status
+from raftd.rpc.grpc_status import Context, own_call, remaining_s, served
+from raftd.rpc.principal import proved_caller
+from raftd.scheduler.rules.nodes import MAX_NAME_CHARS
+from raftd.scheduler.rules.settings import LIMITS
+from raftd.scheduler.state.commands import (
+    DeclareDead,
+    ForgetNode,
+    RecordBackup,
+    SetEligibility,
+    SetLabels,
+    SetSettings,
+)
+from raftd.scheduler.state.model import MAX_DURATION_MS, Eligibility, Settings
+from raftd.scheduler.state.replies import NodeSet
+from raftd.services.admin.invitations import InvitationCalls
+from raftd.services.admin.key_rotation import KeyCalls
+from raftd.services.admin.raft_inspection import RaftCalls
+from raftd.services.member_service import on_leader
+from raftd.services.scheduler.worker_responses import asking, checked_info
+from raftd.transport.channels import NODE_KEY, hex_id
+from raftd.transport.member_client import NODE_INFO
+
+log = logging.getLogger(__name__)
+
+HEARTBEAT_S = 5.0
+"""While a node prepares the next piece of a backup, it sends an empty one this often. Before it sends a large result,
+it may have to fetch and verify gigabytes, and the client would give up."""
+
+_ELIGIBILITY = {eligibility.name.lower(): eligibility for eligibility in Eligibility}
+
+
+class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
+    """Serves operators on one member."""
+
+    @served
+    async def NodeInfo(self, request: pb.NodeInfoRequest, context: Context) -> pb.NodeInfoResponse:
+        """Return what this node knows about itself, or what the node in ``NODE_KEY`` knows."""
+        member = self._member
+        if name := str(dict(context.invocation_metadata() or ()).get(NODE_KEY, "")):
+            return await self._info_of(name, context)
+        status, storage, snapshot = member.node.status(), member.storage.metrics(), member.snapshots.newest
+        leader = member.members.by_store_id(status.leader)
+        info = pb.NodeInfoResponse(
+            role=str(status.role),
+            membership=self._membership(),
+            leader="" if leader is None else leader.name,
+            leader_address="" if leader is None else leader.address,
+            term=status.term,
+            voted_for=self._name(status.vote),
+            commit_index=status.commit,
+            last_applied=status.applied,
+            first_index=status.first_index,
+            last_index=status.last_index,
+            peers=self._peers(status),
+            snapshot_index=status.snapshot_index,
+            snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
+            transfer_target=self._name(status.transfer_target),
+            disk_full=member.node.disk_full,
+            late_ms=member.node.late_ms,
+            fsync_ms=storage.fsync_last_ms,
+            fsync_max_ms=storage.fsync_max_ms,
+            storage_queue=storage.queue_depth,
+            other_states=sorted(filter(None, map(member.members.name_of, member.comparison.others))),
+            format=member.state.format,
+        )
+        info.MergeFrom(member.node_info())
+        return info
+
+    async def _info_of(self, name: str, context: Context) -> pb.NodeInfoResponse:
+        """Ask a worker for a client. Clients send their tokens only to members: a worker could use such a token."""
+        node = self._member.members.node(name)
+        if node is None:
+            raise NodeNotFound(f"there is no node {name!r}", try_="raftctl node list")
+        with asking(node, about_attempt=False):
+            answer = await self._member.caller.unary(node.remote, NODE_INFO, b"", remaining_s(context))
+            info = pb.NodeInfoResponse.FromString(answer)
+        return checked_info(node, self._member.local.cluster_id, info) if node.is_worker else info
+
+    def _membership(self) -> str:
+        members, store_id = self._member.members, self._member.local.store_id
+        if members.is_removed(store_id):
+            return "removed"
+        own = members.by_store_id(store_id)
+        if own is None:
+            return "joining"
+        return "leaving" if own.leaving else "voter" if own.voter else "learner"
+
+    def _peers(self, status: Status) -> list[pb.PeerProgress]:
+        return [
+            pb.PeerProgress(
+                name=self._name(row.node),
+                match_index=row.match_index,
+                next_index=row.next_index,
+                progress=row.state,
+                in_flight=row.inflight_messages,
+                recently_active=row.recent_active,
+                learner=row.is_learner,
+                pending_snapshot=row.pending_snapshot,
+            )
+            for row in status.progress
+            if row.node != status.id
+        ]
+
+    def _name(self, store_id: int) -> str:
+        """Return the name of a member, or the id of a store that is not a member."""
+        return self._member.members.name_of(store_id) or (hex_id(store_id) if store_id else "")
+
+    @served
+    async def Members(self, request: pb.MembersRequest, context: Context) -> pb.MembersResponse:
+        """Return the members in the applied state."""
+        return self._members_now()
+
+    def _members_now(self) -> pb.MembersResponse:
+        return pb.MembersResponse(
+            members=[
+                pb.Member(
+                    name=member.name,
+                    store_id=hex_id(member.store_id),
+                    address=member.address,
+                    voter=member.voter,
+                    leaving=member.leaving,
+                    promote=member.promote,
+                    replaces=self._name(member.replaces),
+                )
+                for member in self._member.members.all()
+            ],
+            joint=bool(self._member.node.status().configuration.outgoing),
+            removed_stores=map(hex_id, sorted(self._member.state.removed_stores)),
+            certificates=self._member.local.encryption.trusted.decode(),
+        )
+
+    @served
+    async def WatchMembers(
+        self, request: pb.WatchMembersRequest, context: Context
+    ) -> AsyncIterator[pb.WatchMembersResponse]:
+        """Yield the leader and the members, now and after every change; see admin.proto."""
+        node, told = self._member.node, None
+        while True:
+            leader = self._member.members.by_store_id(node.leader)
+            response = pb.WatchMembersResponse(node=self._member.local.name, members=self._members_now())
+            if leader is not None:
+                response.leader, response.leader_address = leader.name, leader.address
+                response.term = node.status().term
+            if response == told:
+                await node.leader_changed()  # this also returns when the members have changed
+            else:
+                yield (told := response)
+
+    @served
+    @on_leader()
+    async def AddMember(self, request: pb.AddMemberRequest, context: Context) -> pb.AddMemberResponse:
+        """Add a store as a learner; see admin.proto."""
+        store_id = parse_hex_id("store id", request.store_id)
+        split_reachable_address(f"the address of {request.name}", request.address)
+        index = await self._member.membership.add(
+            request.name,
+            store_id,
+            request.address,
+            learner=request.learner,
+            replaces=request.replaces,
+            timeout=remaining_s(context),
+            by=proved_caller().user,
+        )
+        return pb.AddMemberResponse(index=index)
+
+    @served
+    @on_leader()
+    async def PromoteMember(
+        self, request: pb.PromoteMemberRequest, context: Context
+    ) -> pb.PromoteMemberResponse:
+        """Make a learner a voter as soon as it has caught up; see admin.proto."""
+        index = await self._member.membership.promote(
+            request.name, force=request.force, timeout=remaining_s(context), by=proved_caller().user
+        )
+        return pb.PromoteMemberResponse(index=index)
+
+    @served
+    @on_leader()
+    async def RemoveMember(
+        self, request: pb.RemoveMemberRequest, context: Context
+    ) -> pb.RemoveMemberResponse:
+        """Remove a member permanently; see admin.proto."""
+        index = await self._member.membership.remove(
+            request.name,
+            force=request.force,
+            timeout=remaining_s(context),
+            by=proved_caller().user,
+        )
+        return pb.RemoveMemberResponse(index=index)
+
+    @served
+    @on_leader(repeatable=True)
+    async def CheckDeparture(
+        self, request: pb.CheckDepartureRequest, context: Context
+    ) -> pb.CheckDepartureResponse:
+        """Verify and copy the blobs of a member that will leave, or that has left; see admin.proto."""
+        if max(len(request.name), len(request.successor)) > MAX_NAME_CHARS:
+            raise InvalidRequest(f"the name of a node has at most {MAX_NAME_CHARS} characters")
+        wait_s = min(1.0, remaining_s(context) / 2)
+        checked = await self._member.membership.check_departure(request.name, request.successor, wait_s)
+        return pb.CheckDepartureResponse(
+            is_done=checked.is_done,
+            lacking_count=checked.lacking_count,
+            lacking_output_count=self._member.state.lacking_output.get(request.name),
+        )
+
+    @served
+    @on_leader()
+    async def TransferLeadership(
+        self, request: pb.TransferLeadershipRequest, context: Context
+    ) -> pb.TransferLeadershipResponse:
+        """Transfer the leadership; see admin.proto."""
+        leader, term = await self._member.membership.transfer(request.target, timeout=remaining_s(context))
+        return pb.TransferLeadershipResponse(leader=leader, term=term)
+
+    @served
+    @on_leader()
+    async def SetEligibility(
+        self, request: pb.SetEligibilityRequest, context: Context
+    ) -> pb.SetEligibilityResponse:
+        """Cordon a node, drain it, or make it ready again; see admin.proto."""
+        eligibility = _ELIGIBILITY.get(request.eligibility)
+        if eligibility is None:
+            raise InvalidRequest(
+                f"{request.eligibility!r} is not an eligibility", try_=f"one of {', '.join(_ELIGIBILITY)}"
+            )
+        if request.deadline_ms > MAX_DURATION_MS:
+            raise InvalidRequest("the deadline is more than ten years away", try_="0 waits forever")
+        deadline_ms = self._member.cluster_clock.now_ms() + request.deadline_ms if request.deadline_ms else 0
+        command = SetEligibility(request.node, eligibility, deadline_ms, proved_caller().user)
+        reply = await self._execute(command, context)
+        running = reply.running if isinstance(reply, NodeSet) else 0
+        return pb.SetEligibilityResponse(index=self._member.state.applied_index, running=running)
+
+    @served
+    @on_leader()
+    async def SetLabels(self, request: pb.SetLabelsRequest, context: Context) -> pb.SetLabelsResponse:
+        """Set and remove labels of a node; see admin.proto."""
+        labels, removed = tuple(sorted(request.set.items())), tuple(sorted(request.remove))
+        await self._execute(SetLabels(request.node, labels, removed, proved_caller().user), context)
+        state = self._member.state
+        node = state.nodes.get(request.node)  # its record may have been deleted in the meantime
+        return pb.SetLabelsResponse(
+            index=state.applied_index, labels={} if node is None else dict(node.all_labels)
+        )
+
+    @served
+    @on_leader()
+    async def DeclareDead(self, request: pb.DeclareDeadRequest, context: Context) -> pb.DeclareDeadResponse:
+        """Start the tasks of an unreachable node elsewhere at once; see admin.proto."""
+        await self._execute(DeclareDead(request.node, proved_caller().user), context)
+        return pb.DeclareDeadResponse(index=self._member.state.applied_index)
+
+    @served
+    @on_leader()
+    async def ForgetNode(self, request: pb.ForgetNodeRequest, context: Context) -> pb.ForgetNodeResponse:
+        """Delete the record of a worker that will not come back; see admin.proto."""
+        await self._execute(ForgetNode(request.node, proved_caller().user, request.force), context)
+        return pb.ForgetNodeResponse(index=self._member.state.applied_index)
+
+    @served
+    @on_leader()
+    async def SetSettings(self, request: pb.SetSettingsRequest, context: Context) -> pb.SetSettingsResponse:
+        """Change all named settings, or none of them if one is refused; see admin.proto."""
+        if not request.changes:
+            raise InvalidRequest(
+                "the request contains no settings", try_=f"the settings are: {', '.join(LIMITS)}"
+            )
+        await self._execute(
+            SetSettings(tuple(sorted(request.changes.items())), proved_caller().user), context
+        )
+        state = self._member.state
+        return pb.SetSettingsResponse(index=state.applied_index, settings=_settings(state.settings))
+
+    @served
+    async def GetSettings(self, request: pb.GetSettingsRequest, context: Context) -> pb.GetSettingsResponse:
+        """Return the replicated settings with their defaults and limits."""
+        await self._member.forwarder.until_current(context)
+        return pb.GetSettingsResponse(settings=_settings(self._member.state.settings))
+
+    @served
+    async def TakeSnapshot(
+        self, request: pb.TakeSnapshotRequest, context: Context
+    ) -> pb.TakeSnapshotResponse:
+        """Take a snapshot on this node and compact its log; see admin.proto."""
+        try:
+            async with asyncio.timeout(remaining_s(context)):
+                snapshot = await self._member.snapshots.take_snapshot()
+        except TimeoutError:
+            raise DeadlinePassed("the snapshot is still being written", try_="raftctl raft status") from None
+        return pb.TakeSnapshotResponse(
+            index=snapshot.index,
+            term=snapshot.term,
+            size_bytes=snapshot.size_bytes,
+            first_index=self._member.node.status().first_index,
+        )
+
+    @served
+    async def RecordBackup(
+        self, request: pb.RecordBackupRequest, context: Context
+    ) -> pb.RecordBackupResponse:
+        """Record in the events that the caller makes a backup."""
+        return await self._record_backup(request, context)
+
+    @on_leader(repeatable=True)
+    async def _record_backup(
+        self, request: pb.RecordBackupRequest, context: Context
+    ) -> pb.RecordBackupResponse:
+        await self._execute(RecordBackup(check_name("the node", request.node), proved_caller().user), context)
+        return pb.RecordBackupResponse()
+
+    @served
+    async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
+        """Send a backup of the cluster; see admin.proto."""
+        pace, now_s = Pace(), asyncio.get_running_loop().time
+        async with aclosing(self._backup(request)) as pieces, aclosing(_with_heartbeats(pieces)) as sent:
+            async for data in sent:
+                if not data:
+                    yield pb.BackupResponse()
+                # The client limits the time for each message, so a slow link needs small ones.
+                piece = io.BytesIO(data)
+                while frame := piece.read(pace.frame_bytes(now_s())):
+                    yield pb.BackupResponse(data=frame)
+                    pace.sent(len(frame), now_s())
+
+    async def _backup(self, request: pb.BackupRequest) -> AsyncGenerator[bytes, None]:
+        try:
+            # Record it first. Otherwise a caller could end the call just before the last piece, and leave no event.
+            await self._record_backup(pb.RecordBackupRequest(node=self._member.local.name), own_call())
+        except RaftdError as error:
+            # A backup is needed most when the log cannot grow, for example because the disks are full.
+            log.warning("the events may lack the backup that %r begins: %s", proved_caller().user, error)
+        made = self._member.backups.make(
+            allow_missing=request.allow_missing, without_results=request.without_results
+        )
+        async with aclosing(made) as pieces:
+            async for piece in pieces:
+                yield piece
+
+
+async def _with_heartbeats(pieces: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+    """Yield the pieces, and an empty one after each ``HEARTBEAT_S`` without any."""
+    while True:
+        following = asyncio.ensure_future(anext(pieces, None))
+        try:
+            while not following.done():
+                await asyncio.wait((following,), timeout=HEARTBEAT_S)
+                if not following.done():
+                    yield b""
+        finally:
+            if not following.done():
+                # The client is gone. The caller can close ``pieces`` only when no task waits for them.
+                following.cancel()
+                await asyncio.wait((following,))
+        piece = following.result()
+        if piece is None:
+            return
+        yield piece
+
+
+def _settings(settings: Settings) -> list[pb.Setting]:
+    defaults = Settings()
+    return [
+        pb.Setting(
+            name=field.name,
+            value=getattr(settings, field.name),
+            default_value=getattr(defaults, field.name),
+            least=LIMITS[field.name].least,
+            most=LIMITS[field.name].most,
+        )
+        for field in fields(Settings)
+    ]

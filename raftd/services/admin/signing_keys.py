@@ -1,0 +1,134 @@
+"""The signing keys of a member: it signs certificates with them, and replaces them as the log says.
+
+Each member has the key in its join file, and a removed member keeps its file. ``raftd.services.admin.key_rotation`` replaces the
+key. The log never contains a key, and a member accepts only keys whose fingerprints are in the log.
+"""
+
+from __future__ import annotations
+
+import logging
+from datetime import UTC, datetime, timedelta
+
+from msgspec.structs import replace
+
+from raftd.base.config import Config
+from raftd.base.filesystem import RealFileSystem
+from raftd.errors import ConfigError, RaftdError
+from raftd.node.member_context import Member
+from raftd.scheduler.state.model import Keys
+from raftd.security import join_file
+from raftd.security.certificates import (
+    Signer,
+    create_key,
+    issue,
+    issue_endless,
+    public_key,
+    store_id_of,
+    valid_keys,
+)
+from raftd.security.tls import Owner, key_id, pem_parts
+from raftd.storage.key_files import write_trusted
+
+log = logging.getLogger(__name__)
+
+
+def sign_own(config: Config, signer: Signer, owner: Owner) -> bytes:
+    """Return a new private key for a member, and its certificate, in one PEM text."""
+    key = create_key()
+    return key + _issue(config, signer, public_key(key), owner)
+
+
+def _issue(config: Config, signer: Signer, public: bytes, owner: Owner) -> bytes:
+    if config.certificate_s:
+        return issue(signer, public, owner, datetime.now(UTC), timedelta(seconds=config.certificate_s))
+    if config.one_machine:
+        return issue_endless(signer, public, owner)
+    return issue(signer, public, owner, datetime.now(UTC))
+
+
+class SigningKeys:
+    """The signing keys of this member.
+
+    The keys are in memory, and the join file keeps them for the next start. So the member goes on working if its file
+    is deleted, or if another file is copied over it.
+
+    Args:
+        joined: the contents of the join file when this member started.
+
+    Attributes:
+        used: the keys that this member uses now.
+        informed: the stores that are known to use these keys, too. A node never goes back to an earlier step.
+    """
+
+    def __init__(self, member: Member, joined: join_file.JoinFile) -> None:
+        self._member = member
+        self._joined = joined
+        self._owner = Owner(member.local.store_id, member.local.cluster_id)
+        self._followed = Keys()
+        self.used, self.informed = joined.signer, {member.local.store_id}
+        member.applier.on_effects(self._follow_log)
+        member.applier.on_restored(self._follow_log)
+
+    def sign_worker(self, public: bytes, invitation: str) -> bytes:
+        """Return a certificate for the worker that has this public key, and the invitation with this id."""
+        owner = Owner(store_id_of(public), None, invitation, self._member.state.applied_index)
+        return _issue(self._member.config, self.used, public, owner)
+
+    async def renew_own(self) -> None:
+        """Give this member a new certificate."""
+        self._member.local.encryption.renew(sign_own(self._member.config, self.used, self._owner))
+
+    def _follow_log(self, *_: object) -> None:
+        if self._followed is not self._member.state.keys:
+            self._followed = self._member.state.keys
+            try:
+                self.update()
+            except RaftdError as error:
+                log.warning("%s; try: %s", error.message, error.try_)
+
+    def update(self, *received: Signer) -> None:
+        """Use the keys that the log names, if this member has them or has just received them.
+
+        Raises:
+            ConfigError: the join file cannot be read or written, or is not that of this member any more.
+            StorageFailed: the data directory cannot be written.
+        """
+        config, local = self._member.config, self._member.local
+        keys = valid_keys(self._member.state.keys.trusted, self.used, *received)
+        if len(keys.keys) == 1 and tuple(keys.keys) == self._member.state.keys.trusted:
+            # An operator may have copied the new key into the join file, and left the old token there.
+            local.tokens[key_id(keys.certificate)] = keys.token
+        if keys == self.used:
+            return
+        # Store the keys first: after its next start, this member must not be at an earlier step than it has reported.
+        self._store(keys)
+        write_trusted(RealFileSystem(), str(config.data_dir), keys.certificate)  # for the programs of tasks
+        local.encryption.renew(sign_own(config, keys, self._owner), keys.certificate)
+        for key in keys.keys.values():
+            local.tokens.setdefault(key_id(key.certificate), key.token)
+        self.used, self.informed = keys, {local.store_id}
+
+    def _store(self, keys: Signer) -> None:
+        own, path = self._joined, self._member.config.join_file
+        content = join_file.read(path)
+        if (content.cluster_id, content.role, content.name) != (own.cluster_id, own.role, own.name):
+            raise ConfigError(
+                f"cannot write the new signing key to {path}: it now belongs to {content.role} {content.name} of "
+                f"cluster {content.cluster} ({content.cluster_id}), not to {own.name} of {own.cluster_id}",
+                try_=f"put the right file back. If it is lost: raftctl node replace {own.name}",
+            )
+        # The file gets the new token only when the new key signs, because then all members accept this token.
+        token = self._member.local.tokens.get(key_id(pem_parts(keys.certificate)[0]), keys.token)
+        changed = replace(
+            content,
+            token=token,
+            signing_key=keys.key.decode(),
+            signing_certificates=keys.certificate.decode(),
+        )
+        try:
+            join_file.write(path, changed, replace=True)
+        except OSError as error:
+            raise ConfigError(
+                f"cannot write the new signing key to {path}: {error.strerror}",
+                try_=f"let the user of the node write to the directory {path.parent}",
+            ) from None

@@ -1,0 +1,499 @@
+"""The Blobs service: stores bytes under their digest, and returns them from any node.
+
+The *directory* is the replicated list of all blobs and of the nodes that have a copy (the holders). A put stores the
+bytes on this node, then on enough other nodes, then records the holders in the directory, and only then answers. If it
+is interrupted, there may be copies that the directory does not list; they are deleted later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence, Sized
+from contextlib import aclosing
+from typing import cast
+
+from google.protobuf.message import Message
+
+from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES
+from raftd.base.stall_detection import with_reports
+from raftd.blobs.local import GROUP_COUNT, Piece, in_groups, is_small
+from raftd.blobs.ref import check_blob_name, check_digest
+from raftd.codec.api import task_name
+from raftd.errors import (
+    BlobNotFound,
+    InvalidRequest,
+    NotInBackup,
+    PayloadTooLarge,
+    Rejected,
+    Unavailable,
+    from_code,
+)
+from raftd.pb import blobs_pb2 as pb
+from raftd.pb.blobs_pb2_grpc import BlobsServicer
+from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, Context, Handler, own_call, remaining_s, served
+from raftd.rpc.permissions import Role
+from raftd.rpc.principal import proved_caller
+from raftd.scheduler.reads import blob_replication, queries
+from raftd.scheduler.rules.blob_records import is_not_in_backup
+from raftd.scheduler.state.commands import (
+    Command,
+    DropCopies,
+    ForgetBlobs,
+    NameBlob,
+    RecordBlob,
+    RemoveBlobName,
+)
+from raftd.scheduler.state.indexes import blob_key, blobs_of
+from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.replies import Affected, Named, Recorded, Refused, Reply
+from raftd.scheduler.state.tables import as_task
+from raftd.services.forwarding import was_forwarded
+from raftd.services.member_service import MemberService, ServingMember, on_leader
+from raftd.transport.peer_blobs import decode_piece, decode_ref, encode_piece, encode_ref
+from raftd.transport.peer_client import CallFailed, Purpose
+
+log = logging.getLogger(__name__)
+
+GET = "/raftd.v1.Blobs/Get"
+DROP_COPIES = "/raftd.v1.Blobs/DropCopies"
+
+DEFAULT_PAGE = 100
+MAX_PAGE = 1000
+NAMED_TASKS = 10
+
+DOWNLOADS_BYTES = 8 * 1024 * 1024
+"""The frames of all downloads grow only up to this total, because ``raftd.rpc.stream_limits`` limits what waits."""
+
+
+def _reporting(report: Message) -> Callable[[Handler], Handler]:
+    """Let a handler send this message while its next answer takes long, but makes progress."""
+
+    def decorate(handler: Handler) -> Handler:
+        @functools.wraps(handler)
+        async def reporting(self: object, request: object, context: Context) -> AsyncIterator[Message]:
+            async with aclosing(with_reports(handler(self, request, context), report)) as answers:
+                async for answer in answers:
+                    yield answer
+
+        return cast("Handler", reporting)
+
+    return decorate
+
+
+class BlobsService(MemberService, BlobsServicer):
+    """Serves blobs on one member."""
+
+    def __init__(self, member: ServingMember) -> None:
+        super().__init__(member)
+        self._download_count = 0
+
+    # --- store --------------------------------------------------------------------------------------------------
+
+    @served
+    @_reporting(pb.PutResponse())
+    async def Put(
+        self, request_iterator: AsyncIterator[pb.PutRequest], context: Context
+    ) -> AsyncGenerator[pb.PutResponse, None]:
+        """Store a blob on a majority of the voters; see blobs.proto."""
+        blobs, requests = self._member.blobs, aiter(request_iterator)
+        first = _with_header(await anext(requests, None))
+        ref = BlobRef(first.header.digest, first.header.size_bytes)
+        holders = await blobs.store_known(ref) if ref.digest and not first.data else ()
+        if not holders:
+            if not first.data:
+                await self._check_upload(ref)
+                yield pb.PutResponse(accepted=True)
+            blob = await blobs.local.receive(
+                _frames(first, requests), ref.digest or None, ref.size_bytes or None
+            )
+            ref, holders = blob.ref, await blobs.replicate([blob])
+        # The holders keep a new blob only for a while (``raftd.node.blob_gc``), so do not wait for a leader as
+        # long as the client would.
+        request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders)
+        record = await self._record(request, own_call())
+        yield pb.PutResponse(blob=request.blob, holders=record.holders)
+
+    async def _check_upload(self, ref: BlobRef) -> None:
+        """Refuse a blob that does not fit, before it is sent."""
+        if not is_small(ref):
+            await asyncio.to_thread(
+                self._member.blobs.local.disk.check_upload, ref.digest or None, ref.size_bytes
+            )
+
+    @served
+    async def PutCopies(
+        self, request_iterator: AsyncIterator[pb.Copies], context: Context
+    ) -> AsyncIterator[pb.PutCopiesResponse]:
+        """Store a group of blobs for another node; see blobs.proto."""
+        requests = aiter(request_iterator)
+        first = await anext(requests, pb.Copies())
+        if not first.has_more:
+            # Read the end of the stream. Otherwise gRPC keeps the message in memory until a garbage collection.
+            await anext(requests, None)
+        answers = self._put_copies(decode_piece(first), requests if first.has_more else None)
+        async with aclosing(
+            with_reports(answers, pb.PutCopiesResponse()) if first.has_more else answers
+        ) as sent:
+            async for answer in sent:
+                yield answer
+
+    async def _put_copies(
+        self, first: Piece, others: AsyncIterator[pb.Copies] | None
+    ) -> AsyncGenerator[pb.PutCopiesResponse, None]:
+        local = self._member.blobs.local
+        if others is not None:
+            # An earlier try may have succeeded here, and failed on another node.
+            if len(first) == 1 and not is_small(*first) and await local.pin_intact(list(first)):
+                return
+            yield pb.PutCopiesResponse(accepted=True)
+        await local.write(await local.receive_group(_pieces(first, others)))
+        if others is None:
+            yield pb.PutCopiesResponse()
+
+    @served
+    async def RenewCopies(self, request: pb.RenewCopiesRequest, context: Context) -> pb.RenewCopiesResponse:
+        """Keep new copies for another while; see blobs.proto."""
+        _check_group(request.blobs)
+        await self._member.blobs.local.renew(list(map(decode_ref, request.blobs)))
+        return pb.RenewCopiesResponse()
+
+    @served
+    async def Record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
+        """Record which nodes have a copy of a blob; see blobs.proto."""
+        if (request.holders or request.task_id) and not (proved_caller().node or was_forwarded(context)):
+            raise InvalidRequest("only nodes may record holders and tasks", try_="store the blob with Put")
+        return await self._record(request, context)
+
+    @on_leader(repeatable=True)  # it only adds holders
+    async def _record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
+        ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
+        if proved_caller().role is Role.WORKER:
+            await self._check_worker(request)
+        reply = await self._execute(RecordBlob(ref, tuple(request.holders), request.task_id), context)
+        assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
+        if request.holders and not reply.holders:
+            raise Unavailable(f"the nodes that have stored blob {ref.digest[:12]} have left the cluster")
+        return pb.RecordBlobResponse(
+            holders=reply.holders, next_voters=self._member.blobs.directory.next_voters()
+        )
+
+    async def _check_worker(self, request: pb.RecordBlobRequest) -> None:
+        """Refuse a record unless it is for an attempt of the calling worker, and each holder confirms its replica."""
+        member, digest = self._member, request.blob.digest
+        task = member.state.tasks.get(request.task_id)
+        attempt = None if task is None else task.current
+        if attempt is None or member.state.nodes[attempt.node].store_id != proved_caller().store_id:
+            raise Rejected(f"this worker does not run t{request.task_id}, so it cannot store blobs for it")
+        for name in dict.fromkeys(request.holders):
+            try:
+                await member.blobs.renew_on(name, [decode_ref(request.blob)])
+            except BlobNotFound:
+                raise Unavailable(f"{name} does not have blob {digest[:12]}") from None
+
+    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+        """See ``raftd.blobs.cluster.Enter``."""
+        request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders, task_id=task_id)
+        await self._record(request, own_call())
+
+    # --- read ---------------------------------------------------------------------------------------------------
+
+    @served
+    @_reporting(pb.Copies())
+    async def GetCopies(
+        self, request: pb.GetCopiesRequest, context: Context
+    ) -> AsyncGenerator[pb.Copies, None]:
+        """Yield this node's copies of a group of blobs to another node; see blobs.proto."""
+        _check_group(request.digests)
+        local = self._member.blobs.local
+        async with aclosing(local.send(await local.load(request.digests), proved_caller().node)) as pieces:
+            async for piece in pieces:
+                yield encode_piece(piece)
+
+    @served
+    @_reporting(pb.GetBlobResponse())
+    async def Get(
+        self, request: pb.GetBlobRequest, context: Context
+    ) -> AsyncGenerator[pb.GetBlobResponse, None]:
+        """Yield the bytes of a blob, from this node or from a holder; see blobs.proto."""
+        digest = check_digest(request.digest)
+        if not await self._is_known(digest, context):
+            async with aclosing(self._from_leader(request)) as responses:
+                async for response in responses:
+                    yield response
+            return
+        pace, now_s = self._member.blobs.local.pace_to(context.peer()), asyncio.get_running_loop().time
+
+        def frame_bytes() -> int:
+            return min(
+                pace.frame_bytes(now_s()), max(MIN_FRAME_BYTES, DOWNLOADS_BYTES // self._download_count)
+            )
+
+        self._download_count += 1
+        try:
+            async with aclosing(await self._member.blobs.open(digest)) as frames:
+                size_bytes = frames.ref.size_bytes
+                while frame := await frames.read(frame_bytes()):
+                    yield pb.GetBlobResponse(size_bytes=size_bytes, data=frame)
+                    size_bytes = 0
+                    pace.sent(len(frame), now_s())
+        finally:
+            self._download_count -= 1
+
+    def _is_here(self, digest: str) -> bool:
+        return self._member.blobs.local.stat(digest) is not None
+
+    async def _is_known(self, digest: str, context: Context) -> bool:
+        """Return whether this node has the blob or knows its holders. If not, the caller must ask the leader.
+
+        Raises:
+            BlobNotFound: this node leads, and the directory does not list the blob.
+        """
+        if self._is_here(digest) or self._member.blobs.directory.record(digest) is not None:
+            return True
+        if self._member.forwarder.leader() is not None and not was_forwarded(context):
+            return False
+        await self._member.node.read_barrier(timeout=remaining_s(context))
+        if self._member.blobs.directory.record(digest) is None:
+            raise self._unknown(digest)
+        return True
+
+    def _unknown(self, digest: str) -> BlobNotFound:
+        """Return the error for a blob that the directory does not list."""
+        if is_not_in_backup(self._member.state, digest):
+            return NotInBackup(
+                f"blob {digest[:12]} is not in the backup from which this cluster was made",
+                try_="run the task that returned it again, or get it from the old cluster and store it here",
+            )
+        return BlobNotFound(f"there is no blob {digest[:12]}", try_="raftctl blob list")
+
+    async def _from_leader(self, request: pb.GetBlobRequest) -> AsyncGenerator[pb.GetBlobResponse, None]:
+        """Yield the bytes of a blob from the leader, which may know of copies that this node does not know yet."""
+        raw = self._member.forwarder.stream_from_leader(GET, request, Purpose.BLOBS)
+        async with aclosing(raw) as responses:
+            async for response in responses:
+                yield pb.GetBlobResponse.FromString(response)
+
+    @served
+    async def Stat(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
+        """Return the size and the holders of a blob; see blobs.proto."""
+        if not request.name:
+            check_digest(request.digest)
+        elif proved_caller().role is Role.WORKER:
+            raise InvalidRequest("a worker reads blobs only by their digests")
+        # Another node looks for a copy, and can use an answer that is a little old. Clients get an up-to-date answer,
+        # so that they do not see a blob that they have just removed.
+        if proved_caller().node and (known := self._find(request)) is not None:
+            return known
+        response = await self._latest(request, context)
+        response.local = self._is_here(response.blob.digest)
+        return response
+
+    @on_leader(repeatable=True)
+    async def _latest(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
+        await self._member.node.read_barrier(timeout=remaining_s(context))
+        if (response := self._find(request)) is not None:
+            return response
+        name = self._member.state.blob_names.get(request.name)
+        if request.name and (name is None or name.removed):
+            raise BlobNotFound(f"there is no blob with the name {request.name!r}", try_="raftctl blob list")
+        raise self._unknown(request.digest if name is None else name.digest)
+
+    def _find(self, request: pb.StatBlobRequest) -> pb.StatBlobResponse | None:
+        """Return the requested blob as far as this node's applied state knows it."""
+        digest = request.digest
+        if request.name:
+            name = self._member.state.blob_names.get(request.name)
+            if name is None or name.removed:
+                return None
+            digest = name.digest
+        record = self._member.blobs.directory.record(digest)
+        return None if record is None else self._stat(queries.blob_row(self._member.state, record))
+
+    def _stat(self, row: queries.BlobRow) -> pb.StatBlobResponse:
+        record = row.record
+        return pb.StatBlobResponse(
+            blob=encode_ref(record.ref),
+            holders=record.holders,
+            local=self._is_here(record.ref.digest),
+            names=() if proved_caller().role is Role.WORKER else row.names,
+            user_count=row.user_count,
+        )
+
+    @served
+    async def List(self, request: pb.ListBlobsRequest, context: Context) -> pb.ListBlobsResponse:
+        """Return a page of the list of all blobs; see blobs.proto."""
+        if not re.fullmatch(r"[0-9]{0,9}", request.page_token):
+            raise InvalidRequest(f"{request.page_token[:80]!r} is not a page token")
+        await self._member.node.read_barrier(timeout=remaining_s(context))
+        state = self._member.state
+        counted = blob_replication.counted_voters(state, self._member.cluster_clock.now_ms())
+        page = queries.blob_page(
+            state,
+            after=request.page_token,
+            limit=min(request.page_size or DEFAULT_PAGE, MAX_PAGE),
+            unused=request.unused,
+            name_prefix=request.name_prefix,
+            holders=blob_replication.lacking_blobs(state, counted) if request.lacking else None,
+        )
+        blobs = [self._stat(row) for row in page.blobs]
+        if request.lacking and (lost := [one for one in blobs if one.user_count and not one.holders]):
+            await self._add_tasks(lost)
+        return pb.ListBlobsResponse(blobs=blobs, next_page_token=page.next_after)
+
+    async def _add_tasks(self, blobs: Sequence[pb.StatBlobResponse]) -> None:
+        """Add the tasks that refer to these blobs. No index has them, so this reads all tasks."""
+        named = {blob_key(one.blob.digest): one.task_ids for one in blobs}
+        for tasks in self._member.state.tasks.freeze():
+            for task in map(as_task, tasks.values()):
+                for key in named.keys() & blobs_of(task):
+                    if len(named[key]) < NAMED_TASKS:
+                        named[key].append(task_name(task.id))
+            await asyncio.sleep(0)
+
+    # --- names and deletion -------------------------------------------------------------------------------------
+
+    @served
+    @on_leader()
+    async def Name(self, request: pb.NameBlobRequest, context: Context) -> pb.NameBlobResponse:
+        """Give a blob a name; see blobs.proto."""
+        command = NameBlob(check_blob_name(request.name), check_digest(request.digest))
+        reply = await self._execute(command, context)
+        assert isinstance(reply, Named), f"unexpected reply to NameBlob: {reply!r}"
+        return pb.NameBlobResponse(blob=encode_ref(reply.ref))
+
+    @served
+    async def Remove(self, request: pb.RemoveBlobsRequest, context: Context) -> pb.RemoveBlobsResponse:
+        """Remove the given names, and the given blobs that nothing uses; see blobs.proto."""
+        return await self._remove(request, context)
+
+    @on_leader()
+    async def _remove(self, request: pb.RemoveBlobsRequest, context: Context) -> pb.RemoveBlobsResponse:
+        digests = tuple(map(check_digest, request.digests))
+        users = self._member.state.indexes.blob_users
+        for digest in digests:
+            if count := users.get(blob_key(digest)):
+                raise Rejected(
+                    f"{count} tasks and names refer to blob {digest[:12]}",
+                    try_="remove its names, or wait until the tasks have ended, and purge those that have failed",
+                )
+        # All in one entry: if this node lost the leadership between two entries, the next leader would get the whole
+        # request again.
+        removed: list[Command] = [*map(RemoveBlobName, request.names), ForgetBlobs(digests, at_once=True)]
+        names = filter(None, map(self._member.state.blob_names.get, request.names))
+        named = ForgetBlobs(tuple(name.digest for name in names if not name.removed), at_once=True)
+        *replies, _ = await self._member.node.propose([*removed, named], timeout=remaining_s(context))
+        return pb.RemoveBlobsResponse(removed_count=sum(map(_removed_count, replies)))
+
+    async def write_barrier(self) -> None:
+        """Wait until all commands that were proposed before are applied on this node, or will never be committed.
+
+        Raises:
+            RaftdError: there is no leader, or no quorum.
+        """
+        await self._remove(pb.RemoveBlobsRequest(), own_call())
+        await self._member.node.read_barrier(timeout=DEFAULT_DEADLINE_S)
+
+    # --- verify and repair --------------------------------------------------------------------------------------
+
+    @served
+    @_reporting(pb.VerifyBlobResponse())
+    async def Verify(
+        self, request: pb.VerifyBlobRequest, context: Context
+    ) -> AsyncGenerator[pb.VerifyBlobResponse, None]:
+        """Verify this node's copy of a blob; see blobs.proto."""
+        digest, blobs, name = check_digest(request.digest), self._member.blobs, self._member.local.name
+        record = await blobs.directory.latest_record(digest)
+        if record is None or name not in record.holders:
+            raise BlobNotFound(f"{name} has no copy of blob {digest[:12]}")
+        if not (was_intact := await blobs.local.is_intact(digest)):
+            if failures := await blobs.hold([record]):
+                raise BlobNotFound(f"the copy on {name} was damaged, and {failures[digest]}")
+            log.warning(
+                "the copy of blob %s on this node was damaged or missing, and was replaced", digest[:12]
+            )
+        yield pb.VerifyBlobResponse(was_intact=was_intact)
+
+    @served
+    @_reporting(pb.HoldResponse())
+    async def Hold(self, request: pb.HoldRequest, context: Context) -> AsyncGenerator[pb.HoldResponse, None]:
+        """Verify or fetch a group of blobs; see blobs.proto."""
+        _check_group(request.blobs)
+        failures: dict[str, str] = {}
+        for group in in_groups(BlobRecord(decode_ref(one.blob), tuple(one.holders)) for one in request.blobs):
+            failures |= await self._member.blobs.hold(group)
+        yield pb.HoldResponse(failures=failures)
+
+    @served
+    async def DropCopies(self, request: pb.DropCopiesRequest, context: Context) -> pb.DropCopiesResponse:
+        """Take the calling member off the holders of blobs; see blobs.proto."""
+        _check_group(request.digests)
+        name = self._member.members.name_of(proved_caller().store_id)
+        await self._execute(DropCopies(name, tuple(map(check_digest, request.digests))), context)
+        return pb.DropCopiesResponse()
+
+    async def drop(self, digests: Sequence[str]) -> None:
+        """See ``raftd.blobs.cluster.Drop``."""
+        # Not ``on_leader``: during a ``Hold``, that would pass on the node that has asked as the caller.
+        if (leader := self._member.forwarder.leader()) is None:
+            await self._execute(DropCopies(self._member.local.name, tuple(digests)), own_call())
+            return
+        request = pb.DropCopiesRequest(digests=digests).SerializeToString()
+        try:
+            await self._member.caller.unary(leader, DROP_COPIES, request, DEFAULT_DEADLINE_S)
+        except CallFailed as failed:
+            raise failed.error() from None
+
+
+def _check_group(blobs: Sized) -> None:
+    if len(blobs) > GROUP_COUNT:
+        raise InvalidRequest(f"a group has at most {GROUP_COUNT} blobs, not {len(blobs)}")
+
+
+def _removed_count(reply: Reply) -> int:
+    if isinstance(reply, Refused):
+        raise from_code(reply.code, reply.message, reply.try_)
+    assert isinstance(reply, Affected), f"unexpected reply to the removal of a blob: {reply!r}"
+    return reply.count
+
+
+def _with_header(first: pb.PutRequest | None) -> pb.PutRequest:
+    """Return the first message of a put if it has a valid header."""
+    if first is None or not first.HasField("header"):
+        raise InvalidRequest("the first message of a put must have the header")
+    if not first.header.digest and not first.header.size_bytes:
+        # A cancelled upload can look like a complete one. Without a digest or a size, an incomplete blob would be
+        # stored.
+        raise InvalidRequest(
+            "the header of a put must have the digest or the size", try_="set size_bytes in the header"
+        )
+    return first
+
+
+async def _pieces(first: Piece, others: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Piece]:
+    """Yield what another node sends."""
+    yield first
+    if others is not None:
+        async for request in others:
+            yield decode_piece(request)
+
+
+async def _frames(first: pb.PutRequest, requests: AsyncIterator[pb.PutRequest]) -> AsyncIterator[bytes]:
+    """Yield the bytes of a put."""
+    if data := _frame_of(first):
+        yield data
+    async for request in requests:
+        if request.HasField("header"):
+            raise InvalidRequest("only the first message of a put may have a header")
+        yield _frame_of(request)
+
+
+def _frame_of(request: pb.PutRequest) -> bytes:
+    data = request.data  # each access makes a copy
+    if len(data) > MAX_FRAME_BYTES:
+        raise PayloadTooLarge(
+            f"a frame of {len(data)} bytes is over the limit of {MAX_FRAME_BYTES}", try_="send smaller frames"
+        )
+    return data

@@ -1,0 +1,67 @@
+"""What the services of members and of workers have in common."""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import raftd
+from raftd.base.config import Config
+from raftd.executor.executor import Executor
+from raftd.pb import admin_pb2
+from raftd.security.certificates import validity_of
+from raftd.transport.channels import LocalNode, hex_id
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import Caller
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ServingNode:
+    """The parts that the services of every node use.
+
+    Attributes:
+        caller: calls other nodes.
+        faults: the injected network faults.
+        started_at_ms: when the process started, in Unix milliseconds.
+    """
+
+    config: Config
+    local: LocalNode
+    executor: Executor
+    caller: Caller
+    faults: FaultTable
+    started_at_ms: int
+
+    @property
+    def slots_ready(self) -> bool:
+        """Whether the executor is connected to a leader and all its slot processes are ready."""
+        return bool(self.executor.attach.attached_to) and self.executor.slots.slots_ready == self.config.slots
+
+    def node_info(self) -> admin_pb2.NodeInfoResponse:
+        """Return the fields of ``NodeInfo`` that members and workers both have."""
+        return admin_pb2.NodeInfoResponse(
+            name=self.local.name,
+            cluster_id=hex_id(self.local.cluster_id),
+            store_id=hex_id(self.local.store_id),
+            incarnation=self.executor.attach.incarnation,
+            address=self.config.address,
+            pid=os.getpid(),
+            version=raftd.__version__,
+            fault_injection=self.faults.enabled,
+            cuts=[admin_pb2.Cut(from_node=sender, to_node=receiver) for sender, receiver in self.faults.cuts],
+            started_at_ms=self.started_at_ms,
+            slots_ready=self.slots_ready,
+            old_certificate_ends_ms=old_certificate_ends_ms(self.local),
+            clock_ms=time.time_ns() // 1_000_000,
+        )
+
+
+def old_certificate_ends_ms(local: LocalNode) -> int:
+    """Return when the certificate of this node ends, in Unix milliseconds, if half of its time has passed; otherwise 0.
+
+    The node renews it much earlier, so the renewal has failed for a long time.
+    """
+    validity = validity_of(local.encryption.own)
+    return int(validity.ends.timestamp() * 1000) if validity.is_overdue(datetime.now(UTC)) else 0

@@ -1,0 +1,107 @@
+"""The one object that the services of a member take, and the decorator for handlers that run on the leader."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+from google.protobuf.message import Message
+
+from raftd.backup.create import Backups
+from raftd.errors import from_code
+from raftd.leader.leadership import Leadership
+from raftd.leader.membership import MemberChanges
+from raftd.monitoring.raft_events import RaftEvents
+from raftd.node.change_feed import AwaitedTasks, History
+from raftd.node.consistency_check import Comparison
+from raftd.node.member_context import Member
+from raftd.node.snapshots import Snapshots
+from raftd.output.replicas import CopyStore
+from raftd.rpc.grpc_status import Context, remaining_s
+from raftd.scheduler.state.commands import Command
+from raftd.scheduler.state.replies import Refused, Reply
+from raftd.services.admin.signing_keys import SigningKeys
+from raftd.services.context import ServingNode
+from raftd.services.forwarding import Forwarder
+from raftd.storage.directory import DataDirectory
+from raftd.storage.writer_thread import StorageThread
+from raftd.tasks.registry import Registry
+from raftd.transport.network import Network
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ServingMember(Member, ServingNode):
+    """A ``Member`` with its duties, and with the parts that only a real process has.
+
+    Attributes:
+        storage: writes the log.
+        network: sends the messages of Raft.
+        registry: the task kinds of this installation.
+        history: the latest changes of tasks, jobs and nodes.
+        awaited: reports the ends of the tasks that clients wait for.
+        copies: the output of other nodes' attempts that this node stores.
+        signing_keys: the keys that sign certificates.
+    """
+
+    directory: DataDirectory
+    storage: StorageThread
+    registry: Registry
+    network: Network
+    forwarder: Forwarder
+    leadership: Leadership
+    membership: MemberChanges
+    comparison: Comparison
+    snapshots: Snapshots
+    backups: Backups
+    raft_events: RaftEvents
+    history: History
+    awaited: AwaitedTasks
+    copies: CopyStore
+    signing_keys: SigningKeys
+
+
+class MemberService:
+    """The base class of everything that answers calls on a member."""
+
+    def __init__(self, member: ServingMember) -> None:
+        self._member = member
+
+    async def _execute(self, command: Command, context: Context) -> Reply:
+        """Propose a command, and return its reply. If the command is refused, raise the reason."""
+        (reply,) = await self._member.node.propose((command,), timeout=remaining_s(context))
+        if isinstance(reply, Refused):
+            raise from_code(reply.code, reply.message, reply.try_)
+        return reply
+
+
+Handler = TypeVar("Handler", bound=Callable[[Any, Any, Context], Coroutine[Any, Any, Message]])
+
+
+def on_leader(
+    *, repeatable: bool = False, unless: Callable[[Any], bool] = lambda _: False
+) -> Callable[[Handler], Handler]:
+    """Run a handler of a ``MemberService`` only on the leader. Any other member forwards the call to the leader.
+
+    The handler runs again if it raises ``NotLeader`` or ``NoLeader`` and this node is then elected again. So it may
+    raise these errors only while it has changed nothing. ``Forwarder.leader_or_forward`` lists the errors of the call.
+
+    Args:
+        repeatable: whether the call may be sent again although the leader may have executed it.
+        unless: returns whether any member may answer this request itself, for example a stale read.
+    """
+
+    def decorate(handler: Handler) -> Handler:
+        @functools.wraps(handler)
+        async def routed(self: MemberService, request: Message, context: Context) -> Message:
+            here = functools.partial(handler, self, request, context)
+            if unless(request):
+                return await here()
+            return await self._member.forwarder.leader_or_forward(
+                request, context, here, repeatable=repeatable
+            )
+
+        return cast("Handler", routed)
+
+    return decorate

@@ -1,0 +1,160 @@
+"""The rule that submitters and attempts may use only their own tasks. ``raftd.rpc.permissions`` says who may call.
+
+They see the tasks of other owners in lists, and may wait for them. They cannot change them, and get nothing that these
+tasks were given or have produced. The owner of a task never changes and ids are never used again. So a check before a
+command is proposed still holds when the command is applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftd.base.measured import Measured
+from raftd.errors import from_code
+from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import Context
+from raftd.rpc.permissions import Role
+from raftd.rpc.principal import proved_caller
+from raftd.scheduler.reads.job_progress import spec_of
+from raftd.scheduler.rules.request_ids import OWNER_END
+from raftd.scheduler.state.model import SUBMITTING_ROLES, Attempt, Task, TaskSpec
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Refused, no_job, no_task
+from raftd.services.member_service import ServingMember
+from raftd.wire.proto_mapper import parse_id
+
+_LIMITED = (Role.SUBMITTER, Role.ATTEMPT)
+
+_SHOWN = {
+    TaskSpec: (
+        "kind", "name", "owner", "priority", "require", "slots", "retries", "run_timeout_ms", "needs", "grace_ms",
+        "cron", "zone", "schedule_id", "scheduled_date_ms", "paused",
+    ),
+    Task: (
+        "id", "state", "job_id", "array_index", "submitted_at_ms", "not_before_ms", "finished_at_ms", "failures",
+        "crashes", "returns", "changed_index", "after", "schedule", "replaced_by",
+    ),
+    Attempt: (
+        "number", "node", "slot", "extra_slots", "incarnation", "token", "occupied_at_ms", "started_at_ms",
+        "ended_at_ms", "outcome", "stopping", "gpus",
+    ),
+    Measured: ("usage",),
+}  # fmt: skip
+"""The fields of other owners' tasks that are shown. Arguments can contain digests, and reasons can quote output."""
+
+
+def is_limited() -> bool:
+    """Return whether the caller may use only its own tasks."""
+    return proved_caller().role in _LIMITED
+
+
+def is_hidden(spec: TaskSpec) -> bool:
+    """Return whether a task with this spec belongs to another owner, and the caller may use only its own."""
+    return is_limited() and spec.owner != proved_caller().owner
+
+
+def shown(task: Task) -> Task:
+    """Return what the caller may see of a task. Make all answers about a task from this record."""
+    if (
+        task.spec.surroundings_digest
+        and proved_caller().has_name
+        and task.spec.owner != proved_caller().owner
+    ):
+        # With the digest, a viewer could test guesses of a password.
+        task = replace(task, spec=replace(task.spec, surroundings_digest=""))
+    if not is_hidden(task.spec):
+        return task
+    attempts = tuple(
+        [
+            Attempt(**_shown_fields(one), measured=Measured(**_shown_fields(one.measured)))
+            for one in task.attempts
+        ]
+    )
+    spec = shown_spec(task.spec)
+    return Task(**_shown_fields(task), spec=spec, attempts=attempts, request_id="", result=None, reason="")
+
+
+def shown_spec(spec: TaskSpec) -> TaskSpec:
+    """Return what the caller may see of a spec."""
+    return TaskSpec(**_shown_fields(spec)) if is_hidden(spec) else spec
+
+
+def _shown_fields(record: Task | TaskSpec | Attempt | Measured) -> dict[str, Any]:
+    return {name: getattr(record, name) for name in _SHOWN[type(record)]}
+
+
+def refusal(state: State, name: str) -> Refused | None:
+    """Return why the caller may not change the task or job ``t5`` or ``j2``, or read its output; None if it may.
+
+    An id that does not exist yet is refused, because another owner may get it. One whose record was deleted is not.
+    """
+    if not is_limited():
+        return None
+    if name.startswith("j"):
+        number = parse_id(name, "j")
+        job = state.jobs.get(number)
+        if job is None:
+            return no_job(number) if number >= state.next_job_id else None
+        spec = spec_of(state, job)
+    elif (task := state.tasks.get(number := parse_id(name, "t"))) is not None:
+        spec = task.spec
+    else:
+        may_come = any(number in state.jobs[job_id].task_ids for job_id in state.arrays)
+        return no_task(number) if may_come or number >= state.next_task_id else None
+    if not is_hidden(spec):
+        return None
+    return Refused(
+        "refused",
+        f"{name} belongs to {spec.owner or 'another owner'}, and you may use only your own tasks",
+        "ask its owner or an operator. To list your own: raftctl task list --mine",
+    )
+
+
+async def check(member: ServingMember, name: str, context: Context) -> None:
+    """Raise the ``refusal`` of a task or job, if there is one in the latest state."""
+    if refusal(member.state, name) is not None:
+        await member.forwarder.until_current(context)
+        if (refused := refusal(member.state, name)) is not None:
+            raise from_code(refused.code, refused.message, refused.try_)
+
+
+def private(text: str) -> str:
+    """Return a name that the caller has chosen, such as a request id, so that it differs from those of other owners.
+
+    Idempotent, because both a follower and the leader may do this.
+    """
+    caller = proved_caller()
+    if not text or not caller.has_name:
+        return text
+    return caller.owner + OWNER_END + text.removeprefix(caller.owner + OWNER_END)
+
+
+def invitation_for_schedule(state: State, now_ms: int) -> str:
+    """Return the id of the invitation with which the caller's schedules end; empty for the cluster's token.
+
+    Raises:
+        Refused: the caller is a task whose owner may have had an invitation, and has none now.
+    """
+    caller = proved_caller()
+    if caller.attempt is None:
+        return caller.invitation
+    for one in state.valid_invitations(now_ms).values():
+        if one.name == caller.owner and one.role in SUBMITTING_ROLES:
+            return one.id
+    task = state.tasks.get(caller.attempt.task_id)
+    if task is None or OWNER_END in task.request_id:  # it was not submitted with the cluster's token
+        message = f"{caller.user} cannot submit a schedule, because its owner has no invitation"
+        raise from_code("refused", message, "submit the schedule from outside of the cluster")
+    return ""
+
+
+def claim(submissions: Iterable[pb.Submission]) -> None:
+    """Make the caller the owner of submissions. With the cluster's token, the word of the client counts."""
+    caller = proved_caller()
+    for submission in submissions if caller.has_name else ():
+        submission.owner = caller.owner
+        # Otherwise a caller could keep the tasks of another owner alive, or run its code in their interpreter.
+        submission.client, submission.program = private(submission.client), private(submission.program)

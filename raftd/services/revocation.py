@@ -1,0 +1,130 @@
+"""A member's answer to the question of the gate: is this caller still allowed? It comes from the applied state."""
+
+from __future__ import annotations
+
+from raftd.errors import NoLeader, StoreRemoved, Unauthenticated, from_code
+from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
+from raftd.rpc.authorization import Callers, attempt_ended
+from raftd.rpc.grpc_status import own_call
+from raftd.rpc.permissions import Role
+from raftd.rpc.principal import ProvedCaller
+from raftd.scheduler.rules.nodes import invitation_ended, still_leaving
+from raftd.scheduler.state.model import FencingToken, Invitation, Task
+from raftd.security import attempt_tokens
+from raftd.security.join_file import WORKER
+from raftd.services.member_service import ServingMember
+
+
+class MemberCallers(Callers):
+    """The callers that a member knows."""
+
+    def __init__(self, member: ServingMember) -> None:
+        self._member = member
+        self._committed_at_start = member.directory.recovered.hard_state.commit
+        self._indexed: tuple[Invitation, ...] = ()
+        self._by_id: dict[str, Invitation] = {}
+
+    def of_invitation(self, token: InvitationToken) -> ProvedCaller:
+        """See ``Callers``."""
+        found = self._invitation(token.invitation, token.name, token.index)
+        if found.token_digest != token.digest:
+            raise _withdrawn(token.name)
+        role = Role.NEW_WORKER if found.role == WORKER else Role(found.role)
+        return ProvedCaller(role, found.name, found.name, found.id, token.index)
+
+    async def of_attempt(self, attempt: AttemptId, token: str) -> ProvedCaller:
+        """See ``Callers``."""
+        # Strangers must not cause a wait. So wait only for an attempt that the leader has sent to this node.
+        if not self._has_applied(attempt) and self._member.executor.slots.has_token(attempt.token, token):
+            await self._member.forwarder.until_current(own_call())
+        task = self._task_of(attempt)
+        if not attempt_tokens.fits(token, task.attempts[-1].seal):
+            raise attempt_ended(attempt)
+        owner = task.spec.owner
+        return ProvedCaller(Role.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)
+
+    def check(self, caller: ProvedCaller) -> None:
+        """See ``Callers``."""
+        if self._member.state.applied_index < self._committed_at_start and caller.has_name:
+            # A later entry may withdraw the invitation or end the attempt.
+            raise NoLeader(f"{self._member.local.name} still reads its log", try_="ask another node")
+        if caller.attempt is not None:
+            self._task_of(caller.attempt)
+            if caller.owner in self._member.state.withdrawn_owners:
+                raise Unauthenticated(
+                    f"{caller.user} may not call the cluster: the invitation of its owner {caller.owner} was withdrawn",
+                    try_=f"an operator can allow it again: raftctl cluster invite {caller.owner} --role submitter",
+                )
+        elif caller.role is Role.WORKER:
+            self._check_worker(caller)
+        elif caller.invitation:
+            self._invitation(caller.invitation, caller.user, caller.invited_index)
+
+    def _check_worker(self, worker: ProvedCaller) -> None:
+        """Refuse a worker that is locked out. ``StoreRemoved`` ends its process, so an old state must not cause it."""
+        state = self._member.state
+        if not worker.invitation:
+            raise Unauthenticated(
+                f"the certificate of {worker.node} names no invitation",
+                try_="start it again with its join file",
+            )
+        if worker.store_id in state.removed_stores:
+            raise StoreRemoved(f"{worker.node} was removed from the cluster")
+        node = state.nodes.get(worker.node)
+        if node is not None and node.store_id != worker.store_id:
+            node = None
+        # Use the time of the state, not the clock: the worker may have registered in an entry that is not applied yet.
+        if state.admits(worker.invitation, node, state.cluster_time_ms):
+            if node is None or not node.is_locked_out:
+                return
+            refusal = still_leaving(node)
+        elif state.applied_index < worker.invited_index:
+            raise NoLeader(f"{self._member.local.name} does not know the invitation of {worker.node} yet")
+        else:
+            refusal = invitation_ended(worker.node)
+        raise from_code(refusal.code, refusal.message, refusal.try_)
+
+    def _invitation(self, id_: str, name: str, index: int) -> Invitation:
+        """Return an invitation that has not ended. It was made at this index of the log, or earlier."""
+        state = self._member.state
+        if state.invitations is not self._indexed:
+            self._indexed, self._by_id = state.invitations, {one.id: one for one in state.invitations}
+        found = self._by_id.get(id_)
+        if found is None and state.applied_index < index:
+            # Do not wait for the log here: a stranger can make up a token with any index.
+            self._unless_leader(f"the invitation {name}")
+        if found is None or found.withdrawn:
+            raise _withdrawn(name)
+        # A token for workers allows only ``Join``, which accepts an expired one for the workers that it has admitted.
+        if found.role != WORKER and not found.is_valid(self._member.cluster_clock.now_ms()):
+            raise _withdrawn(name)
+        return found
+
+    def _task_of(self, attempt: AttemptId) -> Task:
+        """Return the task of an attempt that has not ended, on a node that is not locked out."""
+        state = self._member.state
+        task = state.tasks.get(attempt.task_id)
+        if task is not None and task.current is not None and task.current.token == attempt.token:
+            # The attempt goes on until its lease ends, which can take minutes. Its node has the token.
+            if state.is_removed(state.nodes[task.current.node]):
+                raise attempt_ended(attempt)
+            return task
+        if not self._has_applied(attempt):
+            self._unless_leader(f"this attempt of t{attempt.task_id}")
+        raise attempt_ended(attempt)
+
+    def _has_applied(self, attempt: AttemptId) -> bool:
+        state = self._member.state
+        return attempt.token <= FencingToken(state.epoch, state.token_counter)
+
+    def _unless_leader(self, unknown: str) -> None:
+        """Send the caller to another node, unless this node leads and so has applied all that a caller can know."""
+        if not self._member.node.leads:
+            raise NoLeader(f"{self._member.local.name} does not know {unknown} yet", try_="ask the leader")
+
+
+def _withdrawn(name: str) -> Unauthenticated:
+    return Unauthenticated(
+        f"the invitation {name} has ended or was withdrawn",
+        try_="ask an operator for a new one: raftctl cluster invite NAME --role ROLE",
+    )

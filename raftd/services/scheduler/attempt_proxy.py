@@ -1,0 +1,109 @@
+"""Passes calls about an attempt on to the node that runs it. Only members can do this."""
+
+from __future__ import annotations
+
+import asyncio
+
+from google.protobuf.message import Message
+
+from raftd.errors import LogsGone, NotRunning, PeerUnreachable, RaftdError, TaskNotFound
+from raftd.node.member_directory import MemberView
+from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, Context, remaining_s, served
+from raftd.scheduler.state.model import Health, TaskState
+from raftd.services import ownership
+from raftd.services.forwarding import was_forwarded
+from raftd.services.member_service import MemberService, ServingMember
+from raftd.services.scheduler.local_attempts import OwnAttemptCalls
+from raftd.services.scheduler.worker_responses import asking
+from raftd.transport.peer_client import CallFailed, Purpose
+from raftd.wire.proto_mapper import parse_id
+
+SERVICE = "/raftd.v1.Scheduler/"
+
+_ANSWER_S = 0.5
+"""How long ``EndInterpreters`` waits for other nodes. If it took much longer, the client would ask another member."""
+
+
+class AttemptCalls(OwnAttemptCalls, MemberService):
+    """The calls of the Scheduler service that concern one attempt, on a member."""
+
+    def __init__(self, member: ServingMember) -> None:
+        OwnAttemptCalls.__init__(self, member)
+        MemberService.__init__(self, member)
+
+    @served
+    async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
+        """Send a signal to the program of a running task."""
+        await ownership.check(self._member, request.task_id, context)
+        if not was_forwarded(context):
+            task_id = parse_id(request.task_id, "t")
+            await self._member.forwarder.until_current(context)
+            if (node := self._running_on(task_id)) != self._member.local.name:
+                await self._ask(node, "Signal", request, context)
+                return pb.SignalResponse()
+        return await super().Signal(request, context)
+
+    def _running_on(self, task_id: int) -> str:
+        task = self._member.state.tasks.get(task_id)
+        if task is None:
+            raise TaskNotFound(f"task t{task_id} does not exist", try_="raftctl task list")
+        if task.state is not TaskState.RUNNING:
+            raise NotRunning(f"t{task_id} does not run at the moment", try_=f"raftctl task info t{task_id}")
+        return task.attempts[-1].node
+
+    @served
+    async def ConfirmOutput(
+        self, request: pb.ConfirmOutputRequest, context: Context
+    ) -> pb.ConfirmOutputResponse:
+        """Record how much of its complete output a client has, or that it needs no more."""
+        await ownership.check(self._member, request.task_id, context)
+        if not was_forwarded(context) and (node := self._output_on(request)) != self._member.local.name:
+            await self._ask(node, "ConfirmOutput", request, context)
+            return pb.ConfirmOutputResponse()
+        return await super().ConfirmOutput(request, context)
+
+    def _output_on(self, request: pb.ConfirmOutputRequest) -> str:
+        task = self._member.state.tasks.get(parse_id(request.task_id, "t"))
+        for attempt in () if task is None else task.attempts:
+            if attempt.number == request.attempt:
+                return attempt.node
+        raise LogsGone(f"this node does not know attempt {request.attempt} of {request.task_id}")
+
+    @served
+    async def EndInterpreters(
+        self, request: pb.EndInterpretersRequest, context: Context
+    ) -> pb.EndInterpretersResponse:
+        """Let the idle interpreters of a program exit, on all nodes that are up."""
+        member = self._member
+        request.program = ownership.private(request.program)
+        more = [self._own.end_interpreters(request.program)]
+        if not was_forwarded(context):
+            up = {name for name, node in member.state.nodes.items() if node.health is Health.UP} - {
+                member.local.name
+            }
+            more += await asyncio.gather(
+                *(self._end_on(node, request) for node in member.members.all_nodes() if node.name in up)
+            )
+        return pb.EndInterpretersResponse(has_more=any(more), grace_ms=member.config.stop_grace_ms)
+
+    async def _end_on(self, node: MemberView, request: pb.EndInterpretersRequest) -> bool:
+        """Pass the request on, and return whether the node may still have such interpreters."""
+        method, data = SERVICE + "EndInterpreters", request.SerializeToString()
+        try:
+            with asking(node):
+                call = self._member.caller.unary(node.remote, method, data, DEFAULT_DEADLINE_S, Purpose.LOGS)
+                return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(call, _ANSWER_S)).has_more
+        except (RaftdError, CallFailed):
+            return False  # the node is down, and its interpreters end with its lease
+        except TimeoutError:
+            return True
+
+    async def _ask(self, name: str, method: str, request: Message, context: Context) -> None:
+        node = self._member.members.node(name)
+        if node is None:
+            raise PeerUnreachable(f"{name}, which has run the attempt, has left the cluster")
+        with asking(node):
+            await self._member.caller.unary(
+                node.remote, SERVICE + method, request.SerializeToString(), remaining_s(context), Purpose.LOGS
+            )

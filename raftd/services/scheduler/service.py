@@ -1,0 +1,476 @@
+"""The Scheduler service: serves clients, and the stream of each executor.
+
+A follower forwards calls that change something to the leader. It answers reads of tasks and jobs itself: it asks the
+leader for the latest index, and waits until its own state has applied this index. Every node answers Watch and stale
+reads from its own state at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Mapping
+from dataclasses import replace
+
+from raftd import errors
+from raftd.codec.api import (
+    DEMAND,
+    OFFER,
+    REUSED,
+    decode_purge,
+    decode_states,
+    encode_job,
+    encode_page,
+    encode_purge_reply,
+    encode_refusal,
+    encode_task,
+)
+from raftd.errors import EVICTED, InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
+from raftd.node.change_feed import (
+    EVERYTHING,
+    Follower,
+    Subject,
+    job_subject,
+    job_tasks_subject,
+    task_subject,
+)
+from raftd.pb import scheduler_pb2 as pb
+from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
+from raftd.rpc.grpc_status import Context, remaining_s, served
+from raftd.rpc.principal import proved_caller
+from raftd.scheduler.reads import job_progress, queries
+from raftd.scheduler.reads.demand import demand
+from raftd.scheduler.reads.search import MAX_PATTERN_CHARS, Search
+from raftd.scheduler.state import commands
+from raftd.scheduler.state.model import Job, Task
+from raftd.scheduler.state.replies import Affected, Refused, Reply
+from raftd.services import ownership
+from raftd.services.member_service import ServingMember, on_leader
+from raftd.services.scheduler.attach_stream import serve_executor
+from raftd.services.scheduler.attempt_list import list_attempts
+from raftd.services.scheduler.attempt_proxy import AttemptCalls
+from raftd.services.scheduler.logs import OutputCalls
+from raftd.services.scheduler.run_stream import Runs
+from raftd.services.scheduler.status import ClusterView
+from raftd.services.scheduler.submissions import Submissions
+from raftd.services.scheduler.watch import Watchers
+from raftd.wire.proto_mapper import parse_id
+
+DEFAULT_PAGE = 100
+MAX_PAGE = 1000
+PAGE_BYTES = 2 * 1024 * 1024
+"""When a page has reached this size, further tasks go into the next one, so that each page fits into a message."""
+MAX_RECENT = 100
+WATCH_PAGE = 500
+MAX_IDS = 10_000
+"""The maximum number of tasks and jobs that one call may name."""
+
+
+def _is_stale(request: pb.StatusRequest | pb.ExplainRequest) -> bool:
+    return request.options.stale
+
+
+class SchedulerService(AttemptCalls, SchedulerServicer):
+    """Serves clients and executors on one member."""
+
+    def __init__(self, member: ServingMember) -> None:
+        super().__init__(member)
+        self._view = ClusterView(member)
+        self._logs = OutputCalls(member)
+        self._watchers = Watchers()
+        self._submissions = Submissions(member)
+        self._runs = Runs(member, self._submissions)
+
+    # --- writes -------------------------------------------------------------------------------------------------
+
+    @served
+    async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
+        """Accept a batch of submissions; see scheduler.proto."""
+        return await self._submissions.submit(request, context)
+
+    @served
+    async def Run(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
+        self, request_iterator: AsyncIterator[pb.RunRequest], context: Context
+    ) -> None:
+        """Accept tasks and send their results; see scheduler.proto."""
+        await self._runs.serve(request_iterator, context)
+
+    @served
+    async def SubmitGraph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
+        """Accept a graph of tasks."""
+        return await self._submissions.submit_graph(request, context)
+
+    @served
+    async def Retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
+        """Submit ended tasks again, as new tasks."""
+        return await self._submissions.retry(request, context)
+
+    @served
+    @on_leader()
+    async def Purge(self, request: pb.PurgeRequest, context: Context) -> pb.PurgeResponse:
+        """Delete the records of ended tasks before their retention time is over."""
+        command = decode_purge(request, self._member.cluster_clock.now_ms())
+        if not request.ids and ownership.is_limited():
+            raise errors.Refused(
+                "only an operator may delete records by their age, because this includes those of other owners",
+                try_="raftctl task purge ID. To list your own: raftctl task list --mine",
+            )
+        for name in request.ids:
+            await ownership.check(self._member, name, context)
+        (reply,) = await self._member.node.propose(
+            (command,), timeout=remaining_s(context), size_bytes=request.ByteSize() + 64
+        )
+        if isinstance(reply, Refused):
+            raise errors.from_code(reply.code, reply.message, reply.try_)
+        return encode_purge_reply(reply)
+
+    @served
+    @on_leader()
+    async def Cancel(self, request: pb.CancelRequest, context: Context) -> pb.CancelResponse:
+        """Cancel tasks and jobs; see scheduler.proto."""
+        by = proved_caller().user
+        wanted = {name: commands.Cancel(*found, by=by) for name, found in _named(request.ids).items()}
+        # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
+        with self._member.leadership.placing_nothing():
+            replies = await self._affect(wanted, context)
+        return pb.CancelResponse(replies=[replies[name] for name in request.ids])
+
+    @served
+    @on_leader()
+    async def SetPriority(self, request: pb.SetPriorityRequest, context: Context) -> pb.SetPriorityResponse:
+        """Change the priority of tasks and jobs; see scheduler.proto."""
+        named = _named(request.ids)
+        wanted = {name: commands.SetPriority(request.priority, *found) for name, found in named.items()}
+        replies = await self._affect(wanted, context)
+        return pb.SetPriorityResponse(replies=[replies[name] for name in request.ids])
+
+    @served
+    @on_leader()
+    async def SetPaused(self, request: pb.SetPausedRequest, context: Context) -> pb.SetPausedResponse:
+        """Pause or resume tasks and jobs; see scheduler.proto."""
+        by, named = proved_caller().user, _named(request.ids)
+        wanted = {name: commands.SetPaused(request.paused, *found, by=by) for name, found in named.items()}
+        with self._member.leadership.placing_nothing():
+            replies = await self._affect(wanted, context)
+        return pb.SetPausedResponse(replies=[replies[name] for name in request.ids])
+
+    @served
+    @on_leader(repeatable=True)
+    async def KeepAlive(self, request: pb.KeepAliveRequest, context: Context) -> pb.KeepAliveResponse:
+        """Record that a client still runs; see scheduler.proto."""
+        timeout_ms = self._member.leadership.renew_client(ownership.private(request.client))
+        return pb.KeepAliveResponse(timeout_ms=timeout_ms)
+
+    async def _affect(
+        self,
+        wanted: Mapping[str, commands.Cancel | commands.SetPriority | commands.SetPaused],
+        context: Context,
+    ) -> dict[str, pb.Affected]:
+        """Propose a command for each named task and job. Return the answers by name.
+
+        Each job gets its own entry: it can have thousands of tasks, and a node does nothing else while it applies an
+        entry.
+
+        Raises:
+            OutcomeUnknown: only the first commands took effect. The error must not say that nothing has happened:
+                otherwise the next leader would get the whole call again.
+        """
+        if ownership.is_limited():
+            await self._member.forwarder.until_current(context)
+        refused = {name: why for name in wanted if (why := ownership.refusal(self._member.state, name))}
+        jobs = [[name] for name in wanted if name not in refused and name.startswith("j")]
+        tasks = [name for name in wanted if name not in refused and not name.startswith("j")]
+        answers: dict[str, pb.Affected] = {}
+        for names in filter(None, (tasks, *jobs)):
+            try:
+                replies = await self._member.node.propose(
+                    [wanted[name] for name in names], timeout=remaining_s(context), size_bytes=64 * len(names)
+                )
+            except RaftdError as error:
+                if not answers:
+                    raise
+                raise OutcomeUnknown(f"only {', '.join(answers)} changed: {error.message}") from None
+            answers.update((name, _affected(name, reply)) for name, reply in zip(names, replies, strict=True))
+        return answers | {name: _affected(name, why) for name, why in refused.items()}
+
+    # --- reads --------------------------------------------------------------------------------------------------
+
+    @served
+    async def WhoAmI(self, request: pb.WhoAmIRequest, context: Context) -> pb.WhoAmIResponse:
+        """Return the role of the caller, and the owner of the tasks that it submits."""
+        caller = proved_caller()
+        return pb.WhoAmIResponse(role=caller.role, owner=caller.owner if caller.has_name else caller.user)
+
+    @served
+    async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
+        """Return one task with its attempts."""
+        task_id = parse_id(request.task_id, "t")
+        await self._until_current(request.options, context)
+        return pb.GetResponse(
+            task=encode_task(self._task(task_id), self._member.state.dates),
+            read=self._view.read_info(request.options.stale),
+        )
+
+    @served
+    async def GetJob(self, request: pb.GetJobRequest, context: Context) -> pb.GetJobResponse:
+        """Return one job with its counts."""
+        job_id = parse_id(request.job_id, "j")
+        await self._until_current(request.options, context)
+        job = self._member.state.jobs.get(job_id)
+        if job is None:
+            raise JobNotFound(
+                f"there is no job j{job_id}{_eviction_hint(job_id, self._member.state.next_job_id)}"
+            )
+        lists_ids = request.with_task_ids and (job.reused or job.last_retry_id)
+        return pb.GetJobResponse(
+            job=self._encode_job(job, detailed=True),
+            read=self._view.read_info(request.options.stale),
+            reused=map(REUSED.to_message, job.reused if request.with_reused else ()),
+            task_ids=job_progress.current_task_ids(self._member.state, job) if lists_ids else (),
+        )
+
+    def _encode_job(self, job: Job, *, detailed: bool = False) -> pb.Job:
+        state = self._member.state
+        spec = ownership.shown_spec(job_progress.spec_of(state, job))
+        message = encode_job(job_progress.with_retries(state, job), state.dates, spec)
+        if detailed:  # too large and too slow for a list of jobs
+            message.args.extend(spec.args if job.kind else ())
+            message.evicted_count = job_progress.evicted_count(state, job)
+        return message
+
+    @served
+    async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:
+        """Return a page of jobs, in the order of their ids."""
+        size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
+        after = parse_id(request.page_token, "j") if request.page_token else 0
+        await self._until_current(request.options, context)
+        page = queries.job_page(
+            self._member.state,
+            after=after,
+            limit=size,
+            unfinished_only=request.unfinished,
+            owner=request.owner,
+            newest_first=request.newest_first,
+        )
+        return pb.ListJobsResponse(
+            jobs=[self._encode_job(job) for job in page.jobs],
+            next_page_token=f"j{page.next_after}" if page.next_after else "",
+            read=self._view.read_info(request.options.stale),
+        )
+
+    @served
+    async def List(self, request: pb.ListRequest, context: Context) -> pb.ListResponse:
+        """Return a page of tasks, in the order of their ids. It may have fewer tasks than requested."""
+        size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
+        after = parse_id(request.page_token, "t") if request.page_token else 0
+        job_id = parse_id(request.job_id, "j") if request.job_id else None
+        states, search = decode_states(request.states), _search(request)
+        await self._until_current(request.options, context)
+        now_date_ms = self._member.state.dates.date_ms(self._member.cluster_clock.now_ms())
+        page = queries.task_page(
+            self._member.state,
+            after=after,
+            limit=size,
+            states=states,
+            job_id=job_id,
+            as_submitted=request.as_submitted,
+            name=request.name,
+            owner=request.owner,
+            without_runs=request.without_runs,
+            since_date_ms=now_date_ms - request.max_age_ms if request.HasField("max_age_ms") else 0,
+            search=search,
+            task_ids={parse_id(task_id, "t") for task_id in request.task_ids},
+            newest_first=request.newest_first,
+        )
+        tasks, cut = encode_page(map(ownership.shown, page.tasks), PAGE_BYTES, self._member.state.dates)
+        next_after = tasks[-1].task_id if cut else f"t{page.next_after}" if page.next_after else ""
+        return pb.ListResponse(
+            tasks=tasks, next_page_token=next_after, read=self._view.read_info(request.options.stale)
+        )
+
+    @served
+    async def ListAttempts(
+        self, request: pb.ListAttemptsRequest, context: Context
+    ) -> AsyncIterator[pb.ListAttemptsResponse]:
+        """Yield all attempts that are kept, from this node's own state."""
+        async for response in list_attempts(self._member.state):
+            yield response
+
+    @served
+    @on_leader(
+        repeatable=True, unless=_is_stale
+    )  # only the leader knows when each executor last sent something
+    async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
+        """Return the executing tasks, the free nodes, all nodes, and the counts of tasks."""
+        if not request.options.stale:
+            await self._member.node.read_barrier(timeout=remaining_s(context))
+        return self._view.response(request.options.stale, min(request.recent_count, MAX_RECENT))
+
+    @served
+    @on_leader(repeatable=True, unless=_is_stale)  # only the leader knows which nodes are not connected to it
+    async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
+        """Return why a task is in its present state."""
+        task_id = parse_id(request.task_id, "t")
+        if not request.options.stale:
+            await self._member.node.read_barrier(timeout=remaining_s(context))
+        return self._view.explanation(self._task(task_id), request.options.stale)
+
+    @served
+    async def GetDemand(self, request: pb.GetDemandRequest, context: Context) -> pb.GetDemandResponse:
+        """Return which tasks wait for a slot. Submitters see all owners: a pool that is a task has their role."""
+        await self._member.forwarder.until_current(context)
+        offer, now_ms = OFFER.from_message(request), self._member.cluster_clock.now_ms()
+        return DEMAND.to_message(demand(self._member.state, offer, now_ms))
+
+    async def _until_current(self, options: pb.ReadOptions, context: Context) -> None:
+        if not options.stale:
+            await self._member.forwarder.until_current(context)
+
+    def _task(self, task_id: int) -> Task:
+        """Return what the caller may see of a task. Raises TaskNotFound."""
+        state = self._member.state
+        task = state.tasks.get(task_id)
+        if task is not None:
+            return ownership.shown(task)
+        for job in (state.jobs[job_id] for job_id in state.arrays):
+            if task_id in job.task_ids[job.total - job.uncreated :] and not job.stopping:
+                raise TaskNotFound(
+                    f"t{task_id} is pending in j{job.id}; there is more to see when earlier tasks have ended",
+                    try_=f"raftctl job info j{job.id}",
+                )
+        raise TaskNotFound(f"there is no task t{task_id}{_eviction_hint(task_id, state.next_task_id)}")
+
+    # --- streams ------------------------------------------------------------------------------------------------
+
+    @served
+    async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
+        """Yield changes in log order, from this node's own state, and report when another node becomes the leader."""
+        watched = subjects_in(request)
+        last_index = request.to_index
+        if last_index > self._member.state.applied_index:
+            await self._member.node.read_barrier(timeout=remaining_s(context))
+        next_index = request.from_index or self._member.history.next_index
+        leader = self._leader_name()
+        yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
+        with self._member.node.watched(), self._member.history.follow(watched) as follower:
+            waking = asyncio.create_task(self._wake_when_leader_changes(follower))
+            try:
+                while True:
+                    while leader != (leader := self._leader_name()):
+                        yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
+                    page = self._member.history.page(next_index, WATCH_PAGE)
+                    next_index = page.next_index
+                    has_more = next_index < self._member.history.next_index
+                    is_last = bool(last_index) and (next_index > last_index or not page.changes)
+                    if is_last:
+                        kept = tuple(change for change in page.changes if change.index <= last_index)
+                        page = replace(page, changes=kept)
+                    has_sent = False
+                    for response in self._watchers.responses(page, watched, self._member.state.dates):
+                        has_sent = True
+                        yield response
+                        del response  # see ``raftd.rpc.stream_limits``
+                    if is_last:
+                        return
+                    if has_more or last_index:
+                        # A watch that starts at an old index has many pages. They must not delay other calls.
+                        await asyncio.sleep(0)
+                    elif has_sent:
+                        await self._watchers.pause()
+                    else:
+                        next_index = max(next_index, await follower.changed())
+            finally:
+                waking.cancel()
+
+    async def _wake_when_leader_changes(self, follower: Follower) -> None:
+        while True:
+            await self._member.node.leader_changed()
+            follower.notify(self._member.history.next_index)
+
+    def _leader_name(self) -> str:
+        return self._member.members.name_of(self._member.node.leader)
+
+    def _leader_change(self, leader: str) -> pb.Change:
+        message = f"{leader} leads" if leader else "no leader is known"
+        return pb.Change(
+            index=self._member.state.applied_index,
+            time_ms=self._member.state.dates.date_ms(self._member.cluster_clock.now_ms()),
+            change="leader",
+            node=leader,
+            message=message,
+        )
+
+    @served
+    async def Logs(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
+        """Yield the captured output of one attempt."""
+        async for response in self._logs.read(request, context):
+            yield response
+            del response  # see ``raftd.rpc.stream_limits``
+
+    @served
+    async def StoreLogs(self, request: pb.StoreLogsRequest, context: Context) -> pb.StoreLogsResponse:
+        """Store copies of the output of another node's attempts."""
+        return await self._logs.store(request, proved_caller().store_id)
+
+    @served
+    async def HandOverLogs(
+        self, request: pb.HandOverLogsRequest, context: Context
+    ) -> AsyncIterator[pb.HandOverLogsResponse]:
+        """Send all output that this member has to the next voters; see scheduler.proto."""
+        async for response in self._logs.hand_over(request):
+            yield response
+
+    @served
+    async def Attach(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
+        self, request_iterator: AsyncIterator[pb.AttachUp], context: Context
+    ) -> None:
+        """Serve the stream of one executor; see docs/internals/attach.md."""
+        await serve_executor(self._member, request_iterator, context)
+
+
+def _search(request: pb.ListRequest) -> Search | None:
+    """Return the filters of a list that compare texts; None if there are none."""
+    longest = max(len(request.name_pattern), len(request.search))
+    if longest > MAX_PATTERN_CHARS:
+        raise InvalidRequest(
+            f"the pattern has {longest} characters; the limit is {MAX_PATTERN_CHARS}", try_="a part of it"
+        )
+    return Search(request.name_pattern, request.search, ownership.shown) if longest else None
+
+
+def _named(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:
+    """Return (task id, job id) for each id in a request, such as ``t5`` or ``j2``. One of the two is None."""
+    if not ids:
+        raise InvalidRequest("the request names no task or job")
+    if len(ids) > MAX_IDS:
+        raise InvalidRequest(
+            f"{len(ids)} ids in one call; the limit is {MAX_IDS}",
+            try_="pass the id of a job instead of the ids of its tasks",
+        )
+    return {
+        name: (None, parse_id(name, "j")) if name.startswith("j") else (parse_id(name, "t"), None)
+        for name in ids
+    }
+
+
+def _affected(name: str, reply: Reply) -> pb.Affected:
+    if isinstance(reply, Refused):
+        return pb.Affected(id=name, refusal=encode_refusal(reply))
+    if not isinstance(reply, Affected):
+        raise TypeError(f"unexpected reply to a command for {name}: {reply!r}")
+    state = pb.TaskState.ValueType(0 if reply.state is None else reply.state.public_state)
+    return pb.Affected(id=name, state=state, count=reply.count)
+
+
+def subjects_in(request: pb.WatchRequest) -> frozenset[Subject]:
+    """Return what a watcher has asked for."""
+    subjects = {task_subject(parse_id(task_id, "t")) for task_id in request.task_ids}
+    if request.job_id:
+        job_id = parse_id(request.job_id, "j")
+        subjects.add(job_subject(job_id))
+        if not request.without_tasks:
+            subjects.add(job_tasks_subject(job_id))
+    return frozenset(subjects or {EVERYTHING})
+
+
+def _eviction_hint(missing_id: int, next_id: int) -> str:
+    return f": it may have been {EVICTED}" if 0 < missing_id < next_id else ""

@@ -1,0 +1,253 @@
+"""Answers Status and Explain from the applied state, the Raft core and the attached executors."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from itertools import islice
+
+from msgspec.structs import replace
+
+from raftd.codec.api import TOKEN, encode_explanation, encode_page, job_name, task_name
+from raftd.node.member_directory import MemberView
+from raftd.pb import scheduler_pb2 as pb
+from raftd.raft.ready import Status
+from raftd.raft.types import Role
+from raftd.scheduler.reads import queries
+from raftd.scheduler.reads.blob_replication import shortage
+from raftd.scheduler.reads.job_progress import paused_count, title, unfinished, with_bars
+from raftd.scheduler.reads.queries import explain
+from raftd.scheduler.state.attach import STORING, AttemptProgress
+from raftd.scheduler.state.capacity import offered, room_of
+from raftd.scheduler.state.model import WHOLE_GPU, Attempt, Task
+from raftd.scheduler.state.model import Node as Executor
+from raftd.scheduler.state.placeholders import task_title
+from raftd.scheduler.state.replicated import State
+from raftd.services.member_service import MemberService
+from raftd.services.ownership import is_hidden, shown, shown_spec
+
+LIST_BYTES = 1024 * 1024
+"""The maximum size of each list of tasks in a Status, so that the answer fits into a message."""
+
+REMOVED = "removed"
+"""The role of a removed node until its lease has expired and its record is deleted."""
+
+
+class ClusterView(MemberService):
+    """Answers the calls ``Status`` and ``Explain`` on one node."""
+
+    def read_info(self, stale: bool) -> pb.ReadInfo:
+        """Return how fresh this node's answer is."""
+        status = self._member.node.status()
+        return pb.ReadInfo(
+            stale=stale,
+            applied_index=self._member.state.applied_index,
+            answered_by=self._member.local.name,
+            leader=self._member.members.name_of(status.leader),
+            term=status.term,
+            date_ms=self._member.state.dates.date_ms(self._member.cluster_clock.now_ms()),
+        )
+
+    def response(self, stale: bool, recent_count: int) -> pb.StatusResponse:
+        """Return the answer to the call ``Status``, from this node's applied state.
+
+        Args:
+            stale: whether the answer may lack the latest changes.
+            recent_count: how many pending tasks, and how many ended ones, to include.
+        """
+        state, status = self._member.state, self._member.node.status()
+        counts = queries.counts(state)
+        needs = {wanted.needs for wanted in state.indexes.queue}
+        needs |= {state.tasks[one].spec.needs for node in state.nodes.values() for one in node.occupants}
+        lacking = shortage(state, self._member.cluster_clock.now_ms())
+        return pb.StatusResponse(
+            cluster_id=f"{state.cluster_id:016x}",
+            leader=self._member.members.name_of(status.leader),
+            term=status.term,
+            commit_index=status.commit,
+            quorum=self._quorum(status),
+            read=self.read_info(stale),
+            executing=self._executing(state),
+            free_nodes=self._free_nodes(state),
+            nodes=self._nodes(state, status),
+            pending=counts.pending,
+            running=counts.running,
+            succeeded=counts.succeeded,
+            failed=counts.failed,
+            cancelled=counts.cancelled,
+            next_pending=self._list(queries.next_pending(state, recent_count)),
+            recent=self._list(queries.recently_ended(state, recent_count)),
+            failures=self._list(queries.recently_failed(state, recent_count)),
+            jobs=self._jobs(state, recent_count),
+            job_count=sum(1 for _ in with_bars(state)),
+            paused=paused_count(state),
+            schedules=self._list(task for task, _ in islice(state.schedules(), recent_count)),
+            scheduled=len(state.indexes.schedules),
+            needs_memory=any(one and one.memory_mib for one in needs),
+            needs_gpus=any(one and one.milli_gpus for one in needs),
+            blobs_with_too_few_copies=lacking.too_few_count,
+            lost_blobs=lacking.lost_count,
+        )
+
+    def _list(self, tasks: Iterable[Task]) -> list[pb.Task]:
+        return encode_page(map(shown, tasks), LIST_BYTES, self._member.state.dates)[0]
+
+    def explanation(self, task: Task, stale: bool) -> pb.ExplainResponse:
+        """Return why a task is in its present state. A leader also knows which executors it cannot reach."""
+        state, silent = self._member.state, frozenset[str]()
+        last = None
+        if self._member.node.status().role is Role.LEADER:
+            silent = frozenset(state.nodes) - self._member.leadership.sessions.attached
+            last = self._member.leadership.last_plan
+        attempt = task.current
+        left_ms = None if attempt is None else self._member.leadership.leases.attempt_left_ms(attempt)
+        found = explain(state, task, self._member.cluster_clock.now_ms(), silent, left_ms, last)
+        if attempt and (progress := self._progress(attempt)) and progress.message == STORING:
+            found = replace(found, summary=f"{found.summary}; it is {STORING}: {progress.fraction:.0%} sent")
+        return encode_explanation(found, self.read_info(stale), state.dates)
+
+    def _progress(self, attempt: Attempt) -> AttemptProgress | None:
+        session = self._member.leadership.sessions.session(attempt.node)
+        return None if session is None else session.progress.get(attempt.token)
+
+    def _reachable(self, status: Status) -> frozenset[int]:
+        """Return the stores that are certainly up. On a leader, these are all that have sent something recently.
+
+        On other nodes, it is only this node itself. ``recent_active`` of the Raft core cannot be used, because the core
+        resets it at each check of the quorum.
+        """
+        alive, config = {status.id}, self._member.config
+        if status.role is Role.LEADER:
+            for store_id in status.configuration.members():
+                silence_ms = self._member.node.silence_ms(store_id)
+                if silence_ms is not None and silence_ms <= 2 * config.election_ticks * config.tick_ms:
+                    alive.add(store_id)
+        return frozenset(alive)
+
+    def _quorum(self, status: Status) -> pb.Quorum:
+        voters = status.configuration.voters
+        up = len(self._reachable(status) & set(voters))
+        return pb.Quorum(voters=len(voters), up=up, ok=status.role is Role.LEADER and up > len(voters) // 2)
+
+    def _executing(self, state: State) -> list[pb.ExecutingRow]:
+        now = self._member.cluster_clock.now_ms()
+        rows = []
+        for row in sorted(queries.executing(state), key=lambda row: (natural(row.node), row.slot)):
+            task, attempt = shown(row.task), row.attempt
+            progress = self._progress(attempt)
+            rows.append(
+                pb.ExecutingRow(
+                    node=attempt.node,
+                    slot=row.slot,
+                    task_id=task_name(task.id),
+                    task=task_title(task),
+                    owner=task.spec.owner,
+                    attempt=attempt.number,
+                    fencing_token=TOKEN.to_message(attempt.token),
+                    elapsed_ms=max(0, now - attempt.occupied_at_ms),
+                    progress=-1.0 if progress is None else progress.fraction,
+                    message="" if progress is None or is_hidden(task.spec) else progress.message,
+                    stopping=attempt.stopping is not None,
+                )
+            )
+        return rows
+
+    def _jobs(self, state: State, limit: int) -> list[pb.JobRow]:
+        return [
+            pb.JobRow(
+                job_id=job_name(row.job.id),
+                task=title(row.job, shown_spec(row.spec)),
+                owner=row.spec.owner,
+                total=row.job.total,
+                pending=row.job.pending,
+                running=row.job.running,
+                succeeded=row.job.succeeded,
+                failed=row.job.failed,
+                cancelled=row.job.cancelled,
+                left_ms=row.left_ms,
+                paused=row.job.paused,
+            )
+            for row in unfinished(state, self._member.cluster_clock.now_ms(), limit)
+        ]
+
+    def _free_nodes(self, state: State) -> list[pb.FreeNodeRow]:
+        return [
+            pb.FreeNodeRow(
+                node=node.name,
+                role=node.role.name.lower(),
+                slots_free=node.slots_free,
+                slots=node.slots,
+                last_seen_ms=self._member.leadership.sessions.silence_ms(node.name),
+            )
+            for node in sorted(queries.free_nodes(state), key=lambda node: natural(node.name))
+        ]
+
+    def _nodes(self, state: State, status: Status) -> list[pb.NodeRow]:
+        reachable = self._reachable(status)
+        members = {member.name: member for member in self._member.members.all()}
+        names = sorted({*members, *state.nodes}, key=natural)
+        return [self._node(name, members.get(name), status, reachable) for name in names]
+
+    def _node(
+        self, name: str, member: MemberView | None, status: Status, reachable: frozenset[int]
+    ) -> pb.NodeRow:
+        node = self._member.state.nodes.get(name)
+        store_id = member.store_id if member is not None else node.store_id if node is not None else 0
+        raft_role = "unknown"
+        if store_id == status.id:
+            raft_role = str(status.role)
+        elif store_id == status.leader:
+            raft_role = "leader"
+        elif member is not None and status.role is Role.LEADER and store_id in reachable:
+            raft_role = "follower"
+        row = pb.NodeRow(
+            name=name,
+            store_id=f"{store_id:016x}",
+            role="worker",
+            raft_role=raft_role,
+            health="unregistered",
+            pid=os.getpid() if store_id == status.id else 0,
+            last_seen_ms=self._member.leadership.sessions.silence_ms(name),
+            reachable=store_id in reachable,
+        )
+        if member is not None:
+            row.address = member.address
+            row.role = "voter" if member.voter else "learner"
+        if node is not None:
+            row.role = REMOVED if self._member.state.is_removed(node) else node.role.name.lower()
+            row.health = node.health_word
+            row.eligibility = node.eligibility.name.lower()
+            row.address = node.address
+            row.incarnation = node.incarnation
+            row.slots = node.slots
+            row.slots_free = node.slots_free
+            if row.role != REMOVED:  # another node may have its share of the machine by now
+                (row.memory_mib, gpus), room = offered(node), room_of(self._member.state, node)
+                row.memory_free_mib = max(room.memory_mib, 0)
+                row.gpus, row.gpus_free = len(gpus), room.milli_gpus / WHOLE_GPU
+            row.kinds.extend(node.kinds)
+            row.labels.update(dict(node.all_labels))
+            row.drain_deadline_ms = self._member.state.dates.date_ms(node.drain_deadline_ms)
+            row.reserved = sum(map(len, node.reserved))
+            if (lease_left_ms := self._lease_left_ms(node)) is not None:
+                row.lease_left_ms = lease_left_ms
+        return row
+
+    def _lease_left_ms(self, node: Executor) -> int | None:
+        """Return after which time the first task of a node starts elsewhere if the node stays silent."""
+        tasks = self._member.state.tasks
+        lefts_ms = [
+            self._member.leadership.leases.attempt_left_ms(tasks[task_id].attempts[-1])
+            for task_id in node.occupants
+        ]
+        return min(
+            (left_ms for left_ms in lefts_ms if left_ms is not None),
+            default=self._member.leadership.leases.left_ms(node.name, node.incarnation),
+        )
+
+
+def natural(name: str) -> tuple[str, int, str]:
+    """Return a sort key that puts n2 before n10."""
+    head = name.rstrip("0123456789")
+    digits = name[len(head) :]
+    return head, int(digits or 0), name

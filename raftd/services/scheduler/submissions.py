@@ -1,0 +1,587 @@
+"""Accepts submissions of clients: single tasks, arrays, graphs, and retries of ended tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from contextlib import nullcontext
+from functools import lru_cache
+from itertools import chain
+from typing import TypeAlias, cast
+from weakref import WeakValueDictionary
+
+from msgspec.structs import replace
+
+from raftd.base.cron import dates_after
+from raftd.blobs.ref import SMALL_BYTES
+from raftd.codec.api import (
+    decode_graph,
+    decode_retry,
+    decode_submission,
+    encode_submit_reply,
+    job_name,
+    task_count,
+    task_name,
+)
+from raftd.errors import (
+    DiskFull,
+    InvalidArguments,
+    InvalidRequest,
+    Overloaded,
+    QueueFull,
+    RaftdError,
+    UnknownKind,
+)
+from raftd.node.proposals import MAX_CLIENT_COMMANDS
+from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import Context, refuse, remaining_s
+from raftd.rpc.principal import check_still_allowed, proved_caller
+from raftd.scheduler.reads.job_progress import spec_of
+from raftd.scheduler.rules.limits import filled_bytes, refuse_array, refuse_spec
+from raftd.scheduler.rules.request_ids import created_ms
+from raftd.scheduler.rules.submission import accepts_all, refuse_new
+from raftd.scheduler.rules.submit_batching import merge, split_replies, submission_count
+from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, sources_of
+from raftd.scheduler.state import commands
+from raftd.scheduler.state.capacity import other_pythons
+from raftd.scheduler.state.indexes import class_of
+from raftd.scheduler.state.model import (
+    INLINE_PAYLOAD_BYTES,
+    MAX_TIME_MS,
+    ArraySpec,
+    BlobRef,
+    Schedule,
+    TaskSpec,
+)
+from raftd.scheduler.state.placeholders import fill, has_placeholder
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Accepted, Refused, Reply
+from raftd.services import ownership
+from raftd.services.member_service import MemberService, ServingMember, on_leader
+from raftd.tasks.files import check_files
+
+MAX_SUBMISSIONS = 10_000
+MAX_TASKS = 20_000
+"""The maximum number of tasks in one call, including those of arrays. A node does nothing else while it applies them.
+"""
+REQUESTS_AT_ONCE = 1_000
+"""How many calls of Submit a node handles at the same time. It refuses further ones at once.
+
+Otherwise, while clients send more than the cluster can accept, each call would wait longer than the one before it. Then
+clients give up and send the same request again, and the work for the first one was useless.
+
+A follower forwards the requests of several clients in one call. So with clients at all nodes, up to this many requests
+of each node can wait at the leader.
+"""
+CHECKS_AT_ONCE = 32
+"""After checking this many submissions, let the event loop do other work.
+
+Calls with more submissions than this are handled one after the other. Together, they would delay Raft's messages.
+"""
+
+
+Request: TypeAlias = commands.Submit | commands.SubmitGraph | commands.Retry
+
+Identified: TypeAlias = pb.Submission | pb.Graph | pb.RetryItem
+"""The messages with a request id and the time since the client created it."""
+
+
+class Submissions(MemberService):
+    """Checks submissions and proposes them."""
+
+    def __init__(self, member: ServingMember) -> None:
+        super().__init__(member)
+        self._checked = 0
+        self._open_count = 0
+        self._open_ids: Counter[str] = Counter()
+        """The ids of the requests that are being proposed, and how many calls propose each."""
+        self._large = asyncio.Lock()
+        self._programs: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+
+    async def submit(
+        self, request: pb.SubmitRequest, context: Context, call_count: int = 1
+    ) -> pb.SubmitResponse:
+        """Accept or refuse each submission of a batch separately. Raises Overloaded.
+
+        Args:
+            call_count: the number of client requests in this batch. Each counts towards ``REQUESTS_AT_ONCE``.
+        """
+        if self._open_count >= REQUESTS_AT_ONCE:
+            raise Overloaded(
+                "too many requests wait for an answer of the leader", try_="try again in a second"
+            )
+        self._open_count += call_count
+        try:
+            return await self._identify_and_submit(request, context)
+        finally:
+            self._open_count -= call_count
+
+    async def _identify_and_submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
+        _check_count(request.submissions, "submissions")
+        _check_task_count(self._task_count(request.submissions))
+        self._identify(request.submissions)
+        ownership.claim(request.submissions)
+        return await self._submit(request, context)
+
+    async def submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
+        """Accept a graph of tasks that wait for each other, or refuse it as a whole."""
+        graph = request.graph
+        _check_count(graph.tasks, "tasks")
+        limit = self._member.state.settings.max_graph
+        if len(graph.tasks) > limit:
+            raise InvalidRequest(
+                f"the graph has {len(graph.tasks)} tasks; the limit is {limit}", try_="submit it in parts"
+            )
+        self._identify((graph,))
+        ownership.claim(task.submission for task in graph.tasks)
+        return await self._submit_graph(request, context)
+
+    @on_leader()
+    async def _submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
+        graph = request.graph
+        command = decode_graph(graph, self._created_ms(graph, self._member.cluster_clock.now_ms()))
+        for task in command.tasks:
+            await self._check_one(task.spec)
+        size = request.ByteSize() + 64 * len(graph.tasks)
+        refused = await self._check_state((command,))
+        (reply,) = await self._propose((command,), refused, size, remaining_s(context))
+        reply = self._explained(reply, [task.spec.kind for task in command.tasks])
+        return pb.SubmitGraphResponse(
+            reply=encode_submit_reply(graph.request_id, self._warn_of_eviction(reply))
+        )
+
+    async def retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
+        """Submit ended tasks again, as new tasks.
+
+        They keep their owner, also if an operator asks. Otherwise that owner's code would run with the operator's name.
+        """
+        _check_count(request.items, "tasks")
+        self._identify(request.items)
+        return await self._retry(request, context)
+
+    @on_leader()
+    async def _retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
+        now_ms = self._member.cluster_clock.now_ms()
+        wanted = [decode_retry(item, self._created_ms(item, now_ms)) for item in request.items]
+        state = self._member.state
+        jobs = filter(None, (state.jobs.get(one.job_id or 0) for one in wanted))
+        _check_task_count(sum([min(job.total, state.settings.max_array) for job in jobs]))
+        refused = await self._check_state(wanted)
+        replies = await self._propose(wanted, refused, 128 * len(wanted), remaining_s(context))
+        return pb.RetryResponse(
+            replies=[
+                encode_submit_reply(command.request_id, self._warn_of_eviction(reply))
+                for command, reply in zip(wanted, replies, strict=True)
+            ]
+        )
+
+    def _identify(self, requests: Iterable[Identified]) -> None:
+        """Create the request ids that are missing, and make all of them private to the caller.
+
+        This must happen before the request is forwarded, so that both nodes use the same id.
+
+        A client can send the age of its request id, so that the cluster can refuse an id that it may have forgotten. If
+        this node's event loop was blocked, the request may have waited here. So add this time to the age.
+        """
+        late_ms, has_name = round(self._member.node.late_ms), proved_caller().has_name
+        for request in requests:
+            if not request.request_id:
+                request.request_id = secrets.token_hex(16)
+            elif late_ms and request.HasField("request_age_ms"):
+                request.request_age_ms = min(request.request_age_ms + late_ms, MAX_TIME_MS)
+            if has_name:
+                request.request_id = ownership.private(request.request_id)
+
+    def _created_ms(self, request: Identified, now_ms: int) -> int:
+        """Return the earliest cluster time at which the client can have created the request id.
+
+        Return 0 if the client has not sent the age of the id.
+        """
+        if not request.HasField("request_age_ms"):
+            return 0
+        return created_ms(request.request_age_ms, now_ms, self._member.state.settings)
+
+    @on_leader()
+    async def _submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
+        """Check and propose submissions. Each one has its own answer, at the same position.
+
+        Large calls are handled one at a time. Each of them lets the event loop do other work regularly, but twenty of
+        them at once would still delay Raft's messages.
+
+        The calls of one program are checked in the order of their arrival. Otherwise a small one would overtake a large
+        one, and its tasks would start earlier.
+        """
+        large = self._large if len(request.submissions) > CHECKS_AT_ONCE else nullcontext()
+        program = proved_caller().owner, request.submissions[0].program
+        async with self._programs.setdefault(program, asyncio.Lock()):
+            async with large:
+                size, submits, answers = await self._read(request)
+            refused = await self._check_state(submits)
+        replies = await self._propose(submits, refused, size, remaining_s(context))
+        async with large:
+            return await self._answer(answers, submits, replies)
+
+    async def _read(
+        self, request: pb.SubmitRequest
+    ) -> tuple[int, list[commands.Submit], list[pb.SubmitReply | None]]:
+        """Check the submissions of a request.
+
+        Returns:
+            The approximate size of the request in the log, in bytes; the commands for the accepted submissions; and for
+            each submission, the answer if it was refused, or None if it was accepted.
+        """
+        answers: list[pb.SubmitReply | None] = []
+        submits: list[commands.Submit] = []
+        size = request.ByteSize() + 64 * self._task_count(request.submissions)
+        searched_chars, now_ms = 0, self._member.cluster_clock.now_ms()
+        for submission in request.submissions:
+            try:
+                command = decode_submission(submission, self._created_ms(submission, now_ms))
+                if command.array is None:
+                    await self._check_one(command.spec)
+                elif self._is_within_limits(command.spec, command.array):  # if not, the rule refuses it
+                    searched_chars += self._check_values(command.spec, command.array, searched_chars)
+                    await self._check_arguments(command.spec, command.array)
+                if submission.refuse_other_python:
+                    self._check_python(class_of(command.spec).python)
+                if command.spec.cron:
+                    command = replace(command, schedule=await self._new_schedule(command.spec))
+            except RaftdError as error:
+                answers.append(encode_submit_reply(submission.request_id, refuse(error)))
+            else:
+                answers.append(None)
+                submits.append(command)
+        return size, submits, answers
+
+    def _check_python(self, version: str) -> None:
+        """Raise `InvalidArguments` if the nodes that run functions have only other versions of Python."""
+        state = self._member.state
+        if others := version and other_pythons(
+            state, version, lambda node: "python" in node.kinds and node.slots > 0
+        ):
+            raise InvalidArguments(
+                f"the function was pickled by Python {version}, and the nodes have Python {others}",
+                try_=f"submit it from their version, or start the cluster from Python {version}",
+            )
+
+    async def _new_schedule(self, spec: TaskSpec) -> Schedule:
+        """Return a schedule that begins now. Raises InvalidRequest and Refused."""
+        await asyncio.sleep(0)  # the search for a date that does not exist takes many milliseconds
+        clock = self._member.cluster_clock
+        invitation = ownership.invitation_for_schedule(self._member.state, clock.now_ms())
+        date_ms = max(0, clock.date_ms())
+        next_date_ms, caller = next(dates_after(spec.cron, spec.zone, date_ms)), proved_caller()
+        # If its attempt has ended meanwhile, ``check_still_allowed`` refuses the caller before the proposal.
+        task = None if caller.attempt is None else self._member.state.tasks.get(caller.attempt.task_id)
+        node = "" if task is None else task.attempts[-1].node
+        return Schedule(date_ms, next_date_ms, invitation, submitted_by=caller.user, submitted_on=node)
+
+    async def _answer(
+        self,
+        answers: list[pb.SubmitReply | None],
+        submits: list[commands.Submit],
+        replies: Sequence[Reply],
+    ) -> pb.SubmitResponse:
+        following = iter(zip(submits, replies, strict=True))
+        response = pb.SubmitResponse()
+        for answer in answers:
+            await self._pause()
+            if answer is not None:
+                response.replies.append(answer)
+                continue
+            command, reply = next(following)
+            if isinstance(reply, Refused):
+                reply = self._explained(reply, [command.spec.kind])
+            elif command.array is not None:
+                reply = self._warn_of_eviction(reply)
+            response.replies.append(encode_submit_reply(command.request_id, reply))
+        return response
+
+    def _warn_of_eviction(self, reply: Reply) -> Reply:
+        """Add a note to the reply if the accepted job has more tasks than the cluster keeps."""
+        state = self._member.state
+        if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
+            return reply
+        total, kept = job.total + len(job.reused), state.settings.tasks_kept
+        if total <= kept:
+            return reply
+        note = (
+            f"j{job.id} has {total} tasks, but the cluster keeps only your last {kept} finished tasks, so its first "
+            f"results will be evicted; to keep them: raftctl settings tasks_kept={total + kept}"
+        )
+        return replace(reply, note=f"{reply.note}; {note}".removeprefix("; "))
+
+    def _explained(self, reply: Reply, kinds: Iterable[str]) -> Reply:
+        """Add advice to the refusal of an unknown task kind.
+
+        For example, the kind may exist, but no node was started with ``--allow`` for it. The state machine does not
+        know this, but this node's registry does.
+        """
+        if not isinstance(reply, Refused) or reply.code != UnknownKind.code:
+            return reply
+        offered = self._member.state.kinds
+        unknown = next((kind for kind in kinds if kind not in offered), None)
+        return reply if unknown is None else refuse(self._member.registry.not_offered(unknown, offered))
+
+    async def _propose(
+        self, wanted: Sequence[Request], refused: Mapping[int, Refused], size: int, timeout: float
+    ) -> list[Reply]:
+        """Propose the requests that can be accepted, in order. Return the replies to all requests.
+
+        Those that would be refused anyway are not written to the log. Otherwise, a client that repeats a large request
+        would fill the disks of all nodes.
+
+        Args:
+            refused: the result of ``_check_state``.
+        """
+        if not refused:
+            return await self._propose_in_parts(wanted, size, timeout)
+        await self._member.node.catch_up(timeout=timeout)
+        refused = await self._refusals(wanted, refused)
+        proposed = [request for position, request in enumerate(wanted) if position not in refused]
+        replies = iter(await self._propose_in_parts(proposed, size, timeout))
+        return [refused.get(position) or next(replies) for position in range(len(wanted))]
+
+    async def _check_state(self, wanted: Sequence[Request]) -> dict[int, Refused]:
+        """Return ``_refusals`` for all requests. Check similar submissions together, as long as all of them fit.
+
+        Merged submissions name no files of other tasks, so ``_refuse_others`` has nothing to refuse in them.
+        """
+        doubtful: list[int] = []
+        start = 0
+        for command in chain.from_iterable(map(merge, _parts_of(wanted))):
+            count = submission_count(command)
+            await self._pause(count)
+            if count == 1 or not accepts_all(self._member.state, cast("commands.Submit", command)):
+                doubtful += range(start, start + count)
+            start += count
+        return await self._refusals(wanted, doubtful)
+
+    async def _refusals(self, wanted: Sequence[Request], positions: Iterable[int]) -> dict[int, Refused]:
+        """Return why the applied state refuses some of the requests at these positions, by position."""
+        refused = {}
+        for position in positions:
+            request = wanted[position]
+            await self._pause(1 + _read_count(self._member.state, request))
+            refusal = _refuse_others(self._member.state, request) if ownership.is_limited() else None
+            if refusal is None:
+                refusal = refuse_new(self._member.state, request)
+                if request.request_id in self._open_ids:
+                    # An earlier copy of the request waits to be proposed, so only the state machine knows the answer.
+                    # The check must run anyway: if a rule has a bug, it raises here, and not on all nodes.
+                    refusal = None
+            if refusal is not None:
+                refused[position] = refusal
+        return refused
+
+    async def _propose_in_parts(self, wanted: Sequence[Request], size: int, timeout: float) -> list[Reply]:
+        """Propose the requests in several parts, so that other proposals can come between them."""
+        if not wanted:
+            return []
+        request_ids = [request.request_id for request in wanted]
+        self._open_ids.update(request_ids)
+        try:
+            wanted, stored_bytes = await self._store_payloads(wanted)
+            size = max(0, size - stored_bytes)
+            done: list[Sequence[Reply]] = []
+            for turn, read_count in _turns_of(self._member.state, wanted):
+                check_still_allowed()  # a caller can make a call wait for minutes, behind its own large ones
+                # Reads count like new tasks, so that many calls with many reads do not share one entry.
+                each_bytes = size / len(wanted) + 64 * min(read_count, MAX_TASKS) / len(turn)
+                proposing = [
+                    self._member.node.propose(
+                        merge(part), timeout=timeout, size_bytes=int(each_bytes * len(part))
+                    )
+                    for part in _parts_of(turn)
+                ]
+                # A task for a single part would only cost time.
+                done += [await proposing[0]] if len(proposing) == 1 else await asyncio.gather(*proposing)
+        finally:
+            for request_id in request_ids:
+                if count := self._open_ids.pop(request_id) - 1:
+                    self._open_ids[request_id] = count
+        return split_replies(chain.from_iterable(done))
+
+    async def _store_payloads(self, wanted: Sequence[Request]) -> tuple[Sequence[Request], int]:
+        """Store the payloads that are too large for the log, and replace them by references.
+
+        Returns:
+            The requests, and how many bytes were stored.
+
+        Raises:
+            QueueFull: the disks are full.
+            RaftdError: they cannot be stored now.
+        """
+        payloads = {
+            spec.payload: None
+            for request in wanted
+            for spec in _specs_of(request)
+            if INLINE_PAYLOAD_BYTES < len(spec.payload) <= SMALL_BYTES
+        }
+        if not payloads:
+            return wanted, 0
+        try:
+            refs, holders = await self._member.blobs.store(payloads)
+        except DiskFull as error:
+            raise QueueFull(f"the inputs cannot be stored: {error.message}", try_=error.try_) from None
+        stored = dict(zip(payloads, refs, strict=True))
+        changed = [_with_stored_payloads(request, stored, holders) for request in wanted]
+        return changed, sum(map(len, payloads))
+
+    def _task_count(self, submissions: Sequence[pb.Submission]) -> int:
+        """Return how many records of tasks the submissions create at once. Those of a large array are created later.
+
+        An array of invalid size counts as one task. It is refused later, with its own error.
+        """
+        limit = self._member.state.settings.max_array
+        arrays = [max(1, min(task_count(one), limit)) for one in submissions if one.HasField("array")]
+        return len(submissions) - len(arrays) + sum(arrays)
+
+    def _is_within_limits(self, spec: TaskSpec, array: ArraySpec) -> bool:
+        settings = self._member.state.settings
+        return refuse_spec(spec, settings) is None and refuse_array(array, spec, settings) is None
+
+    def _check_values(self, spec: TaskSpec, array: ArraySpec, searched_chars: int) -> int:
+        """Refuse an array whose values cause too much work. Return the size of the patterns that its tasks look up.
+
+        Args:
+            searched_chars: the sum of the results for the earlier submissions of the same call.
+        """
+        count = min(array.size, self._member.state.settings.max_array)
+        own = [text for text in spec.inputs if has_placeholder(text, array)]
+        size = count * filled_bytes(own, array, spec) if own else 0
+        if searched_chars + size > MAX_SEARCHED_CHARS:
+            raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
+        return size
+
+    async def _check_arguments(self, spec: TaskSpec, array: ArraySpec) -> None:
+        """Check the arguments of those tasks of an array that get records now, and of the last one.
+
+        If another task of a large array has wrong arguments, only this task fails.
+        """
+        if not any(has_placeholder(arg, array) for arg in spec.args):
+            await self._check_one(spec)
+            return
+        _check_files(spec.files, spec.outputs)
+        env = dict(spec.env)
+        created = range(min(array.size, self._member.state.settings.max_array))
+        for index in map(array.index_at, {*created, array.size - 1}):
+            await self._pause(1 + len(spec.args) // CHECKS_AT_ONCE)
+            values = array.values_at(index)
+            args = tuple([fill(arg, index, values) for arg in spec.args])
+            self._check(spec.kind, args, env)
+
+    async def _check_one(self, spec: TaskSpec) -> None:
+        await self._pause()
+        self._check(spec.kind, spec.args, dict(spec.env))
+        if spec.files or spec.outputs:
+            _check_files(spec.files, spec.outputs)
+
+    def _check(self, kind: str, args: tuple[str, ...], env: Collection[str]) -> None:
+        try:
+            self._member.registry.check(kind, args, env)
+        except UnknownKind:
+            # Accept the kind, because other nodes may offer it. But if it cannot be loaded on this node, and no node
+            # has ever offered it, raise this error: it says why the kind cannot be loaded.
+            if kind in self._member.registry.broken and kind not in self._member.state.kinds:
+                raise
+
+    async def _pause(self, count: int = 1) -> None:
+        """Yield to the event loop regularly, so that messages of peers do not wait for thousands of checks."""
+        self._checked += count
+        if self._checked >= CHECKS_AT_ONCE:
+            self._checked = 0
+            await asyncio.sleep(0)
+
+
+@lru_cache(maxsize=1)  # similar submissions have the same files
+def _check_files(files: tuple[tuple[str, str], ...], outputs: tuple[str, ...]) -> None:
+    check_files(dict(files), outputs)
+
+
+def _parts_of(wanted: Sequence[Request]) -> list[Sequence[Request]]:
+    """Return the requests in parts, each of which fits into one entry."""
+    starts = range(0, len(wanted), MAX_CLIENT_COMMANDS)
+    return [wanted[start : start + MAX_CLIENT_COMMANDS] for start in starts]
+
+
+def _turns_of(state: State, wanted: Sequence[Request]) -> Iterator[tuple[Sequence[Request], int]]:
+    """Yield the requests in groups that read about ``MAX_TASKS`` records at most, each with this number.
+
+    The caller proposes a group when the one before it was applied, so the requests of others come between them.
+    """
+    start = total = 0
+    for position, request in enumerate(wanted):
+        count = _read_count(state, request)
+        if total and total + count > MAX_TASKS:
+            yield wanted[start:position], total
+            start, total = position, 0
+        total += count
+    yield wanted[start:], total
+
+
+def _read_count(state: State, request: Request) -> int:
+    """Return about how many records of earlier tasks the rule for a request reads. A few bytes can name thousands."""
+    count, specs = 0, _specs_of(request)
+    if isinstance(request, commands.Submit):
+        if request.array is not None:
+            count = len(request.array.reused)
+        elif not request.spec.inputs:
+            return 0
+    elif isinstance(request, commands.Retry):
+        if (job := state.jobs.get(request.job_id or 0)) is not None:
+            count, specs = job.total + len(job.reused), [spec_of(state, job)]
+        elif (task := state.tasks.get(request.task_id)) is not None:
+            specs = [task.spec]
+    inputs = [text for spec in specs for text in spec.inputs]
+    jobs = filter(None, [state.jobs.get(one.target) for one in sources_of(inputs) if one.job])
+    return count + len(inputs) + sum([job.total + len(job.reused) for job in jobs if job.finished_at_ms])
+
+
+def _refuse_others(state: State, request: Request) -> Refused | None:
+    """Refuse a request that would retry the task of another owner, or take its files."""
+    if isinstance(request, commands.Retry):
+        return ownership.refusal(state, job_name(request.job_id) or task_name(request.task_id))
+    sources = sources_of([text for spec in _specs_of(request) for text in spec.inputs])
+    names = [job_name(one.target) if one.job else task_name(one.target) for one in sources]
+    return next(filter(None, (ownership.refusal(state, name) for name in names)), None)
+
+
+def _specs_of(request: Request) -> Sequence[TaskSpec]:
+    """Return the specs in a request."""
+    if isinstance(request, commands.Submit):
+        return (request.spec,)
+    return [task.spec for task in request.tasks] if isinstance(request, commands.SubmitGraph) else ()
+
+
+def _with_stored_payloads(
+    request: Request, stored: Mapping[bytes, BlobRef], holders: tuple[str, ...]
+) -> Request:
+    """Replace the payloads that are stored as blobs by references."""
+
+    def changed(spec: TaskSpec) -> TaskSpec:
+        ref = stored.get(spec.payload)
+        return spec if ref is None else replace(spec, payload=b"", payload_ref=ref)
+
+    if isinstance(request, commands.Submit):
+        return replace(request, spec=changed(request.spec), payload_holders=holders)
+    if isinstance(request, commands.SubmitGraph):
+        tasks = tuple([replace(task, spec=changed(task.spec)) for task in request.tasks])
+        return replace(request, tasks=tasks, payload_holders=holders)
+    return request
+
+
+def _check_task_count(count: int) -> None:
+    if count > MAX_TASKS:
+        raise InvalidRequest(f"{count} tasks in one call; the limit is {MAX_TASKS}", try_="submit in parts")
+
+
+def _check_count(items: Sized, what: str) -> None:
+    """Refuse a request without items, or with too many."""
+    count = len(items)
+    if not count:
+        raise InvalidRequest("the request is empty")
+    if count > MAX_SUBMISSIONS:
+        raise InvalidRequest(f"{count} {what} in one call; the limit is {MAX_SUBMISSIONS}")

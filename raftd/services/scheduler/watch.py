@@ -1,0 +1,90 @@
+"""The messages for clients that watch changes. Many of them must not slow down the node.
+
+So each change is encoded once for all of them. And the more clients get messages, the more changes each message has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+from raftd.codec.api import encode_change
+from raftd.node.change_feed import EVERYTHING, Changed, Page, Subject, subjects_of
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.dates import Dates
+from raftd.scheduler.state.replies import TaskChanged
+from raftd.services import ownership
+
+WATCH_BYTES = 1024 * 1024
+"""When a message has reached this size, the other changes go into the next one. One log entry can change very many
+tasks, for example if it cancels an array."""
+
+PAUSE_S = 0.002
+MAX_PAUSE_S = 0.25
+"""After a message, a watch pauses for ``PAUSE_S`` for each watch that pauses now, but at most for this long. So a node
+sends about 500 messages a second, whether 2 clients watch or 100."""
+
+_KEPT_BYTES = 16 * 1024 * 1024
+_CHANGE_BYTES = 1024  # about what the change itself needs
+
+
+class Watchers:
+    """What the open watches of one node share."""
+
+    def __init__(self) -> None:
+        self._encoded: dict[tuple[int, bool], tuple[Changed, bytes]] = {}
+        """By the ``id`` of a change, and whether the data of its task are hidden. The change itself is kept, too, so
+        that no other object can get its ``id``."""
+        self._kept_bytes = 0
+        self._pausing = 0
+
+    def responses(self, page: Page, watched: frozenset[Subject], dates: Dates) -> Iterator[pb.WatchResponse]:
+        """Yield what the caller watches and may see of a page, as messages of limited size.
+
+        The changes of one entry may be spread over several messages. Then ``next_index`` is the index of that entry, so
+        a client that reconnects gets all changes of the entry again.
+        """
+        changes, is_limited = page.changes, ownership.is_limited()
+        if EVERYTHING not in watched:
+            changes = tuple([change for change in changes if not watched.isdisjoint(subjects_of(change))])
+        data, gap = bytearray(), page.gap
+        for change in changes:
+            if len(data) >= WATCH_BYTES:
+                yield _response(data, change.index, gap)
+                data, gap = bytearray(), False
+            is_hidden = (
+                is_limited and isinstance(change, TaskChanged) and ownership.is_hidden(change.task.spec)
+            )
+            data += (self._encoded.get((id(change), is_hidden)) or self._encode(change, is_hidden, dates))[1]
+        if data or gap:
+            yield _response(data, page.next_index, gap)
+
+    async def pause(self) -> None:
+        """Let changes gather for the next message of a watch that has sent all earlier ones."""
+        self._pausing += 1
+        try:
+            await asyncio.sleep(min(self._pausing * PAUSE_S, MAX_PAUSE_S))
+        finally:
+            self._pausing -= 1
+            if not self._pausing:  # usually all watches have sent these changes
+                self._encoded, self._kept_bytes = {}, 0
+
+    def _encode(self, change: Changed, is_hidden: bool, dates: Dates) -> tuple[Changed, bytes]:
+        if self._kept_bytes > _KEPT_BYTES:
+            self._encoded, self._kept_bytes = {}, 0
+        shown = change
+        if is_hidden and isinstance(change, TaskChanged):  # without its message, which can quote the output
+            shown = TaskChanged(
+                change.index, change.time_ms, change.change, ownership.shown(change.task), change.node
+            )
+        data = pb.WatchResponse(changes=[encode_change(shown, dates)]).SerializeToString()
+        self._kept_bytes += len(data) + _CHANGE_BYTES
+        kept = self._encoded[id(change), is_hidden] = change, data
+        return kept
+
+
+def _response(data: bytearray, next_index: int, gap: bool) -> pb.WatchResponse:
+    """Return the changes of several encoded messages as one. In protobuf, joined encodings are a valid encoding."""
+    response = pb.WatchResponse(next_index=next_index, gap=gap)
+    response.MergeFromString(bytes(data))
+    return response

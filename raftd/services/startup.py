@@ -1,0 +1,92 @@
+"""What a node answers while it asks the other members about earlier starts of its store."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from typing import Any
+
+import grpc
+
+from raftd.errors import Unavailable
+from raftd.pb import consensus_pb2 as pb
+from raftd.rpc.authentication.certificate_auth import NodeInterceptor
+from raftd.rpc.authentication.token_auth import ClientInterceptor
+from raftd.rpc.authorization import Callers
+from raftd.rpc.grpc_status import Context, abort_with
+from raftd.rpc.principal import proved_caller
+from raftd.rpc.server import Ports
+from raftd.services.consensus import latest_start_response
+from raftd.storage.start_history import Start
+from raftd.transport.channels import LocalNode, RemoteNode
+from raftd.transport.member_client import LATEST_START
+from raftd.transport.partitions import FaultTable
+
+
+class WaitingServer(Ports):
+    """Answers which starts of other stores this node knows. It refuses all other calls, so that callers try again.
+
+    Args:
+        latest: returns the latest start of a store that this node knows.
+        members: returns the members of the cluster that this node knows.
+        removed: the stores that this node knows to be removed.
+        refusal: returns the error for all other calls: why this node waits.
+
+    Raises:
+        ConfigError: the port is in use, or the address does not belong to this machine.
+
+    Attributes:
+        was_called_by_itself: whether a call with this node's own store id has arrived. If the address of this node
+            leads to another process, there is none.
+    """
+
+    def __init__(
+        self,
+        listen: str,
+        local: LocalNode,
+        faults: FaultTable,
+        latest: Callable[[int], Start],
+        members: Callable[[], Sequence[RemoteNode]],
+        removed: Collection[int],
+        refusal: Callable[[], Unavailable],
+    ) -> None:
+        self._local = local
+        self._latest = latest
+        self._members = members
+        self._removed = removed
+        self._refusal = refusal
+        self.was_called_by_itself = False
+        handlers = (_Handlers(self._answer, self._refuse),)
+        super().__init__(
+            listen,
+            local.encryption,
+            lambda server: server.add_generic_rpc_handlers(handlers),
+            ClientInterceptor(local, Callers()),
+            NodeInterceptor(local, faults, self, Callers()),
+        )
+
+    def name_of(self, store_id: int) -> str:
+        """See ``Stores``."""
+        return next((one.name for one in self._members() if one.store_id == store_id), "")
+
+    def is_removed(self, store_id: int) -> bool:
+        """See ``Stores``."""
+        return store_id in self._removed
+
+    async def _answer(self, request: bytes, context: Context) -> bytes:
+        self.was_called_by_itself |= proved_caller().store_id == self._local.store_id
+        store_id = pb.LatestStartRequest.FromString(request).store_id
+        response = latest_start_response(self._latest(store_id), self._members(), self._removed)
+        return response.SerializeToString()
+
+    async def _refuse(self, _: AsyncIterator[bytes], context: Context) -> None:
+        await abort_with(context, self._refusal())
+
+
+class _Handlers(grpc.GenericRpcHandler):
+    def __init__(self, answer: Any, refuse: Any) -> None:
+        self._answer: Any = grpc.unary_unary_rpc_method_handler(answer)
+        self._refuse: Any = grpc.stream_stream_rpc_method_handler(refuse)
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        """See ``grpc.GenericRpcHandler``."""
+        return self._answer if handler_call_details.method == LATEST_START else self._refuse

@@ -1,0 +1,140 @@
+"""The services of a worker: the output of its attempts, and its identity.
+
+A worker has no log. It refuses every other call and names the leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
+
+from raftd.errors import NotLeader, Rejected
+from raftd.pb import admin_pb2, scheduler_pb2
+from raftd.pb.admin_pb2_grpc import AdminServicer
+from raftd.pb.blobs_pb2_grpc import BlobsServicer
+from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
+from raftd.rpc.authentication.tokens import AttemptId
+from raftd.rpc.authorization import Callers, attempt_ended
+from raftd.rpc.grpc_status import Context, served
+from raftd.rpc.permissions import Role
+from raftd.rpc.principal import ProvedCaller
+from raftd.services import ownership
+from raftd.services.context import ServingNode
+from raftd.services.forwarding import was_forwarded
+from raftd.services.scheduler.local_attempts import OwnAttemptCalls, answer
+from raftd.transport.channels import hex_id
+from raftd.transport.leader_discovery import Discovery
+from raftd.wire.proto_mapper import parse_id
+
+
+@served
+async def _refuse(self: Any, request: Any, context: Context) -> Any:
+    """Refuse a call. gRPC also accepts a coroutine as the handler of a streaming method."""
+    raise self._no_member()
+
+
+def _refusing(*services: type) -> Any:
+    """Return a base class that refuses all calls of these services, including calls that are added to them later."""
+    calls = [name for service in services for name in vars(service) if not name.startswith("_")]
+    return type("Refusing", services, dict.fromkeys(calls, _refuse))
+
+
+_RefusingServices = _refusing(SchedulerServicer, AdminServicer, BlobsServicer)
+
+
+class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
+    """All services of a worker. ``members`` knows the members and the leader; ``renew`` gets a new certificate."""
+
+    def __init__(self, node: ServingNode, members: Discovery, renew: Callable[[], Awaitable[None]]) -> None:
+        super().__init__(node)
+        self._node = node
+        self._members = members
+        self._renew = renew
+
+    async def of_attempt(self, attempt: AttemptId, token: str) -> ProvedCaller:
+        """See ``Callers``. A worker does not know the owners of tasks."""
+        if not self._node.executor.slots.has_token(attempt.token, token):
+            raise attempt_ended(attempt)
+        return ProvedCaller(Role.ATTEMPT, f"t{attempt.task_id}", attempt=attempt)
+
+    def check(self, caller: ProvedCaller) -> None:
+        """See ``Callers``."""
+        if caller.attempt is not None and not self._node.executor.slots.is_running(caller.attempt.token):
+            raise attempt_ended(caller.attempt)
+
+    def _refuse_unless_checked(self) -> None:
+        if ownership.is_limited():
+            raise self._no_member()
+
+    @served
+    async def EndInterpreters(
+        self, request: scheduler_pb2.EndInterpretersRequest, context: Context
+    ) -> scheduler_pb2.EndInterpretersResponse:
+        """Let the idle interpreters of a program on this node exit. Clients must ask a member."""
+        self._refuse_unless_checked()
+        if not was_forwarded(context):
+            raise self._no_member()
+        return scheduler_pb2.EndInterpretersResponse(has_more=self._own.end_interpreters(request.program))
+
+    def _no_member(self) -> NotLeader:
+        """Return the error for a call that only a member can answer."""
+        leader, address = self._members.leader() or ("", "")
+        return NotLeader(
+            f"{self._node.local.name} is a worker and has no log",
+            try_=f"ask {leader} at {address}" if leader else "ask a member of the cluster",
+            leader=leader,
+            address=address,
+        )
+
+    @served
+    async def Logs(
+        self, request: scheduler_pb2.LogsRequest, context: Context
+    ) -> AsyncIterator[scheduler_pb2.LogsResponse]:
+        """Yield the output of an attempt that ran here. The request must contain the attempt's number."""
+        self._refuse_unless_checked()
+        if not request.attempt:
+            # The client wants the last attempt. Only members know which one that is.
+            raise self._no_member()
+        output = self._node.executor.logs.open(parse_id(request.task_id, "t"), request.attempt)
+        async for response in answer(output, self._node.local.name, request.attempt, request):
+            yield response
+            del response  # see ``raftd.rpc.stream_limits``
+
+    @served
+    async def NodeInfo(
+        self, request: admin_pb2.NodeInfoRequest, context: Context
+    ) -> admin_pb2.NodeInfoResponse:
+        """Return what this worker knows about itself."""
+        info, members = self._node.node_info(), self._members
+        info.role = info.membership = "worker"
+        info.leader, info.term = members.leader_name, members.term
+        if (remote := members.remote(members.leader_name)) is not None:
+            info.leader_address = remote.address
+        return info
+
+    @served
+    async def UpdateKeys(
+        self, request: admin_pb2.UpdateKeysRequest, context: Context
+    ) -> admin_pb2.UpdateKeysResponse:
+        """Get the present signing keys and a new certificate from a member; see admin.proto."""
+        local = self._node.local
+        if local.encryption.trusted != request.certificates:
+            await self._renew()
+        if local.encryption.trusted != request.certificates:
+            raise Rejected(f"{local.name} got other signing keys than the leader has")
+        return admin_pb2.UpdateKeysResponse()
+
+    @served
+    async def Members(self, request: admin_pb2.MembersRequest, context: Context) -> admin_pb2.MembersResponse:
+        """Return the members that this worker knows."""
+        return admin_pb2.MembersResponse(
+            members=[
+                admin_pb2.Member(
+                    name=member.name,
+                    store_id=hex_id(member.store_id),
+                    address=member.address,
+                    voter=member.voter,
+                )
+                for member in self._members.members()
+            ]
+        )

@@ -1,0 +1,260 @@
+"""How a worker finds the leader: it has no log, so it asks the members, one at a time.
+
+The member that it asks reports each new leader at once, so the worker need not ask again and again. If members name
+different leaders, the one of the highest term counts: an isolated member may still name an older one. The worker
+switches to another member if the current one
+
+- does not respond,
+- knows no leader,
+- names a leader of an older term than another member has named, or
+- names a leader that does not work: the member may be cut off together with that leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing
+
+from raftd.base.backoff import GrowingPause
+from raftd.errors import RaftdError, StoreRemoved
+from raftd.scheduler.state.members import Member
+from raftd.transport.channels import RemoteNode
+from raftd.transport.member_client import MemberReport
+
+log = logging.getLogger(__name__)
+
+NO_LEADER_TIMEOUT_S = 1.0
+"""Switch to another member if the current one names no usable leader for this long. An election takes less time."""
+
+FIRST_PAUSE_S = 0.05
+MAX_PAUSE_S = 0.5
+"""The longest pause between two rounds of asking all members."""
+
+Leader = tuple[str, str]
+"""A leader's name and address."""
+
+
+class Discovery:
+    """The members and the leader, as reported by members.
+
+    Args:
+        reports: asks a member for the leader and the members (``member_calls.member_reports``).
+        join: returns the addresses of members that the join file contains now.
+        known: members that were stored during an earlier run.
+        remember: stores the members for the next run; may block.
+    """
+
+    def __init__(
+        self,
+        reports: Callable[[RemoteNode], AsyncGenerator[MemberReport, None]],
+        join: Callable[[], Sequence[str]],
+        known: Iterable[Member],
+        remember: Callable[[Sequence[Member]], None],
+    ) -> None:
+        self._reports = reports
+        self._join = join
+        self._members = tuple(known)
+        self._remember = remember
+        self._removed_stores: frozenset[int] = frozenset()
+        self._leader: Leader | None = None
+        self._term = 0
+        self._certain = False
+        self._uncertain_since_s = 0.0
+        self._changed = asyncio.Event()
+        self._wake = asyncio.Event()
+
+    # --- raftd.executor.config.LeaderWatch -------------------------------------------------------------------
+
+    def leader(self) -> Leader | None:
+        """Return the newest leader that any member has named.
+
+        During an election, this is still the previous leader, because that node may win again.
+        """
+        return self._leader
+
+    async def changed(self, seen: Leader | None, /) -> Leader | None:
+        """Wait until ``leader()`` differs from ``seen``; return the new value."""
+        while self._leader == seen:
+            await self._changed.wait()
+        return self._leader
+
+    def failed(self, leader: Leader) -> None:
+        """Record that the leader did not respond.
+
+        The member that has named this leader may soon name a new one. If it does not, the worker asks another member.
+        """
+        if leader == self._leader:
+            self._mark_uncertain()
+
+    def worked(self, leader: Leader) -> None:
+        """Record that this leader has renewed this node's lease, which proves that it leads."""
+        if leader == self._leader and not self._certain:
+            self._mark_certain()
+
+    # --- raftd.rpc.server.LeaderKnown ----------------------------------------------------------------------
+
+    @property
+    def term(self) -> int:
+        """The term of the newest leader."""
+        return self._term
+
+    @property
+    def leader_name(self) -> str:
+        """The leader's name; empty while it is not certain which node leads."""
+        return self._leader[0] if self._leader is not None and self._certain else ""
+
+    @property
+    def leader_known(self) -> bool:
+        """Whether the leader is known for certain."""
+        return bool(self.leader_name)
+
+    async def leader_changed(self) -> None:
+        """Wait until ``leader_name`` or ``leader_known`` has changed."""
+        await self._changed.wait()
+
+    # --- the members --------------------------------------------------------------------------------------------
+
+    def members(self) -> tuple[Member, ...]:
+        """Return all members."""
+        return self._members
+
+    def voters(self) -> Sequence[str]:
+        """Return the names of the voters, in the order of the membership."""
+        return [member.name for member in self._members if member.voter]
+
+    def remote(self, name: str) -> RemoteNode | None:
+        """Return the member with this name, or None."""
+        member = next((member for member in self._members if member.name == name), None)
+        return None if member is None else RemoteNode(member.name, member.store_id, member.address)
+
+    def name_of(self, store_id: int) -> str:
+        """Return the name of the member with this store id, or an empty string."""
+        return next((member.name for member in self._members if member.store_id == store_id), "")
+
+    def is_removed(self, store_id: int) -> bool:
+        """Return whether this store was removed from the cluster."""
+        return store_id in self._removed_stores
+
+    # --- the search ---------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Listen to one member after another, until cancelled. Raises ``StoreRemoved`` if this worker must leave."""
+        pause = GrowingPause(FIRST_PAUSE_S, MAX_PAUSE_S)
+        idle_rounds = 0
+        while True:
+            idle_rounds += 1
+            for one in self._to_ask():
+                # Skip a member that was removed while others were asked.
+                if one in self._to_ask() and await self._listen(one):
+                    pause.reset()
+                    idle_rounds = 0
+            if idle_rounds == 1:
+                asked = ", ".join(one.address for one in self._to_ask())
+                log.info("waiting, because none of %s answers and knows a leader", asked)
+            await asyncio.sleep(pause.take() * random.uniform(0.5, 1.0))
+
+    def _to_ask(self) -> list[RemoteNode]:
+        """Return all members in random order, with the leader last.
+
+        ``run`` listens to the first member that knows the leader. This should not be the leader itself: if the leader
+        fails, another member must report the new one.
+        """
+        found = [RemoteNode(member.name, member.store_id, member.address) for member in self._members]
+        known = {one.address for one in found}
+        random.shuffle(found)
+        found.sort(key=lambda one: self._leader is not None and one.name == self._leader[0])
+        return found + [RemoteNode("", 0, address) for address in self._join() if address not in known]
+
+    async def _listen(self, remote: RemoteNode) -> bool:
+        """Read the reports of one member until it fails or names no usable leader for ``NO_LEADER_TIMEOUT_S``.
+
+        Return whether it has named a usable leader.
+        """
+        self._uncertain_since_s = 0.0
+        self._mark_uncertain()
+        self._wake.clear()
+        was_certain = False
+        reader = asyncio.create_task(self._read(remote), name=f"ask {remote.name or remote.address}")
+        reader.add_done_callback(lambda _: self._wake.set())
+        loop = asyncio.get_running_loop()
+        try:
+            while not reader.done():
+                was_certain = was_certain or self._certain
+                left_s = (
+                    None if self._certain else self._uncertain_since_s + NO_LEADER_TIMEOUT_S - loop.time()
+                )
+                if left_s is not None and left_s <= 0:
+                    break
+                try:
+                    async with asyncio.timeout(left_s):
+                        await self._wake.wait()
+                except TimeoutError:
+                    continue
+                self._wake.clear()
+        finally:
+            reader.cancel()
+            await asyncio.gather(reader, return_exceptions=True)
+            self._mark_uncertain()
+        if not reader.cancelled():
+            reader.result()
+        return was_certain
+
+    async def _read(self, remote: RemoteNode) -> None:
+        asked = f"{remote.name or 'the node'} at {remote.address}"
+        try:
+            async with aclosing(self._reports(remote)) as reports:
+                async for report in reports:
+                    await self._handle(report)
+        except StoreRemoved:
+            raise
+        except RaftdError as error:
+            log.debug("%s did not name the leader: %s", asked, error.message)
+        except Exception:
+            # A bug in the code for one member must not end the search. Log it, and try the next member.
+            log.exception("unexpected error while asking %s for the leader", asked)
+
+    async def _handle(self, report: MemberReport) -> None:
+        self._removed_stores = report.removed_stores
+        if report.members and report.members != self._members and report.term >= self._term:
+            self._members = report.members
+            await self._save_members(report.members)
+        if report.leader is None or report.term < self._term:
+            # This member may not know the new leader yet, or it may be cut off. ``_listen`` waits for a better
+            # answer.
+            self._mark_uncertain()
+            return
+        if report.term > self._term or report.leader != self._leader:
+            log.info(
+                "%s is the leader of term %d, according to %s", report.leader[0], report.term, report.node
+            )
+            self._leader, self._term = report.leader, report.term
+        self._mark_certain()
+
+    async def _save_members(self, members: Sequence[Member]) -> None:
+        try:
+            await asyncio.to_thread(self._remember, members)
+        except RaftdError as error:
+            # The node can continue. Only after a restart it may need a new join file, to find the members.
+            log.error("cannot store the list of members: %s", error.message)
+
+    def _mark_certain(self) -> None:
+        self._certain = True
+        self._notify()
+
+    def _mark_uncertain(self) -> None:
+        """Record that another node may lead by now.
+
+        ``NO_LEADER_TIMEOUT_S`` counts from the first such call. Further calls do not start it again.
+        """
+        if self._certain or self._uncertain_since_s == 0.0:
+            self._uncertain_since_s = asyncio.get_running_loop().time()
+        self._certain = False
+        self._notify()
+
+    def _notify(self) -> None:
+        self._wake.set()
+        self._changed.set()
+        self._changed = asyncio.Event()

@@ -1,0 +1,259 @@
+"""Calls to other nodes: check an identity, get a read index, compare states, ask who leads and who is a member.
+
+Only workers ask for the leader and the members, because they have no log. ``raftd.transport.leader_discovery`` decides which
+member to ask, and which answer to believe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass
+
+import grpc
+from google.protobuf.message import Message
+
+from raftd.base.stall_detection import note_progress, unless_stalled
+from raftd.codec.state_digest import DIGEST, StateDigest
+from raftd.errors import PeerUnreachable, WrongIdentity
+from raftd.pb import admin_pb2, consensus_pb2, scheduler_pb2
+from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.raft.types import NodeId
+from raftd.scheduler.state.members import Member
+from raftd.security.tls import Encryption
+from raftd.transport.channels import RemoteNode, hex_id, open_channel
+from raftd.transport.peer_client import Caller, CallFailed, Purpose, call_failed
+
+NODE_INFO = "/raftd.v1.Admin/NodeInfo"
+READ_INDEX = "/raftd.v1.Consensus/GetReadIndex"
+COMPARE_STATES = "/raftd.v1.Consensus/CompareStates"
+HAND_OVER_LOGS = "/raftd.v1.Scheduler/HandOverLogs"
+
+IDENTITY_TIMEOUT_S = 5.0
+
+HAND_OVER_STALL_S = 20.0
+"""A member reports after each batch of output. This is longer than it waits for the receiver of one."""
+
+
+class PeerCalls:
+    """Calls other members (``raftd.node.protocols.MemberCalls``).
+
+    Args:
+        remote: returns the node of a store id, or None if it is not known.
+    """
+
+    def __init__(self, caller: Caller, remote: Callable[[NodeId], RemoteNode | None]) -> None:
+        self._caller = caller
+        self._remote = remote
+
+    async def read_index(self, leader: NodeId, timeout_s: float) -> int:
+        """Return the index that this node must have applied before it answers the read (thesis §6.4).
+
+        Raises:
+            PeerUnreachable: the leader cannot be reached.
+            Unavailable: the leader refuses calls from this node.
+            RaftdError: the other node is not the leader, or no quorum confirmed its leadership in time.
+        """
+        answer = await self._ask(leader, READ_INDEX, consensus_pb2.ReadIndexRequest(), timeout_s)
+        return consensus_pb2.ReadIndexResponse.FromString(answer).index
+
+    async def exchange(self, member: NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
+        """Send the digest of this node to a member, and return that of the member.
+
+        Raises:
+            PeerUnreachable: the member cannot be reached.
+            RaftdError: it refuses the call, or its version does not know it.
+        """
+        answer = await self._ask(member, COMPARE_STATES, DIGEST.to_message(own), timeout_s)
+        return DIGEST.from_message(consensus_pb2.StateDigest.FromString(answer))
+
+    async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
+        """Return if the node at this address belongs to this cluster and has this name and store.
+
+        The leader asks this before it adds a member. Otherwise a node of another cluster would become a learner that
+        never receives the log, and after its removal its store id could not be used again.
+
+        Raises:
+            PeerUnreachable: no node answers at the address.
+            WrongIdentity: the node has another cluster, name or store.
+            RaftdError: the node refuses to answer.
+        """
+        request = admin_pb2.NodeInfoRequest().SerializeToString()
+        limit_s = min(timeout_s, IDENTITY_TIMEOUT_S)
+        # Without a store id, the node must show the certificate of a member. A worker must never get the log.
+        any_member = RemoteNode(remote.name, 0, remote.address)
+        try:
+            answer = await self._caller.unary_on_new_connection(any_member, NODE_INFO, request, limit_s)
+        except PeerUnreachable as error:
+            hint = error.try_ or f"start {remote.name} first: raftd run --join-file FILE"
+            raise PeerUnreachable(error.message, try_=hint) from None
+        found = admin_pb2.NodeInfoResponse.FromString(answer)
+        wanted = (remote.name, hex_id(remote.store_id), hex_id(self._caller.local.cluster_id))
+        if (found.name, found.store_id, found.cluster_id) != wanted:
+            raise WrongIdentity(
+                f"the node at {remote.address} is {found.name}, store {found.store_id} of cluster "
+                f"{found.cluster_id}, not {remote.name}, store {wanted[1]} of cluster {wanted[2]}",
+                try_="check which data directory the node at this address uses",
+            )
+
+    async def hand_over_output(
+        self, remote: RemoteNode, voters: Sequence[str], wanted_count: int, *, is_repeated: bool
+    ) -> int:
+        """Let a member send its output to some of these voters. Return how many outputs are on too few of them."""
+        request = scheduler_pb2.HandOverLogsRequest(
+            voters=voters, wanted_count=wanted_count, is_repeated=is_repeated
+        )
+
+        async def ask() -> int:
+            last = b""
+            async for answer in self._caller.stream(
+                remote, HAND_OVER_LOGS, request.SerializeToString(), Purpose.LOGS, None
+            ):
+                note_progress()
+                last = answer
+            return scheduler_pb2.HandOverLogsResponse.FromString(last).lacking_count
+
+        try:
+            return await unless_stalled(ask(), HAND_OVER_STALL_S)
+        except TimeoutError:
+            raise PeerUnreachable(f"{remote.name} does not answer") from None
+        except CallFailed as failed:
+            raise failed.error() from None
+
+    async def _ask(self, member: NodeId, method: str, request: Message, timeout_s: float) -> bytes:
+        remote = self._remote(member)
+        if remote is None:
+            raise PeerUnreachable(f"the address of store {member:016x} is not known")
+        try:
+            return await self._caller.unary(remote, method, request.SerializeToString(), timeout_s)
+        except CallFailed as failed:
+            raise failed.error_here(self._caller.local.name, remote.name) from None
+
+
+LATEST_START = "/raftd.v1.Consensus/GetLatestStart"
+
+
+@dataclass(frozen=True, slots=True)
+class StartReport:
+    """What a member knows about the latest start of a store; see ``LatestStartResponse`` in consensus.proto."""
+
+    incarnation: int
+    start: int
+    members: tuple[RemoteNode, ...]
+    removed_stores: frozenset[int]
+
+
+async def ask_latest_start(caller: Caller, remote: RemoteNode, timeout_s: float) -> StartReport:
+    """Ask a member for the latest start of this node's store that it knows, and for the members.
+
+    Raises:
+        RaftdError: it does not answer, or refuses.
+    """
+    request = consensus_pb2.LatestStartRequest(store_id=caller.local.store_id).SerializeToString()
+    answer = await caller.unary_on_new_connection(remote, LATEST_START, request, timeout_s)
+    found = consensus_pb2.LatestStartResponse.FromString(answer)
+    members = tuple(RemoteNode(one.name, one.store_id, one.address) for one in found.members)
+    return StartReport(found.incarnation, found.start, members, frozenset(found.removed_stores))
+
+
+ASK_TIMEOUT_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class MemberReport:
+    """What a member says about the leader and the members of the cluster.
+
+    Attributes:
+        node: the member that answered.
+        leader: name and address of the leader; None if the member knows none.
+        term: the term of that leader.
+        members: all members of the cluster.
+        removed_stores: stores that may never join again.
+    """
+
+    node: str
+    leader: tuple[str, str] | None
+    term: int
+    members: tuple[Member, ...]
+    removed_stores: frozenset[int]
+
+
+async def member_reports(caller: Caller, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
+    """Yield what a member knows about the leader and the members, at once and after every change.
+
+    Raises:
+        PeerUnreachable: no node answers there, or the network is cut (fault injection).
+        RaftdError: the member refuses.
+    """
+    keys = caller.local.encryption.keys
+    async with await caller.open_connected(remote) as channel:
+        call = AdminStub(channel).WatchMembers(
+            admin_pb2.WatchMembersRequest(), metadata=caller.metadata(remote)
+        )
+        try:
+            async for response in call:
+                caller.local.encryption.check_keys(*keys)
+                yield _report(response)
+        except grpc.aio.AioRpcError as error:
+            raise call_failed(error).error() from None
+        finally:
+            call.cancel()
+
+
+JOIN = "/raftd.v1.Admin/Join"
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class WorkerCredentials:
+    """What a worker gets when it joins; see ``JoinResponse`` in admin.proto."""
+
+    certificate: bytes
+    trusted: bytes
+
+
+async def join_cluster(
+    address: str, encryption: Encryption, token: str, public_key: bytes
+) -> WorkerCredentials:
+    """Let a worker join with the token of its invitation. It has no certificate yet, so it calls like a client.
+
+    Raises:
+        PeerUnreachable: no member of this cluster answers there.
+        RaftdError: the member refuses.
+    """
+    request, metadata = admin_pb2.JoinRequest(public_key=public_key), (("authorization", f"Bearer {token}"),)
+    async with open_channel(address, encryption) as channel:
+        try:
+            answer = await AdminStub(channel).Join(request, metadata=metadata, timeout=ASK_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            raise call_failed(error).error() from None
+    return WorkerCredentials(answer.certificate, answer.trusted)
+
+
+async def renew_certificate(
+    caller: Caller, remote: RemoteNode, public_key: bytes, token: str
+) -> WorkerCredentials:
+    """Let a member sign a new certificate for this worker, which still has a valid one.
+
+    Raises:
+        RaftdError: the member does not answer, or refuses.
+    """
+    request = admin_pb2.JoinRequest(public_key=public_key, token=token)
+    try:
+        answer = await caller.unary(remote, JOIN, request.SerializeToString(), ASK_TIMEOUT_S)
+    except CallFailed as failed:
+        raise failed.error() from None
+    found = admin_pb2.JoinResponse.FromString(answer)
+    return WorkerCredentials(found.certificate, found.trusted)
+
+
+def _report(response: admin_pb2.WatchMembersResponse) -> MemberReport:
+    said = response.members
+    return MemberReport(
+        node=response.node,
+        leader=(response.leader, response.leader_address) if response.leader else None,
+        term=response.term,
+        members=tuple(
+            Member(member.name, int(member.store_id, 16), member.address, member.voter)
+            for member in said.members
+        ),
+        removed_stores=frozenset(int(store, 16) for store in said.removed_stores),
+    )

@@ -1,0 +1,330 @@
+"""Calls to other nodes: forwarded calls, blobs, logs, and the Attach stream.
+
+Each purpose has a connection of its own. Failed calls become typed errors. If a test has cut the network between two
+nodes (``cuts``), no call between them begins. A forwarded call is passed on as bytes and is not decoded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from enum import StrEnum
+
+import grpc
+
+from raftd.errors import (
+    DeadlinePassed,
+    NotLeader,
+    PayloadTooLarge,
+    PeerUnreachable,
+    RaftdError,
+    Unavailable,
+    UnknownFormat,
+    from_code,
+)
+from raftd.security.tls import explain_refusal, node_address
+from raftd.transport.channels import (
+    CONNECT_TIMEOUT_MS,
+    LocalNode,
+    Metadata,
+    RemoteNode,
+    call_metadata,
+    open_channel,
+)
+from raftd.transport.partitions import FaultTable
+
+ERROR_KEY = "raftd-error"
+TRY_KEY = "raftd-try"
+LEADER_KEY = "raftd-leader"
+FORWARDED_KEY = "raftd-forwarded"
+CALLER_KEY = "raftd-caller"
+"""In a call that a member forwards: the caller that this member has proved."""
+PEER_REFUSED_KEY = "raftd-peer-refused"
+"""Set in the trailing metadata if the other node refuses every call of this node, and not only this request."""
+BROKEN_KEY = "raftd-broken"
+"""Set in the trailing metadata if the other node treats the connection as broken. Its handler may have run."""
+
+CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_MS / 1000
+
+UNUSED_S = 60.0
+"""A channel without a connection is closed if no call has used it for this long."""
+
+EXPLAIN_S = 0.5
+"""How long it may take to find out why a connection could not be opened."""
+
+
+class Purpose(StrEnum):
+    """Each purpose has its own connection to a node, so that a large blob does not delay a forwarded call."""
+
+    FORWARD = "forward"
+    BLOBS = "blobs"
+    LOGS = "logs"
+    COMPLETE_OUTPUT = "complete_output"
+
+
+_GRPC_STATUSES: dict[grpc.StatusCode, type[RaftdError]] = {
+    grpc.StatusCode.DEADLINE_EXCEEDED: DeadlinePassed,
+    grpc.StatusCode.RESOURCE_EXHAUSTED: PayloadTooLarge,
+    grpc.StatusCode.UNIMPLEMENTED: UnknownFormat,
+}
+"""The error for a status that gRPC itself has set. (If the other node has set it, the metadata contain the error.)
+
+Any status that is not listed here means that the other node could not be reached.
+"""
+
+
+class CallFailed(Exception):
+    """A call to another node failed. The status can be passed on to the client unchanged.
+
+    Attributes:
+        code: the status.
+        details: its message.
+        trailing: the trailing metadata that raftd defines (``raftd-...``); empty if gRPC itself failed.
+    """
+
+    def __init__(self, code: grpc.StatusCode, details: str, trailing: Metadata = ()) -> None:
+        super().__init__(f"{code.name}: {details}")
+        self.code = code
+        self.details = details
+        self.trailing = trailing
+
+    @property
+    def peer_refused(self) -> bool:
+        """Whether the other node refuses every call of this node."""
+        return any(key == PEER_REFUSED_KEY for key, _ in self.trailing)
+
+    def error_here(self, local: str, asked: str) -> RaftdError:
+        """Return the error for a client of node ``local``, which has forwarded the request to node ``asked``.
+
+        If ``asked`` refuses every call from ``local``, the error advises the client to ask another node.
+        """
+        if self.peer_refused:
+            return Unavailable(f"{asked} refuses calls from {local}: {self.details}", try_="ask another node")
+        return self.error()
+
+    def error(self) -> RaftdError:
+        """Return the typed error that the other node sent."""
+        pairs = dict(self.trailing)
+        if ERROR_KEY not in pairs:
+            return _GRPC_STATUSES.get(self.code, PeerUnreachable)(self.details or self.code.name)
+        error = from_code(pairs[ERROR_KEY], self.details, pairs.get(TRY_KEY, ""))
+        if isinstance(error, NotLeader):
+            error.leader, _, error.address = pairs.get(LEADER_KEY, "").partition("=")
+        return error
+
+
+def call_failed(error: grpc.aio.AioRpcError) -> CallFailed:
+    """Convert an error of gRPC. Keep only the trailing metadata that raftd defines."""
+    own = tuple(
+        (key, str(value)) for key, value in error.trailing_metadata() or () if key.startswith("raftd-")
+    )
+    return CallFailed(error.code(), error.details() or "", own)
+
+
+class Caller:
+    """Calls other nodes."""
+
+    def __init__(self, local: LocalNode, faults: FaultTable) -> None:
+        self.local = local
+        self._faults = faults
+        self._channels: dict[tuple[Purpose, RemoteNode], tuple[grpc.aio.Channel, bytes, tuple[str, ...]]] = {}
+        """For each purpose and node: the channel, and this node's certificate and signing keys when it was opened."""
+        self._used_s: dict[tuple[Purpose, RemoteNode], float] = {}
+        self._replaced: list[grpc.aio.Channel] = []
+        """Channels of earlier signing keys. Closing them would cancel the tasks that wait for their last answers."""
+
+    async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
+        """Return the shared channel for this purpose and node."""
+        own, keys = self.local.encryption.own, self.local.encryption.keys
+        self._used_s[purpose, remote] = asyncio.get_running_loop().time()
+        if (purpose, remote) not in self._channels:
+            await self._close_unused()
+        kept = self._channels.get((purpose, remote))
+        if kept is not None and kept[2] != keys:
+            self._replaced.append(kept[0])
+            kept = None
+        # A channel keeps the certificate with which it was opened, and connects again with it, even if it has expired.
+        # An open connection continues to work. After it was lost, no call is left that needs the old channel.
+        if kept is not None and (kept[1] == own or kept[0].get_state() is grpc.ChannelConnectivity.READY):
+            return kept[0]
+        opened = self.open(remote, bulk=purpose in (Purpose.BLOBS, Purpose.COMPLETE_OUTPUT))
+        self._channels[purpose, remote] = opened, own, keys
+        if kept is not None:
+            await kept[0].close()
+        return opened
+
+    async def _close_unused(self) -> None:
+        """Close the channels to nodes that are gone. Otherwise a member would keep some for each worker it ever had."""
+        before_s = asyncio.get_running_loop().time() - UNUSED_S
+        for key in list(self._channels):
+            kept = self._channels.get(key)
+            if (
+                kept
+                and self._used_s[key] < before_s
+                and kept[0].get_state() is not grpc.ChannelConnectivity.READY
+            ):
+                del self._channels[key], self._used_s[key]
+                await kept[0].close()
+
+    def open(self, remote: RemoteNode, *, bulk: bool = False) -> grpc.aio.Channel:
+        """Open a channel for one use, which the caller must close. ``bulk``: see ``channel_options``."""
+        return open_channel(remote.address, self.local.encryption, remote.store_id, bulk=bulk)
+
+    def metadata(self, remote: RemoteNode, *more: tuple[str, str]) -> Metadata:
+        """Return the metadata of a call to ``remote``."""
+        return (*call_metadata(self.local, remote), *more)
+
+    def _refuse_if_cut(self, remote: RemoteNode) -> None:
+        if self._faults.separates(remote.name):
+            raise PeerUnreachable(
+                f"{self.local.name} cannot reach {remote.name}: the network between them is cut"
+            )
+
+    async def connect(self, remote: RemoteNode, purpose: Purpose, timeout: float) -> grpc.aio.Channel:
+        """Return the channel to a node after it is connected.
+
+        If a call fails on a connected channel, the other node may have executed it. If the channel could not be
+        connected, it has not. Without this step, the caller could not distinguish the two cases.
+
+        Raises:
+            PeerUnreachable: the node does not answer, or the network is cut. Nothing was sent.
+        """
+        self._refuse_if_cut(remote)
+        channel = await self._channel(purpose, remote)
+        await self._until_connected(channel, remote, timeout)
+        return channel
+
+    async def open_connected(
+        self, remote: RemoteNode, timeout: float = CONNECT_TIMEOUT_S, *, bulk: bool = True
+    ) -> grpc.aio.Channel:
+        """Return a channel with a new connection, which the caller must close. Raises the errors of ``connect``.
+
+        Args:
+            bulk: see ``channel_options``.
+        """
+        self._refuse_if_cut(remote)
+        channel = self.open(remote, bulk=bulk)
+        try:
+            await self._until_connected(channel, remote, timeout)
+        except BaseException:
+            await channel.close()
+            raise
+        return channel
+
+    async def _until_connected(self, channel: grpc.aio.Channel, remote: RemoteNode, timeout: float) -> None:
+        try:
+            async with asyncio.timeout(min(timeout, CONNECT_TIMEOUT_S)):
+                while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
+                    if state in (
+                        grpc.ChannelConnectivity.TRANSIENT_FAILURE,
+                        grpc.ChannelConnectivity.SHUTDOWN,
+                    ):
+                        raise await self._why_unreachable(channel, remote)
+                    await channel.wait_for_state_change(state)
+        except (TimeoutError, grpc.aio.UsageError):
+            raise self._unreachable(remote) from None
+
+    async def _why_unreachable(self, channel: grpc.aio.Channel, remote: RemoteNode) -> PeerUnreachable:
+        """Return the error for a channel that could not be connected, with the reason if it is the encryption."""
+        error = self._unreachable(remote)
+        try:
+            # Only the error of a call says why there is no connection. The call fails at once.
+            call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/")
+            await call(b"", timeout=EXPLAIN_S)
+        except grpc.aio.AioRpcError as failed:
+            if why := explain_refusal(failed.details() or "", self.local.encryption):
+                return PeerUnreachable(f"{error.message}: {remote.name} {why[0]}", try_=why[1])
+        except grpc.aio.UsageError:
+            pass  # the channel is closed
+        return error
+
+    def _unreachable(self, remote: RemoteNode) -> PeerUnreachable:
+        address = node_address(remote.address)
+        return PeerUnreachable(f"{self.local.name} cannot reach {remote.name} at {address}")
+
+    async def unary(
+        self,
+        remote: RemoteNode,
+        method: str,
+        request: bytes,
+        timeout: float,
+        purpose: Purpose = Purpose.FORWARD,
+        *,
+        caller: str = "",
+    ) -> bytes:
+        """Send one request and return the serialized answer.
+
+        Args:
+            method: the full method name, ``/raftd.v1.Scheduler/Submit``.
+            timeout: seconds.
+            purpose: selects the connection.
+            caller: who makes the call (``CALLER_KEY``); empty if it is this node.
+
+        Raises:
+            PeerUnreachable: the node cannot be reached; nothing was sent.
+            CallFailed: the other node refused, disappeared, or did not answer in time; or a test has cut the network
+                after the request had been sent.
+        """
+        channel = await self.connect(remote, purpose, timeout)
+        return await self._ask(channel, remote, method, request, timeout, (CALLER_KEY, caller))
+
+    async def unary_on_new_connection(
+        self, remote: RemoteNode, method: str, request: bytes, timeout: float
+    ) -> bytes:
+        """Like ``unary``, but on a new connection, and all errors are a ``RaftdError``.
+
+        After a failure, gRPC waits before it connects to the same address again. A new connection does not wait, so it
+        reaches a node that has just started.
+        """
+        async with await self.open_connected(remote, timeout) as channel:
+            try:
+                return await self._ask(channel, remote, method, request, timeout)
+            except CallFailed as failed:
+                raise failed.error() from None
+
+    async def _ask(
+        self,
+        channel: grpc.aio.Channel,
+        remote: RemoteNode,
+        method: str,
+        request: bytes,
+        timeout: float,
+        *more: tuple[str, str],
+    ) -> bytes:
+        ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
+        try:
+            return await ask(
+                request,
+                timeout=timeout,
+                metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name), *more),
+            )
+        except grpc.aio.AioRpcError as error:
+            raise call_failed(error) from None
+        except grpc.aio.UsageError as error:
+            raise CallFailed(grpc.StatusCode.CANCELLED, str(error)) from None
+
+    async def stream(
+        self, remote: RemoteNode, method: str, request: bytes, purpose: Purpose, timeout: float | None
+    ) -> AsyncGenerator[bytes, None]:
+        """Send one request and yield the answers as bytes. Raises the errors of ``unary``."""
+        keys = self.local.encryption.keys
+        channel = await self.connect(remote, purpose, CONNECT_TIMEOUT_S if timeout is None else timeout)
+        ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
+        call = ask(request, timeout=timeout, metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name)))
+        try:
+            async for response in call:
+                self.local.encryption.check_keys(*keys)
+                yield response
+                del response  # the next one may take hours
+        except grpc.aio.AioRpcError as error:
+            raise call_failed(error) from None
+        finally:
+            call.cancel()
+
+    async def close(self) -> None:
+        """Close every channel."""
+        while self._channels:
+            _, (channel, _, _) = self._channels.popitem()
+            await channel.close()
+        while self._replaced:
+            await self._replaced.pop().close()

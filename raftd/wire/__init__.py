@@ -1,0 +1,1 @@
+"""Protocol code shared by nodes and clients: protobuf mapping and long-lived gRPC streams."""
