@@ -1,6 +1,6 @@
 """Certificates for nodes and clients that run in the process of a test.
 
-Each key and certificate is made once in a process. A test that calls ``Encryption.renew`` must use ``certified``, which
+Each key and certificate is made once in a process. A test that calls ``TlsConfig.renew`` must use ``certified``, which
 returns an object that no other test has.
 """
 
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from raftd.security.certificates import Signer, create_key, create_signer, issue, public_key
 from raftd.security.join_file import MEMBER, JoinFile, write
-from raftd.security.tls import Encryption, Owner
+from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.transport.channels import LocalNode
 
 TOKEN = "open sesame"
@@ -29,36 +29,36 @@ def signer_of(cluster_id: int) -> Signer:
     return create_signer(cluster_id)
 
 
-def certified(owner: Owner, signer: Signer, now: datetime | None = None) -> Encryption:
+def certified(owner: CertificateSubject, signer: Signer, now: datetime | None = None) -> TlsConfig:
     """Return the encryption of a node with a new certificate, which was signed at the time ``now``."""
     key = create_key()
     certificate = issue(signer, public_key(key), owner, now or datetime.now(UTC))
-    return Encryption(signer.certificate, key + certificate)
+    return TlsConfig(signer.certificate, key + certificate)
 
 
 @cache
-def client_encryption(cluster_id: int) -> Encryption:
+def client_encryption(cluster_id: int) -> TlsConfig:
     """Return the encryption of a client, which checks certificates and has none of its own."""
-    return Encryption(signer_of(cluster_id).certificate)
+    return TlsConfig(signer_of(cluster_id).certificate)
 
 
 @cache
 def member_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     """Return a member with its certificate and ``TOKEN``. ``msgspec.structs.replace`` sets the other fields."""
-    encryption = certified(Owner(store_id, cluster_id), signer_of(cluster_id))
+    encryption = certified(CertificateSubject(store_id, cluster_id), signer_of(cluster_id))
     return LocalNode(cluster_id, store_id, name, encryption, {encryption.keys[0]: TOKEN})
 
 
 @cache
 def worker_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     """Return a worker with its certificate."""
-    encryption = certified(Owner(store_id, invitation="0" * 32), signer_of(cluster_id))
+    encryption = certified(CertificateSubject(store_id, invitation="0" * 32), signer_of(cluster_id))
     return LocalNode(cluster_id, store_id, name, encryption)
 
 
 def simulated_node(cluster_id: int, store_id: int, name: str, address: str = "") -> LocalNode:
     """Return a member on a simulated network. It has no certificate, so that gRPC starts no threads."""
-    return LocalNode(cluster_id, store_id, name, cast("Encryption", None), address=address)
+    return LocalNode(cluster_id, store_id, name, cast("TlsConfig", None), address=address)
 
 
 def member_file(cluster_id: int, name: str, members: Sequence[str]) -> JoinFile:

@@ -1,6 +1,6 @@
 """Conversion between the values of the SDK and the messages of ``protos/``.
 
-A `Mirror` converts most fields; the functions here handle the others. If a newer node sends a state that this version
+A `ProtoMapper` converts most fields; the functions here handle the others. If a newer node sends a state that this version
 does not know, it becomes "unknown" and is not an error.
 """
 
@@ -22,34 +22,34 @@ from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import Needs
 from raftd.scheduler.state.resources import check_max_running, new_needs
-from raftd.wire.proto_mapper import Mirror
+from raftd.wire.proto_mapper import ProtoMapper
 
 # The module `surroundings` adds the environment to the message in another way, so that its values are not in the log.
-_SUBMISSION = Mirror(
+_SUBMISSION = ProtoMapper(
     m.Submission,
     pb.Submission,
     only_record=["env", "cwd", "inherit_env", "cpus", "mem", "gpus", "limits", "literal_braces"],
     only_message=["env", "request_age_ms", "program", "needs", "surroundings_digest", "refuse_other_python"],
 )
-_NEEDS = Mirror(Needs, pb.Needs)
-_ARRAY = Mirror(m.ArrayRange, pb.Array)
-_GRAPH = Mirror(m.Graph, pb.Graph, only_message=["request_age_ms"])
-_TASK = Mirror(m.Task, pb.Task, only_record=["read"])
-_AFFECTED = Mirror(m.Affected, pb.Affected, only_record=["error"], only_message=["refusal"])
-_EXECUTING = Mirror(m.ExecutingRow, pb.ExecutingRow)
-_STATUS = Mirror(m.Status, pb.StatusResponse)
-_WATCH_BATCH = Mirror(m.WatchBatch, pb.WatchResponse, only_record=["interruption"])
-_MEMBERSHIP = Mirror(n.Membership, admin_pb2.MembersResponse, only_record=["answered_by", "leads"])
+_NEEDS = ProtoMapper(Needs, pb.Needs)
+_ARRAY = ProtoMapper(m.ArrayRange, pb.Array)
+_GRAPH = ProtoMapper(m.Graph, pb.Graph, only_message=["request_age_ms"])
+_TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"])
+_AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["refusal"])
+_EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
+_STATUS = ProtoMapper(m.Status, pb.StatusResponse)
+_WATCH_BATCH = ProtoMapper(m.WatchBatch, pb.WatchResponse, only_record=["interruption"])
+_MEMBERSHIP = ProtoMapper(n.Membership, admin_pb2.MembersResponse, only_record=["answered_by", "leads"])
 
-READ_INFO = Mirror(m.ReadInfo, pb.ReadInfo)
-_JOB = Mirror(m.Job, pb.Job, only_record=["read"])
-EXPLANATION = Mirror(m.Explanation, pb.ExplainResponse)
-DEMAND = Mirror(m.Demand, pb.GetDemandResponse)
-LOG_CHUNK = Mirror(m.LogChunk, pb.LogsResponse)
-NODE_INFO = Mirror(n.NodeInfo, admin_pb2.NodeInfoResponse, only_message=["clock_ms"])
-SETTING = Mirror(n.Setting, admin_pb2.Setting)
-NODE_LOG = Mirror(n.NodeLog, admin_pb2.ReadLogResponse)
-_RAFT_EVENT = Mirror(
+READ_INFO = ProtoMapper(m.ReadInfo, pb.ReadInfo)
+_JOB = ProtoMapper(m.Job, pb.Job, only_record=["read"])
+EXPLANATION = ProtoMapper(m.Explanation, pb.ExplainResponse)
+DEMAND = ProtoMapper(m.Demand, pb.GetDemandResponse)
+LOG_CHUNK = ProtoMapper(m.LogChunk, pb.LogsResponse)
+NODE_INFO = ProtoMapper(n.NodeInfo, admin_pb2.NodeInfoResponse, only_message=["clock_ms"])
+SETTING = ProtoMapper(n.Setting, admin_pb2.Setting)
+NODE_LOG = ProtoMapper(n.NodeLog, admin_pb2.ReadLogResponse)
+_RAFT_EVENT = ProtoMapper(
     n.RaftEvent,
     admin_pb2.RaftEvent,
     only_record=["node", "started_at_ms", "at_ms"],

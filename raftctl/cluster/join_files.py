@@ -57,9 +57,9 @@ def prepare(
     """
     source = ""
     if backup is not None:
-        from raftd.backup.archive import Restoration
+        from raftd.backup.archive import RestoreSource
 
-        source = str(Restoration(now_ms(), backup.checksum, Path(backup.path.name), backup.accept_loss))
+        source = str(RestoreSource(now_ms(), backup.checksum, Path(backup.path.name), backup.accept_loss))
     files = {
         directory / f"{one.name}.join": one
         for one in join_file.prepare(cluster, addresses, allow, source, names)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from raftd.app.credentials import accept_invitation
 from raftd.app.startup_retry import keep_trying
-from raftd.base.config import Config, parse_member
+from raftd.base.config import NodeConfig, parse_member
 from raftd.base.filesystem import RealFileSystem
 from raftd.codec.entries import encode_genesis
 from raftd.errors import ConfigError
@@ -34,14 +34,16 @@ from raftd.storage.directory import (
 from raftd.storage.identity import Identity
 
 if TYPE_CHECKING:
-    from raftd.backup.archive import Restoration
+    from raftd.backup.archive import RestoreSource
 
 log = logging.getLogger(__name__)
 
 GENESIS_TERM = 1
 
 
-def open_member(config: Config, joined: JoinFile, runner: asyncio.Runner, *, moved: bool) -> DataDirectory:
+def open_member(
+    config: NodeConfig, joined: JoinFile, runner: asyncio.Runner, *, moved: bool
+) -> DataDirectory:
     """Open the data directory of a member. This waits for the other members if it founds the cluster, or was moved."""
     path, cluster_id = str(config.data_dir), int(joined.cluster_id, 16)
     if config.name != joined.name:
@@ -89,7 +91,9 @@ def open_member(config: Config, joined: JoinFile, runner: asyncio.Runner, *, mov
     return directory
 
 
-async def open_worker(config: Config, joined: JoinFile, until_ms: float, *, moved: bool) -> WorkerDirectory:
+async def open_worker(
+    config: NodeConfig, joined: JoinFile, until_ms: float, *, moved: bool
+) -> WorkerDirectory:
     """Open the data directory of a worker. If it has no valid certificate, ask the members until ``until_ms``."""
     path, cluster_id = str(config.data_dir), int(joined.cluster_id, 16)
     if not has_store(path):
@@ -106,7 +110,7 @@ async def open_worker(config: Config, joined: JoinFile, until_ms: float, *, move
     return directory
 
 
-def _found(config: Config, joined: JoinFile, runner: asyncio.Runner) -> None:
+def _found(config: NodeConfig, joined: JoinFile, runner: asyncio.Runner) -> None:
     """Create the data directory of a founding member, after all members have confirmed that it never had another."""
     from raftd.app.first_start import confirm_first_start  # slow to import, and few starts need it
 
@@ -122,12 +126,12 @@ def _found(config: Config, joined: JoinFile, runner: asyncio.Runner) -> None:
     )
 
 
-def _checked_backup(config: Config, joined: JoinFile) -> Restoration:
+def _checked_backup(config: NodeConfig, joined: JoinFile) -> RestoreSource:
     """Return the backup from which the cluster is made, after reading all of it."""
-    from raftd.backup.archive import Restoration  # slow to import, and few starts need them
+    from raftd.backup.archive import RestoreSource  # slow to import, and few starts need them
     from raftd.backup.restore import check_restorable
 
-    backup = Restoration.parse(joined.backup, config.join_file.parent)
+    backup = RestoreSource.parse(joined.backup, config.join_file.parent)
     log.info("reading the backup %s", backup.path)
     next(backup.parts())  # this refuses a missing file, and another backup
     check_restorable(backup.path, accept_loss=backup.accept_loss)
@@ -140,7 +144,7 @@ def create_founder_dir(
     cluster_id: str,
     members: Sequence[str],
     segment_bytes: int,
-    backup: Restoration | None = None,
+    backup: RestoreSource | None = None,
 ) -> None:
     """Create the data directory of a founding member.
 

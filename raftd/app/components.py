@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftd.app.credentials import client_variables, member_node, worker_node
 from raftd.base.capacity import gpu_variable
-from raftd.base.config import ALLOW_ALL, Config
+from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs
@@ -28,10 +28,10 @@ from raftd.scheduler.state.members import Member
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory, WorkerDirectory
 from raftd.storage.errors import StorageFailed, WrongState
 from raftd.tasks import registry
-from raftd.transport.attach_client import AttachTransport
+from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import RemoteNode
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 
 if TYPE_CHECKING:
     from raftd.monitoring.metrics_server import Metrics
@@ -45,7 +45,7 @@ Fatal = Callable[[BaseException], None]
 nothing more is acknowledged."""
 
 
-class Parts:
+class NodeComponents:
     """The parts of one node, connected but not started.
 
     Raises:
@@ -56,7 +56,7 @@ class Parts:
             stopped anyway.
     """
 
-    def __init__(self, config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> None:
+    def __init__(self, config: NodeConfig, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> None:
         identity = directory.identity
         self.config = config
         self.directory = directory
@@ -70,7 +70,7 @@ class Parts:
         for name, why in self.registry.broken.items():
             log.warning("ignoring the entry point %s in %s: %s", name, registry.GROUP, why)
         self.faults = FaultTable(identity.name, config.cuts_file)
-        self.caller = Caller(self.local, self.faults)
+        self.caller = PeerClient(self.local, self.faults)
         blobs = config.data_dir / BLOBS_DIRECTORY
         files = DiskBlobs(blobs, spare_bytes=0 if identity.worker else SPARE_BYTES)  # a worker has no log
         self.blobs = LocalBlobs(files, Packs(RealFileSystem(), str(blobs / "packs")))
@@ -93,7 +93,7 @@ class Parts:
             incarnation=self.directory.incarnation,
             next_incarnation=self.next_incarnation,
             leaders=leaders,
-            transport=AttachTransport(self.caller),
+            transport=GrpcAttachTransport(self.caller),
             blobs=blobs,
             fatal=self.halt,
         )

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 
 from raftd.app.startup_retry import keep_trying
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
 from raftd.rpc.authentication.tokens import InvitationToken
@@ -26,7 +26,7 @@ from raftd.security.certificates import (
     validity_of,
 )
 from raftd.security.join_file import JoinFile, read
-from raftd.security.tls import Encryption, Owner, key_id
+from raftd.security.tls import CertificateSubject, TlsConfig, key_id
 from raftd.services.admin.signing_keys import sign_own
 from raftd.slot.syscalls import boottime_ms
 from raftd.storage.identity import Identity
@@ -39,7 +39,7 @@ from raftd.storage.key_files import (
 )
 from raftd.transport.channels import LocalNode, RemoteNode, hex_id
 from raftd.transport.member_client import WorkerCredentials, join_cluster, renew_certificate
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ LONGEST_PAUSE_S = 3600.0
 JOIN_MS = 30_000
 
 
-def member_node(config: Config, identity: Identity, start: int = 0) -> LocalNode:
+def member_node(config: NodeConfig, identity: Identity, start: int = 0) -> LocalNode:
     """Return a member as it presents itself to others, with a new certificate.
 
     Args:
@@ -58,26 +58,26 @@ def member_node(config: Config, identity: Identity, start: int = 0) -> LocalNode
     cluster_id, store_id = identity.cluster_id, identity.store_id
     joined = read_member_file(config, cluster_id)
     keys = joined.signer
-    encryption = Encryption(keys.certificate, sign_own(config, keys, Owner(store_id, cluster_id)))
+    encryption = TlsConfig(keys.certificate, sign_own(config, keys, CertificateSubject(store_id, cluster_id)))
     tokens = {key_id(key.certificate): key.token for key in keys.keys.values()}
     tokens[encryption.keys[0]] = joined.token
     return LocalNode(cluster_id, store_id, identity.name, encryption, tokens, config.address, start)
 
 
-def worker_node(config: Config, identity: Identity, start: int) -> LocalNode:
+def worker_node(config: NodeConfig, identity: Identity, start: int) -> LocalNode:
     """Return a worker as it presents itself to others, with what ``accept_invitation`` has stored."""
     path = str(config.data_dir)
     return LocalNode(
         identity.cluster_id,
         identity.store_id,
         identity.name,
-        Encryption(read_trusted(path), read_own(path)),
+        TlsConfig(read_trusted(path), read_own(path)),
         address=config.address,
         start=start,
     )
 
 
-def read_member_file(config: Config, cluster_id: int) -> JoinFile:
+def read_member_file(config: NodeConfig, cluster_id: int) -> JoinFile:
     """Read the join file of a member again. It may have been replaced while the member has waited for the others."""
     content = read(config.join_file)
     if not content.signer.belongs_to(cluster_id):
@@ -88,7 +88,7 @@ def read_member_file(config: Config, cluster_id: int) -> JoinFile:
     return content
 
 
-def client_variables(config: Config, local: LocalNode) -> dict[str, str]:
+def client_variables(config: NodeConfig, local: LocalNode) -> dict[str, str]:
     """Return the environment variable with which tasks on this node connect to the cluster.
 
     It contains the store id and the address of this node, and the path of the accepted signing certificates. With the
@@ -117,11 +117,11 @@ async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = 
         write_trusted(RealFileSystem(), data_dir, trusted)
     else:
         await keep_trying(
-            lambda: _join(data_dir, own, invitation, Encryption(trusted)), boottime_ms() + wait_ms
+            lambda: _join(data_dir, own, invitation, TlsConfig(trusted)), boottime_ms() + wait_ms
         )
 
 
-async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: Encryption) -> None:
+async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: TlsConfig) -> None:
     """Get a certificate for the key in ``own`` with the token of an invitation, and store it."""
     addresses = [address for _, address in invitation.addresses]
     reason = ""
@@ -139,7 +139,7 @@ async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: Enc
     )
 
 
-async def renew_worker(data_dir: str, caller: Caller, members: Sequence[Member], token: str) -> None:
+async def renew_worker(data_dir: str, caller: PeerClient, members: Sequence[Member], token: str) -> None:
     """Let one of these members sign a new certificate for this worker, and use it. ``token`` is of its invitation."""
     encryption = caller.local.encryption
     if len(encryption.keys) == 1:
@@ -164,7 +164,7 @@ def _store_certificate(data_dir: str, own: bytes, credentials: WorkerCredentials
     return key + credentials.certificate
 
 
-async def keep_renewed(encryption: Encryption, renew: Callable[[], Awaitable[None]]) -> None:
+async def keep_renewed(encryption: TlsConfig, renew: Callable[[], Awaitable[None]]) -> None:
     """Call ``renew`` whenever a twelfth of the time of this node's certificate has passed. Runs until cancelled."""
     failure = ""
     while True:

@@ -30,7 +30,7 @@ from collections.abc import Mapping, Sequence
 
 from raftd.app.credentials import member_node
 from raftd.app.rollback_check import ask_members
-from raftd.base.config import Config, parse_member
+from raftd.base.config import NodeConfig, parse_member
 from raftd.security.join_file import JoinFile
 from raftd.storage.errors import LostStore
 from raftd.storage.identity import Identity
@@ -40,7 +40,7 @@ from raftd.transport.channels import RemoteNode
 log = logging.getLogger(__name__)
 
 
-async def confirm_first_start(config: Config, joined: JoinFile) -> None:
+async def confirm_first_start(config: NodeConfig, joined: JoinFile) -> None:
     """Return when all members have answered, and none of them knows an earlier start of this node's store.
 
     Raises:

@@ -8,13 +8,13 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from raftd.app.components import Fatal, Parts
+from raftd.app.components import Fatal, NodeComponents
 from raftd.app.credentials import keep_renewed, read_member_file
 from raftd.backup.create import Backups
-from raftd.base.config import Config, parse_member
-from raftd.blobs.cluster import Blobs
-from raftd.leader.blob_repair import Upkeep
-from raftd.leader.decommission import Departures
+from raftd.base.config import NodeConfig, parse_member
+from raftd.blobs.cluster import ClusterBlobs
+from raftd.leader.blob_repair import BlobRepairer
+from raftd.leader.decommission import Decommissioner
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MemberChanges
 from raftd.monitoring.measurements import Measurements
@@ -22,14 +22,14 @@ from raftd.monitoring.raft_events import RaftEvents
 from raftd.monitoring.trace import TraceWriter
 from raftd.node.applier import Applier
 from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
-from raftd.node.blob_gc import Cleanup
-from raftd.node.change_feed import AwaitedTasks, History
+from raftd.node.blob_gc import BlobGarbageCollector
+from raftd.node.change_feed import AwaitedTasks, ChangeFeed
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.consistency_check import Comparison
-from raftd.node.member_context import Member, MemberLeaderWatch
-from raftd.node.member_directory import Members
-from raftd.node.membership_monitor import OwnMembership
-from raftd.node.raft_node import Node
+from raftd.node.consistency_check import ConsistencyChecker
+from raftd.node.member_context import MemberContext, MemberLeaderWatch
+from raftd.node.member_directory import MemberDirectory
+from raftd.node.membership_monitor import MembershipMonitor
+from raftd.node.raft_node import RaftNode
 from raftd.node.slow_elections import SlowVotes
 from raftd.node.snapshots import Snapshots, load_initial_state
 from raftd.node.startup import load_core
@@ -80,23 +80,23 @@ class MemberServer:
         UnknownFormat: a newer version wrote the data directory.
     """
 
-    def __init__(self, config: Config, directory: DataDirectory, fatal: Fatal) -> None:
+    def __init__(self, config: NodeConfig, directory: DataDirectory, fatal: Fatal) -> None:
         self._config = config
         self._directory = directory
         self._handing_over = True
-        self._parts = parts = Parts(config, directory, fatal)
+        self._parts = parts = NodeComponents(config, directory, fatal)
         self._initial = load_initial_state(directory)
         self._machine = StateMachine(self._initial.state)
         self._network = Network(
             replace(parts.local, own_starts=directory.starts.own), self._incarnation, parts.faults
         )
-        self._members = Members(self._machine, parts.local.store_id, self._network.remote)
+        self._members = MemberDirectory(self._machine, parts.local.store_id, self._network.remote)
         self._trace = None if config.trace is None else TraceWriter(config.trace, self._name_of)
         self._raft_events = RaftEvents(self._name_of, is_first_start=directory.incarnation == 1)
         self._storage = StorageThread(directory.log, self._on_durable, fatal, on_full=self._on_full)
         member = self._make_member()
-        self._departures = Departures(member)
-        self._own_membership = OwnMembership(member, directory, self._network.set_members)
+        self._departures = Decommissioner(member)
+        self._own_membership = MembershipMonitor(member, directory, self._network.set_members)
         self._measured = Measurements(member)
         self.member: ServingMember = self._add_duties(member)
         self.executor = self.member.executor
@@ -104,13 +104,13 @@ class MemberServer:
         self._subscribe()
         self._host = ServerHost(config.listen, parts.local, parts.faults, member.node, self._services())
 
-    def _make_member(self) -> Member:
+    def _make_member(self) -> MemberContext:
         config, parts, members, clock = self._config, self._parts, self._members, SystemClock()
         cluster_clock = ClusterClock(clock)
         applier = Applier(self._machine, cluster_clock, self._initial.applied)
         calls = PeerCalls(parts.caller, members.remote)
         raw, view = load_core(config, self._directory, self._initial, self._on_transition)
-        node = Node(
+        node = RaftNode(
             raw=raw,
             storage=self._storage,
             view=view,
@@ -124,21 +124,21 @@ class MemberServer:
         )
         peer_blobs = GrpcPeerBlobs(parts.caller, members.remote_named)
         blob_directory = AppliedDirectory(self._machine, members, node)
-        return Member(
+        return MemberContext(
             config=config,
             local=parts.local,
             node=node,
             applier=applier,
             members=members,
             calls=calls,
-            blobs=Blobs(
+            blobs=ClusterBlobs(
                 parts.local.name, parts.blobs, peer_blobs, blob_directory, self._enter_blob, self._drop_copies
             ),
             clock=clock,
             cluster_clock=cluster_clock,
         )
 
-    def _add_duties(self, member: Member) -> ServingMember:
+    def _add_duties(self, member: MemberContext) -> ServingMember:
         config, parts = self._config, self._parts
         joined = read_member_file(config, member.local.cluster_id)
         refresh = partial(member.node.read_barrier, timeout=ASK_TIMEOUT_S)
@@ -156,11 +156,11 @@ class MemberServer:
             forwarder=Forwarder(member.node, member.members, parts.caller),
             leadership=Leadership(member),
             membership=MemberChanges(member, self._departures),
-            comparison=Comparison(member),
+            comparison=ConsistencyChecker(member),
             snapshots=Snapshots(self._directory.snapshots, sender, member.applier, member.node, config),
             backups=Backups(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
             raft_events=self._raft_events,
-            history=History(),
+            history=ChangeFeed(),
             awaited=AwaitedTasks(member.applier),
             copies=CopyStore(config.data_dir / "copies"),
             signing_keys=SigningKeys(member, joined),
@@ -209,8 +209,8 @@ class MemberServer:
                 self._own_membership.run(),
                 member.membership.run(),
                 self._departures.run(),
-                Upkeep(member).run(),
-                Cleanup(member, self._blob_calls.write_barrier).run(),
+                BlobRepairer(member).run(),
+                BlobGarbageCollector(member, self._blob_calls.write_barrier).run(),
                 member.comparison.run(),
                 member.comparison.propose(),
                 network.find_moved(moved, lambda: not member.node.leader),

@@ -26,7 +26,7 @@ from raftd.app.bootstrap import open_member, open_worker
 from raftd.app.components import Fatal
 from raftd.app.startup_retry import wait_for_network
 from raftd.base import capacity, last_error
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.base.fd_limits import raise_limit
 from raftd.errors import (
     ConfigError,
@@ -63,7 +63,7 @@ SAME_SIGNAL_S = 0.1
 """A signal that comes twice within this time counts once: `timeout` sends it to its child, and then to its group."""
 
 
-def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
+def serve(config: NodeConfig, joined: JoinFile, *, moved: bool = False) -> int:
     """Run a node until its process is told to stop, and return the exit code.
 
     After SIGTERM or SIGINT, tasks get their grace, and a leader then transfers its leadership. SIGQUIT skips both.
@@ -96,7 +96,7 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
     return 0
 
 
-async def _serve_worker(given: Config, joined: JoinFile, moved: bool) -> None:
+async def _serve_worker(given: NodeConfig, joined: JoinFile, moved: bool) -> None:
     """Run a worker. Begin again if another worker has been faster to take its ports or its name."""
     signals = _Signals()  # before there is a directory to delete
     name, ends_ms = given.name, worker_defaults.ends_ms(given)
@@ -131,7 +131,7 @@ async def _is_stopped(step: asyncio.Future[Any], stop_requested: asyncio.Future[
     return is_cancelled
 
 
-def _with_offers(config: Config, *, is_worker: bool) -> Config:
+def _with_offers(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
     """Add the labels for the memory, GPUs and Python of a node. Raises ConfigError if given ones are invalid."""
     labels = capacity.with_offers(config.labels, capacity.own_mib(config.slots, is_worker=is_worker))
     try:
@@ -142,7 +142,7 @@ def _with_offers(config: Config, *, is_worker: bool) -> Config:
 
 
 def build(
-    config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal
+    config: NodeConfig, directory: DataDirectory | WorkerDirectory, fatal: Fatal
 ) -> MemberServer | WorkerServer:
     """Build a member or a worker without starting it."""
     # Import only what this node needs: the services of a member would slow down the start of a worker.
@@ -187,7 +187,7 @@ class _Signals:
 
 
 async def _serve(
-    config: Config, directory: DataDirectory | WorkerDirectory, signals: _Signals | None = None
+    config: NodeConfig, directory: DataDirectory | WorkerDirectory, signals: _Signals | None = None
 ) -> None:
     signals = signals or _Signals()
     for handler in logging.getLogger().handlers:
@@ -248,7 +248,7 @@ def end_process(error_file: Path | None, error: BaseException) -> None:
     os._exit(STORAGE_EXIT_CODE if unusable else FATAL_EXIT_CODE)
 
 
-def _start_logging(config: Config) -> None:
+def _start_logging(config: NodeConfig) -> None:
     """Write log messages as the settings say."""
     handler: logging.Handler = logging.StreamHandler()
     if config.log_file is not None:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from raftd.app.credentials import member_node
 from raftd.app.rollback_check import ask_members
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.errors import Remedy
 from raftd.node.snapshots import committed_state, load_initial_state, registered_incarnations
 from raftd.storage.directory import DataDirectory
@@ -26,7 +26,7 @@ CONFIRM_S = 20.0
 """How long to wait for the answers of all other members."""
 
 
-async def confirm_copy(config: Config, directory: DataDirectory) -> None:
+async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
     """Return when all other members have confirmed that a copied data directory has the latest start of its store.
 
 

@@ -12,14 +12,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from raftd.base.config import Config, parse_member
+from raftd.base.config import NodeConfig, parse_member
 from raftd.errors import RaftdError, StoreRemoved, WaitsForMembers, WrongIdentity
 from raftd.services.startup import WaitingServer
 from raftd.storage.start_history import Start
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.member_client import StartReport, ask_latest_start
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 0.3
@@ -29,7 +29,7 @@ _GRACE_S = 0.5
 
 
 async def ask_members(
-    config: Config,
+    config: NodeConfig,
     local: LocalNode,
     members: Sequence[RemoteNode],
     *,
@@ -74,7 +74,7 @@ async def ask_members(
     server = WaitingServer(
         config.listen, local, faults, latest, lambda: tuple(known.values()), removed, refusal
     )
-    caller = Caller(local, faults)
+    caller = PeerClient(local, faults)
     pause_s = _FIRST_PAUSE_S
     await server.start()
     try:
@@ -101,7 +101,7 @@ async def ask_members(
         await caller.close()
 
 
-async def _ask(caller: Caller, remote: RemoteNode, server: WaitingServer) -> StartReport:
+async def _ask(caller: PeerClient, remote: RemoteNode, server: WaitingServer) -> StartReport:
     """Return the latest start of this node's store that a member knows, and the members that it knows.
 
     Raises:

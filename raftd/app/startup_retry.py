@@ -14,7 +14,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raftd.base.addresses import DEFAULT_PORT, split_address
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.errors import Unavailable
 from raftd.security.join_file import JoinFile, read_again
 from raftd.slot.syscalls import boottime_ms
@@ -41,10 +41,10 @@ async def keep_trying(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
         await asyncio.sleep(PAUSE_S)
 
 
-async def wait_for_network(config: Config, joined: JoinFile, until_ms: float = math.inf) -> Config:
+async def wait_for_network(config: NodeConfig, joined: JoinFile, until_ms: float = math.inf) -> NodeConfig:
     """Wait until this machine has the addresses on which the node listens. Return the settings with them."""
 
-    def look() -> Config:
+    def look() -> NodeConfig:
         for address in filter(None, (config.listen, config.metrics)):
             _check_own(address)
         if not config.any_host:

@@ -20,7 +20,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftd.base.addresses import node_port, split_address
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.base.filesystem import LockHeld, NoLocks, RealFileSystem, lock_file
 from raftd.errors import StorageError
 from raftd.slot.syscalls import boottime_ms
@@ -39,7 +39,7 @@ SLURM_MARGIN_S = 10
 
 
 @contextmanager
-def for_start(config: Config) -> Iterator[Config]:
+def for_start(config: NodeConfig) -> Iterator[NodeConfig]:
     """Yield the settings with free ports and a new temporary directory, if the user has not chosen others.
 
     Raises:
@@ -104,8 +104,8 @@ def _is_in_use(host: str, port: int) -> bool:
     return False
 
 
-def ends_ms(config: Config) -> int:
-    """Return the value of ``Config.ends_ms``: the end of ``--time-limit`` or of the Slurm job, whichever is first."""
+def ends_ms(config: NodeConfig) -> int:
+    """Return the value of ``NodeConfig.ends_ms``: the end of ``--time-limit`` or of the Slurm job, whichever is first."""
     ends = [boottime_ms() + config.time_limit] if config.time_limit else []
     if (left_s := _slurm_left_s()) is not None:
         ends.append(boottime_ms() + 1000 * max(0, left_s - SLURM_MARGIN_S))

@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from raftd.app.components import Fatal, Parts
+from raftd.app.components import Fatal, NodeComponents
 from raftd.app.credentials import accept_invitation, keep_renewed, renew_worker
 from raftd.base.backoff import until_next_multiple_s
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.base.durations import format_duration
-from raftd.blobs.cluster import Blobs
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import RemoteDirectory
-from raftd.node.blob_gc import WorkerCleanup
+from raftd.node.blob_gc import WorkerGarbageCollector
 from raftd.rpc.server import ServerHost, Services
 from raftd.security.certificates import is_later
 from raftd.security.join_file import read, read_again
@@ -57,7 +57,7 @@ class WorkerServer:
         StorageError: a file in the data directory cannot be read.
     """
 
-    def __init__(self, config: Config, directory: WorkerDirectory, fatal: Fatal) -> None:
+    def __init__(self, config: NodeConfig, directory: WorkerDirectory, fatal: Fatal) -> None:
         self._config = config
         self._directory = directory
         loop = asyncio.get_running_loop()
@@ -67,7 +67,7 @@ class WorkerServer:
         def fail(error: BaseException) -> None:
             loop.call_soon_threadsafe(self._fail, error)
 
-        self._parts = parts = Parts(config, directory, fail if config.temporary else fatal)
+        self._parts = parts = NodeComponents(config, directory, fail if config.temporary else fatal)
         self._joined = read(config.join_file)
         self._token = self._joined.token
         """The token of the invitation in its certificate. The file may get another one."""
@@ -77,7 +77,7 @@ class WorkerServer:
         )
         peers = GrpcPeerBlobs(parts.caller, self.members.remote)
         asked = RemoteDirectory(self.members, peers)
-        self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, None)
+        self.blobs = ClusterBlobs(parts.local.name, parts.blobs, peers, asked, asked.enter, None)
         self.executor = parts.executor("worker", self.members, self.blobs)
         self.node = ServingNode(
             config=config,
@@ -101,7 +101,7 @@ class WorkerServer:
                 self.members.run(),
                 keep_renewed(parts.local.encryption, self._renew_certificate),
                 self._follow_file(),
-                WorkerCleanup(parts.blobs, self.executor.slots.tokens).run(),
+                WorkerGarbageCollector(parts.blobs, self.executor.slots.tokens).run(),
             )
             self._copier = await parts.serve(self._host, self.executor, self.members.members)
             await parts.execute(self.executor, self._leave)

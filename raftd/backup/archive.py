@@ -138,7 +138,7 @@ def encode_end(checksum: str) -> bytes:
     return encode_member(CHECKSUM, checksum.encode()) + _END
 
 
-class Part:
+class ArchiveMember:
     """A member of a backup that is being read. Its data can be read once, and only before the next member.
 
     Attributes:
@@ -172,7 +172,7 @@ class _Reader:
         self._file = file
         self._hash = hashlib.sha256()
 
-    def parts(self) -> Iterator[Part]:
+    def parts(self) -> Iterator[ArchiveMember]:
         while True:
             checksum = self._hash.hexdigest()
             part = self._next()
@@ -187,14 +187,14 @@ class _Reader:
                 pass
             self.read(len(padding(part.size_bytes)))
 
-    def _next(self) -> Part:
+    def _next(self) -> ArchiveMember:
         try:
             member = tarfile.TarInfo.frombuf(self.read(_BLOCK_BYTES), "utf-8", "surrogateescape")
         except tarfile.HeaderError as error:
             raise damaged(self.path, str(error)) from None
         if member.size < 0:
             raise damaged(self.path, f"its member {member.name!r} has {member.size} bytes")
-        return Part(self, member.name, member.size)
+        return ArchiveMember(self, member.name, member.size)
 
     def read(self, size_bytes: int) -> bytes:
         """Return exactly this many bytes."""
@@ -205,7 +205,7 @@ class _Reader:
         return data
 
 
-def read_backup(path: Path) -> Generator[Part, None, None]:
+def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
     """Yield the members of a backup, without the checksum.
 
     The backup is intact only if the iteration ends without an error. So do not use anything from it before that.
@@ -224,7 +224,7 @@ def read_backup(path: Path) -> Generator[Part, None, None]:
         yield from parts
 
 
-def decode_about(path: Path, part: Part) -> About:
+def decode_about(path: Path, part: ArchiveMember) -> About:
     """Return what is in a backup. ``part`` is its first member.
 
     Raises:
@@ -309,7 +309,7 @@ def damaged(path: Path, how: str) -> StorageError:
 
 
 @dataclass(frozen=True, slots=True)
-class Restoration:
+class RestoreSource:
     """The backup from which a cluster is made. It must be the same for all founding members.
 
     Attributes:
@@ -326,7 +326,7 @@ class Restoration:
     accept_loss: bool = False
 
     @classmethod
-    def parse(cls, word: str, directory: Path) -> Restoration:
+    def parse(cls, word: str, directory: Path) -> RestoreSource:
         """Parse ``EPOCH:CHECKSUM[+accept-loss]:FILE``.
 
         Args:
@@ -346,7 +346,7 @@ class Restoration:
     def __str__(self) -> str:
         return f"{self.epoch}:{self.checksum}{_ACCEPT_LOSS if self.accept_loss else ''}:{self.path}"
 
-    def parts(self) -> Iterator[Part]:
+    def parts(self) -> Iterator[ArchiveMember]:
         """Yield the members of the backup, as ``read_backup`` does.
 
         Raises:

@@ -76,10 +76,10 @@ class Recovery:
     left_out: dict[int, str]
     lost_nodes: tuple[str, ...]
     unusable: dict[str, str]
-    other_logs: dict[str, queries.Counts]
+    other_logs: dict[str, queries.TaskCounts]
     tasks_without_files: tuple[str, ...]
     missing_names: tuple[str, ...]
-    counts: queries.Counts
+    counts: queries.TaskCounts
     backup: Checked | None
 
     def to_json(self) -> dict[str, Any]:
@@ -132,7 +132,7 @@ class Recovery:
         return "\n".join(lines)
 
 
-def _describe(counts: queries.Counts) -> str:
+def _describe(counts: queries.TaskCounts) -> str:
     ended = counts.succeeded + counts.failed + counts.cancelled
     return f"{counts.pending} pending, {counts.running} running and {ended} ended tasks"
 
@@ -263,7 +263,7 @@ def _choose(stores: list[StoreRemains], accept_loss: bool) -> ChosenLog:
 
 def _other_logs(
     fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, commit_index: int
-) -> dict[str, queries.Counts]:
+) -> dict[str, queries.TaskCounts]:
     """Return ``Recovery.other_logs``."""
     found = {}
     for store in stores:

@@ -17,7 +17,7 @@ from itertools import chain, groupby
 from pathlib import Path
 
 from raftd.backup import archive
-from raftd.backup.archive import Restoration
+from raftd.backup.archive import RestoreSource
 from raftd.backup.task_records import load_intact
 from raftd.base.digests import Hash
 from raftd.base.filesystem import FileSystem
@@ -40,7 +40,7 @@ _Blobs = Iterable[tuple[str, int, Iterable[bytes]]]
 
 
 def fill_from_backup(
-    fs: FileSystem, data_dir: Path, source: Restoration, genesis: Genesis, term: int
+    fs: FileSystem, data_dir: Path, source: RestoreSource, genesis: Genesis, term: int
 ) -> None:
     """Write the blobs and the first snapshot of a founding member. All of it is durable on return.
 
@@ -73,7 +73,7 @@ def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.Checke
     """
     found = archive.check_backup(path)
     genesis = Genesis(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
-    source = Restoration(0, found.checksum, path, accept_loss)
+    source = RestoreSource(0, found.checksum, path, accept_loss)
     try:
         state, lost_count = _first_state(source, genesis, _check_blobs)
         if not 0 < decode_snapshot(encode_snapshot(state)).applied_index < 1 << 63:
@@ -86,7 +86,7 @@ def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.Checke
     return replace(found, lost_task_count=lost_count)
 
 
-def _check_loss(source: Restoration, lost_count: int) -> None:
+def _check_loss(source: RestoreSource, lost_count: int) -> None:
     if lost_count and not source.accept_loss:
         raise StorageError(
             f"{source.path} is corrupt: it has lost {lost_count} of its tasks to duplicate ids or invalid records "
@@ -97,7 +97,7 @@ def _check_loss(source: Restoration, lost_count: int) -> None:
 
 
 def _first_state(
-    source: Restoration, genesis: Genesis, store: Callable[[_Blobs], set[str]]
+    source: RestoreSource, genesis: Genesis, store: Callable[[_Blobs], set[str]]
 ) -> tuple[FrozenState, int]:
     """Return the new cluster's initial state and the number of lost tasks. ``store`` returns the blobs' digests."""
     parts = source.parts()

@@ -19,9 +19,9 @@ from raftd.storage.replay import Recovered, walk_log
 from raftd.storage.segment import (
     SECTOR_BYTES,
     Damage,
-    Record,
     RecordKind,
     SegmentHeader,
+    WalRecord,
     correct_header,
     correct_record,
     decode_header,
@@ -172,7 +172,7 @@ class _Reader:
             if isinstance(found, Damage):
                 self._lose()
                 place = find_record(raw, offset + SECTOR_BYTES)
-            elif not isinstance(found, Record):
+            elif not isinstance(found, WalRecord):
                 return offset, encode_seal(number=number, offset=offset, chain=chain)[1], False
             elif found.kind is RecordKind.SEAL:
                 return offset, found.chain, True
@@ -181,7 +181,7 @@ class _Reader:
                 place = found.end, number + 1, found.chain
         return len(raw), 0, False
 
-    def _apply(self, record: Record, entries: list[Found]) -> None:
+    def _apply(self, record: WalRecord, entries: list[Found]) -> None:
         """Add the content of a record; its entries are added to ``entries``."""
         if record.base is not None:
             index, term = record.base

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 Time = TypeVar("Time", int, float)
 
 
-class GrowingPause(Generic[Time]):
+class ExponentialBackoff(Generic[Time]):
     """The pause before the next try. It doubles after each failure, from ``first`` up to ``longest``, in any unit."""
 
     def __init__(self, first: Time, longest: Time) -> None:

@@ -59,7 +59,7 @@ class Duration(int):
     """A time in milliseconds, which users write like ``5m``."""
 
 
-class Config(msgspec.Struct, frozen=True):
+class NodeConfig(msgspec.Struct, frozen=True):
     """All settings of ``raftd run``.
 
     Each field with a ``Meta`` is a setting. The field ``tick_ms`` is the option ``--tick-ms``, the variable
@@ -212,7 +212,7 @@ class Config(msgspec.Struct, frozen=True):
 
 
 class Setting:
-    """One field of ``Config``: what users call it, and how their values are read.
+    """One field of ``NodeConfig``: what users call it, and how their values are read.
 
     Attributes:
         type: the type of the field, without its ``Meta``.
@@ -288,7 +288,7 @@ def _convert(wanted: type, value: object) -> Path | Duration:
 
 SETTINGS = {
     field.name: Setting(field)
-    for field in msgspec.structs.fields(Config)
+    for field in msgspec.structs.fields(NodeConfig)
     if get_origin(field.type) is Annotated
 }
 
@@ -386,7 +386,7 @@ def load(
     file: Path | None,
     joined: Mapping[str, Any],
     nodes_dir: Path,
-) -> Config:
+) -> NodeConfig:
     """Combine and check all settings of a node.
 
     Args:
@@ -427,7 +427,7 @@ def load(
     if "advertise" in values or "listen" in values:
         values["any_port"] = False
     values.setdefault("data_dir", nodes_dir / check_name(sources["name"], values["name"]))
-    config = Config(**values)
+    config = NodeConfig(**values)
     _check(config, sources)
     return config
 
@@ -454,7 +454,7 @@ def _read_file(file: Path) -> dict[str, Any]:
         raise ConfigError(f"{file} is not valid TOML: {error}") from None
 
 
-def _check_addresses(config: Config, sources: Mapping[str, str]) -> None:
+def _check_addresses(config: NodeConfig, sources: Mapping[str, str]) -> None:
     """Raise ConfigError if others could not reach this node."""
     for key in ("listen", "advertise"):
         if address := getattr(config, key):
@@ -468,7 +468,7 @@ def _check_addresses(config: Config, sources: Mapping[str, str]) -> None:
         )
 
 
-def _check(config: Config, sources: Mapping[str, str]) -> None:
+def _check(config: NodeConfig, sources: Mapping[str, str]) -> None:
     _check_addresses(config, sources)
     for peer in config.peers:
         parse_member(sources["peers"], peer)

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ def wait_for_descriptor(work: Callable[[], T]) -> T:
 
     Never call this on the event loop: the loop could then not close connections, and no descriptor would become free.
     """
-    pause, has_waited = GrowingPause(_FIRST_PAUSE_S, _MAX_PAUSE_S), False
+    pause, has_waited = ExponentialBackoff(_FIRST_PAUSE_S, _MAX_PAUSE_S), False
     while True:
         try:
             result = work()

@@ -13,7 +13,7 @@ FRAMES_PER_S = 8
 """About how many frames a connection should carry each second. Several transfers may share it."""
 
 
-class Pace:
+class AdaptiveFrameSize:
     """Chooses the frames for one receiver. All times are monotonic seconds."""
 
     def __init__(self) -> None:

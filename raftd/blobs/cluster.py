@@ -44,7 +44,7 @@ from raftd.base.frame_size import MAX_FRAME_BYTES
 from raftd.base.stall_detection import Watched, note_progress, unless_stalled
 from raftd.blobs.disk import FREE_SPACE
 from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Frames, LocalBlobs, Piece, in_groups, is_small
-from raftd.blobs.quorum_write import Limits, Round, has_majority
+from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
 from raftd.blobs.ref import BlobUnreadable, ContentMismatch, NotEnoughReplicas
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, Unavailable
 from raftd.scheduler.reads.blob_replication import majority_of
@@ -55,7 +55,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-LIMITS = Limits()
+LIMITS = TransferTimeouts()
 
 AVOIDED_S = 10.0
 """If a transfer to a node has stalled, prefer other nodes for this long."""
@@ -74,7 +74,7 @@ class PeerBlobs(Protocol):
         """Yield those blobs of a group that a node has. Yield empty pieces while it verifies a file."""
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
-        """Call ``Blobs.hold`` on a member."""
+        """Call ``ClusterBlobs.hold`` on a member."""
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
         """Call ``LocalBlobs.renew`` on a member."""
@@ -137,7 +137,7 @@ class _Store:
     sent_bytes: Counter[str] = field(default_factory=Counter)
 
 
-class Blobs:
+class ClusterBlobs:
     """Stores blobs on a majority of the voters, and reads them from any node that has them.
 
     Args:
@@ -153,7 +153,7 @@ class Blobs:
         directory: BlobDirectory,
         enter: Enter,
         drop: Drop | None,
-        limits: Limits = LIMITS,
+        limits: TransferTimeouts = LIMITS,
     ) -> None:
         self.local = local
         self.directory = directory
@@ -291,7 +291,7 @@ class Blobs:
         if sum(map(self._is_likely, next_voters)) < majority_of(next_voters):
             next_voters = voters  # otherwise each store would wait for a node that is down
         waiting = self._in_order(list(dict.fromkeys((*voters, *next_voters))), preferred)
-        transfers = Round(store, partial(self.renew_on, refs=refs), waiting, sent_bytes, self._limits)
+        transfers = QuorumWrite(store, partial(self.renew_on, refs=refs), waiting, sent_bytes, self._limits)
         with self.local.keeping(refs):
             holders = await transfers.run(voters, next_voters, stall_s)
         avoided_until_s = asyncio.get_running_loop().time() + AVOIDED_S

@@ -26,7 +26,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple, Self, TypeAlias, TypeVar
 
-from raftd.base.frame_size import Pace
+from raftd.base.frame_size import AdaptiveFrameSize
 from raftd.base.stall_detection import note_progress
 from raftd.blobs.disk import BlobStat, DiskBlobs, Upload
 from raftd.blobs.download import Download
@@ -132,7 +132,9 @@ class LocalBlobs:
         self._verified = ""
         """The digest of the file that ``verify_next`` has read last."""
         self._in_use: Counter[str] = Counter()
-        self.pace_to: Callable[[str], Pace] = lru_cache(PACE_COUNT)(lambda _: Pace())
+        self.pace_to: Callable[[str], AdaptiveFrameSize] = lru_cache(PACE_COUNT)(
+            lambda _: AdaptiveFrameSize()
+        )
         """Returns the pace for a receiver, by its name or address."""
 
     # --- receiving: a large blob is on the disk afterwards, but a small one only after ``write`` ------------------

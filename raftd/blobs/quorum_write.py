@@ -14,7 +14,7 @@ from raftd.scheduler.reads.blob_replication import majority_of
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class TransferTimeouts:
     """The times of transfers between nodes, in seconds.
 
     Attributes:
@@ -33,7 +33,7 @@ class Limits:
     renew_s: float = 5.0
 
 
-class Round:
+class QuorumWrite:
     """The transfers that store the same blobs on several nodes.
 
     The log does not list the new copies yet, so a node deletes its copy if it hears nothing about it for a while. So
@@ -57,7 +57,7 @@ class Round:
         renew: Callable[[str], Awaitable[None]],
         waiting: Iterable[str],
         sent_bytes: Counter[str],
-        limits: Limits,
+        limits: TransferTimeouts,
     ) -> None:
         self._store = store
         self._renew = renew

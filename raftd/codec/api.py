@@ -1,6 +1,6 @@
 """Conversion between records and the messages of ``protos/scheduler.proto``, for clients.
 
-Most messages have the same fields as a record, so a ``Mirror`` converts them. The functions below handle the
+Most messages have the same fields as a record, so a ``ProtoMapper`` converts them. The functions below handle the
 differences. For example, the message ``Task`` contains the fields of two records, ``Task`` and ``TaskSpec``.
 """
 
@@ -47,7 +47,7 @@ from raftd.scheduler.state.replies import (
     NodeChange,
     NodeChanged,
     Purged,
-    Refused,
+    Rejection,
     Reply,
     TaskChanged,
 )
@@ -58,20 +58,20 @@ from raftd.scheduler.state.resources import (
     PYTHON_LABEL,
     check_max_running,
 )
-from raftd.wire.proto_mapper import Mirror, parse_id
+from raftd.wire.proto_mapper import ProtoMapper, parse_id
 
-TOKEN = Mirror(FencingToken, pb.FencingToken)
-BLOB = Mirror(BlobRef, pb.BlobRef)
-OFFER = Mirror(Offer, pb.GetDemandRequest)
-DEMAND = Mirror(Demand, pb.GetDemandResponse)
-REUSED = Mirror(ReusedTask, pb.ReusedTask)
-_ARRAY = Mirror(ArraySpec, pb.Array)
-_BACKOFF = Mirror(Backoff, pb.Backoff)
+TOKEN = ProtoMapper(FencingToken, pb.FencingToken)
+BLOB = ProtoMapper(BlobRef, pb.BlobRef)
+OFFER = ProtoMapper(Offer, pb.GetDemandRequest)
+DEMAND = ProtoMapper(Demand, pb.GetDemandResponse)
+REUSED = ProtoMapper(ReusedTask, pb.ReusedTask)
+_ARRAY = ProtoMapper(ArraySpec, pb.Array)
+_BACKOFF = ProtoMapper(Backoff, pb.Backoff)
 _USUAL_BACKOFF = pb.Backoff(first_ms=Backoff().first_ms, max_ms=Backoff().max_ms)
-_NEEDS = Mirror(Needs, pb.Needs)
-_EDGE = Mirror(GraphEdge, pb.GraphEdge)
-_REFUSAL = Mirror(Refused, pb.Refusal)
-_JOB = Mirror(
+_NEEDS = ProtoMapper(Needs, pb.Needs)
+_EDGE = ProtoMapper(GraphEdge, pb.GraphEdge)
+_REFUSAL = ProtoMapper(Rejection, pb.Refusal)
+_JOB = ProtoMapper(
     Job,
     pb.Job,
     names={"id": "job_id"},
@@ -91,31 +91,31 @@ _JOB = Mirror(
     ],
     only_message=["graph", "reused_count", "title", "args", "evicted_count"],
 )
-_EXPLANATION = Mirror(
+_EXPLANATION = ProtoMapper(
     Explanation,
     pb.ExplainResponse,
     names={"ahead": "ahead_count"},
     only_record=["task"],
     only_message=["task", "read"],
 )
-_SUBMISSION = Mirror(
+_SUBMISSION = ProtoMapper(
     TaskSpec,
     pb.Submission,
     only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms", "paused"],
     only_message=["request_id", "request_age_ms", "array", "after", "replace", "refuse_other_python"],
 )
 # The message Attempt has the fields of both the record Attempt and its ``measured``.
-_MEASURED = Mirror(
+_MEASURED = ProtoMapper(
     Measured, pb.Attempt, only_record=["killed_after_grace", "missing_module"], only_message=None
 )
-_ATTEMPT = Mirror(
+_ATTEMPT = ProtoMapper(
     Attempt,
     pb.Attempt,
     names={"token": "fencing_token"},
     only_record=["stopping", "seal", "measured"],
     only_message=[*_MEASURED.paths, "stopping", "cancelling", "reserved"],
 )
-Mirror(
+ProtoMapper(
     Schedule,
     pb.Schedule,
     names={"next_date_ms": "next_at_ms", "run_date_ms": "last_run_at_ms"},
@@ -123,7 +123,7 @@ Mirror(
 )
 # The message Task has the fields of both the record Task and its spec.
 # But no answer contains the values of environment variables: some are secrets, or a key (SURROUNDINGS_VARIABLE).
-_SPEC = Mirror(
+_SPEC = ProtoMapper(
     TaskSpec,
     pb.Task,
     names={"scheduled_date_ms": "scheduled_at_ms"},
@@ -138,7 +138,7 @@ _SPEC = Mirror(
     ],
     only_message=None,
 )
-_TASK = Mirror(
+_TASK = ProtoMapper(
     Task,
     pb.Task,
     names={"id": "task_id"},
@@ -303,7 +303,7 @@ def _condition(number: int) -> Condition:
 def encode_submit_reply(request_id: str, reply: Reply) -> pb.SubmitReply:
     """Return the answer to a submission."""
     message = pb.SubmitReply(request_id=as_chosen(request_id))
-    if isinstance(reply, Refused):
+    if isinstance(reply, Rejection):
         message.refusal.CopyFrom(encode_refusal(reply))
         return message
     if not isinstance(reply, Accepted):
@@ -331,7 +331,7 @@ def encode_purge_reply(reply: Reply) -> pb.PurgeResponse:
     )
 
 
-def encode_refusal(refused: Refused) -> pb.Refusal:
+def encode_refusal(refused: Rejection) -> pb.Refusal:
     """Return the message for a refusal by the state machine."""
     return _REFUSAL.to_message(refused)
 

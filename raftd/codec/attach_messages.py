@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Hello
-from raftd.wire.proto_mapper import Mirror
+from raftd.wire.proto_mapper import ProtoMapper
 
-_HELLO = Mirror(Hello, pb.Hello, only_record=["name", "store_id"])
-_ASSIGNMENT = Mirror(Assignment, pb.Assignment, only_record=["payload_ref"])
+_HELLO = ProtoMapper(Hello, pb.Hello, only_record=["name", "store_id"])
+_ASSIGNMENT = ProtoMapper(Assignment, pb.Assignment, only_record=["payload_ref"])
 
-UP = Mirror(AttachUp, pb.AttachUp)
-DOWN = Mirror(AttachDown, pb.AttachDown)
+UP = ProtoMapper(AttachUp, pb.AttachUp)
+DOWN = ProtoMapper(AttachDown, pb.AttachDown)
 
 
 def decode_up(message: pb.AttachUp, name: str, store_id: int) -> AttachUp:

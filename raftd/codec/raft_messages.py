@@ -19,18 +19,18 @@ from raftd.raft.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
-from raftd.wire.proto_mapper import Mirror
+from raftd.wire.proto_mapper import ProtoMapper
 
-ANNOUNCEMENT = Mirror(InstallSnapshot, pb.InstallSnapshot)
+ANNOUNCEMENT = ProtoMapper(InstallSnapshot, pb.InstallSnapshot)
 """Converts the message that is sent before the data of a snapshot."""
 
-_MIRRORS: dict[str, Mirror[Any, Any]] = {
-    "request_vote": Mirror(RequestVote, pb.RequestVote),
-    "request_vote_reply": Mirror(RequestVoteReply, pb.RequestVoteReply),
-    "append_entries": Mirror(AppendEntries, pb.AppendEntries),
-    "append_entries_reply": Mirror(AppendEntriesReply, pb.AppendEntriesReply),
-    "install_snapshot_reply": Mirror(InstallSnapshotReply, pb.InstallSnapshotReply),
-    "timeout_now": Mirror(TimeoutNow, pb.TimeoutNow),
+_MIRRORS: dict[str, ProtoMapper[Any, Any]] = {
+    "request_vote": ProtoMapper(RequestVote, pb.RequestVote),
+    "request_vote_reply": ProtoMapper(RequestVoteReply, pb.RequestVoteReply),
+    "append_entries": ProtoMapper(AppendEntries, pb.AppendEntries),
+    "append_entries_reply": ProtoMapper(AppendEntriesReply, pb.AppendEntriesReply),
+    "install_snapshot_reply": ProtoMapper(InstallSnapshotReply, pb.InstallSnapshotReply),
+    "timeout_now": ProtoMapper(TimeoutNow, pb.TimeoutNow),
 }
 """For each field of ``RaftMessage``, what converts its messages."""
 

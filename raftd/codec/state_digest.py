@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from raftd.pb import consensus_pb2 as pb
-from raftd.wire.proto_mapper import Mirror
+from raftd.wire.proto_mapper import ProtoMapper
 
 
 class StateDigest(Struct, frozen=True):
@@ -21,4 +21,4 @@ class StateDigest(Struct, frozen=True):
     digest: bytes = b""
 
 
-DIGEST = Mirror(StateDigest, pb.StateDigest)
+DIGEST = ProtoMapper(StateDigest, pb.StateDigest)

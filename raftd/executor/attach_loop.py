@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raftd.base.backoff import GrowingPause, until_next_multiple_s
+from raftd.base.backoff import ExponentialBackoff, until_next_multiple_s
 from raftd.errors import (
     DiskFull,
     IncarnationLost,
@@ -269,7 +269,7 @@ class AttachLoop:
 
     async def _attach(self) -> None:
         """Keep a stream to the current leader open; raise only errors that every leader would return."""
-        pause = GrowingPause(_FIRST_PAUSE_MS, self._config.reconnect_max_ms)
+        pause = ExponentialBackoff(_FIRST_PAUSE_MS, self._config.reconnect_max_ms)
         while True:
             leader = self._leaders.leader() or await self._leaders.changed(None)
             if leader is None:

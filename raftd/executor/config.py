@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Protocol, TypeAlias
 
 from raftd.base.capacity import NVIDIA
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.scheduler.state.model import BlobRef
-from raftd.slot.resource_limits import Limits
+from raftd.slot.resource_limits import ResourceLimits
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class ExecutorConfig:
         gpu_variable: the environment variable that tells a task which GPUs it has.
     """
 
-    node: Config
+    node: NodeConfig
     store_id: int
     name: str
     role: str = "voter"
@@ -68,10 +68,12 @@ class ExecutorConfig:
     gpu_variable: str = NVIDIA
 
     @property
-    def limits(self) -> Limits:
+    def limits(self) -> ResourceLimits:
         """What one attempt may use."""
         node = self.node
-        return Limits(node.task_cpu_ms, node.task_memory_bytes, node.task_file_bytes, node.task_processes)
+        return ResourceLimits(
+            node.task_cpu_ms, node.task_memory_bytes, node.task_file_bytes, node.task_processes
+        )
 
     def base_env(self) -> dict[str, str]:
         """Return the environment of the slots, which every task inherits."""

@@ -7,11 +7,11 @@ attempt ends them and waits for this (``RunRequest.end_first``).
 
 from __future__ import annotations
 
-from raftd.executor.slot_states import Attempt
-from raftd.slot.frames import Owner
+from raftd.executor.slot_states import AttemptState
+from raftd.slot.frames import InterpreterOwner
 from raftd.slot.syscalls import ProcessId, is_running
 
-_Place = tuple[int, Owner]
+_Place = tuple[int, InterpreterOwner]
 """A slot, and the owner of an interpreter. A slot has at most one interpreter for each owner."""
 
 
@@ -19,11 +19,11 @@ class IdleInterpreters:
     """The interpreters of a node whose attempts have asked for GPUs or memory."""
 
     def __init__(self) -> None:
-        self._running: dict[Attempt, _Place] = {}  # also programs
+        self._running: dict[AttemptState, _Place] = {}  # also programs
         self._kept: dict[_Place, ProcessId] = {}  # the one that was used last is at the end
         self._ending: tuple[ProcessId, ...] = ()
 
-    def make_room(self, attempt: Attempt, owner: Owner) -> tuple[ProcessId, ...]:
+    def make_room(self, attempt: AttemptState, owner: InterpreterOwner) -> tuple[ProcessId, ...]:
         """Return the interpreters that must have ended before an attempt with GPUs or memory begins.
 
         If it needs a new process or whole GPUs, these are all other idle ones with one of its GPUs, and as many as
@@ -47,7 +47,7 @@ class IdleInterpreters:
         self._ending = tuple(filter(is_running, self._ending))
         return self._ending
 
-    def on_ended(self, attempt: Attempt) -> None:
+    def on_ended(self, attempt: AttemptState) -> None:
         """Note that nothing of an attempt runs any more. Its interpreter may stay."""
         place = self._running.pop(attempt, None)
         if place is not None and attempt.report is not None and attempt.report.interpreter is not None:

@@ -20,7 +20,7 @@ An attempt is in one of these phases (``slot_states.Phase``). It begins in UNSEN
     STORING      the result is stored, or can never be stored              ENDED
                  it is stopped or discarded, or its grace period ends      ENDED
 
-The process of a slot (``slot_states.SlotProcess``) begins in ABSENT, and gets attempts only in READY.
+The process of a slot (``slot_states.SlotProcessState``) begins in ABSENT, and gets attempts only in READY.
 
     state        event                                                     next state
     -----------  --------------------------------------------------------  -----------
@@ -48,12 +48,12 @@ from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.slot_states import (
     REPORTED_AS,
     STOPPED_AS,
-    Attempt,
+    AttemptState,
     Phase,
     Report,
     RunningAttempt,
-    Slot,
-    SlotProcess,
+    SlotProcessState,
+    SlotState,
 )
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
@@ -81,16 +81,16 @@ class SlotPort(Protocol):
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
         """Start a timer, and return a function that cancels it."""
 
-    def send(self, attempt: Attempt, deadline_ms: int) -> bool:
+    def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
         """Put an attempt into the queue of its slot; return False if that is full. It must begin before this time."""
 
     def take_back(self, slot: int) -> Collection[str]:
         """Remove all attempts from the queue of a slot, and return their ``token_text``."""
 
-    def stop(self, attempt: Attempt) -> None:
+    def stop(self, attempt: AttemptState) -> None:
         """Ask the slot's process to stop this attempt, with SIGTERM. If another attempt runs, this does nothing."""
 
-    def signal(self, attempt: Attempt, number: int) -> None:
+    def signal(self, attempt: AttemptState, number: int) -> None:
         """Send a signal to the program of this attempt, which runs."""
 
     def kill(self, slot: int) -> None:
@@ -105,16 +105,16 @@ class SlotPort(Protocol):
     def set_added(self, slot: int, wanted: bool) -> None:
         """Keep a process running for an added slot, or end that process."""
 
-    def begin_output(self, attempt: Attempt) -> None:
+    def begin_output(self, attempt: AttemptState) -> None:
         """From now on, the output of the slot belongs to this attempt. This can happen twice, if it was taken back."""
 
-    def store_result(self, attempt: Attempt, path: bytes) -> None:
+    def store_result(self, attempt: AttemptState, path: bytes) -> None:
         """Begin to store the result of an attempt whose output is complete. Call ``SlotCore.on_stored`` later."""
 
     def remove_result(self, path: bytes) -> None:
         """Remove the file of a result that is not needed."""
 
-    def end_attempt(self, attempt: Attempt, ended: AttemptEnded | None, can_wait: bool) -> None:
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
         """Forget an attempt of which nothing runs any more, stop storing its result, and report its end.
 
         Args:
@@ -150,8 +150,8 @@ class SlotCore:
         self._grace_ms = stop_grace_ms
         # Added slots are at the end. They stay there without a process when they are not needed: they still know which
         # attempts they have accepted.
-        self._slots = [Slot(index) for index in range(slot_count)]
-        self._attempts: dict[FencingToken, Attempt] = {}
+        self._slots = [SlotState(index) for index in range(slot_count)]
+        self._attempts: dict[FencingToken, AttemptState] = {}
         self._waits: Counter[FencingToken] = Counter()  # how often each attempt has said that it waits
         self._deadline_ms = 0
         self._closed = False
@@ -166,7 +166,7 @@ class SlotCore:
     @property
     def slots_ready(self) -> int:
         """How many of the node's own slots have a process that accepts attempts. Added slots do not count."""
-        return sum(slot.process is SlotProcess.READY for slot in self._slots[: self._own_count])
+        return sum(slot.process is SlotProcessState.READY for slot in self._slots[: self._own_count])
 
     @property
     def is_closed(self) -> bool:
@@ -208,7 +208,7 @@ class SlotCore:
         """Return the attempts that wait for other tasks, in ascending order."""
         return tuple(sorted(token for token in self._waits if token in self._attempts))
 
-    def current(self, index: int) -> Attempt | None:
+    def current(self, index: int) -> AttemptState | None:
         """Return the attempt that runs in a slot or is about to begin, as far as raftd knows."""
         return self._slots[index].current
 
@@ -251,7 +251,7 @@ class SlotCore:
         """
         if self.is_stale(assignment):
             return
-        attempt = Attempt(assignment, str(assignment.token))
+        attempt = AttemptState(assignment, str(assignment.token))
         if refusal := self._refusal(assignment):
             ended = attempt.end(AttemptOutcome.NOT_STARTED, refusal, None, self._port.now_ms())
             self._port.end_attempt(attempt, ended, False)
@@ -312,8 +312,8 @@ class SlotCore:
     def on_slot_ready(self, index: int) -> None:
         """Use the process of a slot, which accepts attempts now."""
         slot = self._slots[index]
-        if slot.process is SlotProcess.ABSENT:
-            slot.process = SlotProcess.READY
+        if slot.process is SlotProcessState.ABSENT:
+            slot.process = SlotProcessState.READY
             self._send(slot)
 
     def on_progress(self, index: int, token_text: str, fraction: float, message: str) -> None:
@@ -360,12 +360,12 @@ class SlotCore:
         If an attempt ran, it gets this outcome. raftd has read all reports and all output.
         """
         slot = self._slots[index]
-        slot.process, slot.has_lease = SlotProcess.ABSENT, False
+        slot.process, slot.has_lease = SlotProcessState.ABSENT, False
         self._crash(slot, outcome, reason)
 
     # --- events in the node -----------------------------------------------------------------------------------------
 
-    def on_stored(self, attempt: Attempt, stored: BlobRef | str) -> None:
+    def on_stored(self, attempt: AttemptState, stored: BlobRef | str) -> None:
         """Handle the end of ``SlotPort.store_result``: the blob, or why it can never be stored."""
         report = attempt.report
         assert report is not None
@@ -374,7 +374,7 @@ class SlotCore:
         else:
             self._finish(attempt, REPORTED_AS[report.outcome], report.reason, stored)
 
-    def fail(self, attempt: Attempt, why: str) -> bool:
+    def fail(self, attempt: AttemptState, why: str) -> bool:
         """Stop an attempt that runs, and let it fail for this reason. Return False if it has ended or is stopping."""
         if attempt.phase is not Phase.SENT or attempt.stop_outcome is not None:
             return False
@@ -433,27 +433,27 @@ class SlotCore:
             return f"node {self._name} does not offer tasks of kind {assignment.kind!r}"
         return ""
 
-    def _use_slot(self, index: int) -> Slot:
+    def _use_slot(self, index: int) -> SlotState:
         """Return the slot with this index for a new attempt. An added slot gets a process if it has none."""
         while len(self._slots) <= index:
-            self._slots.append(Slot(len(self._slots)))
+            self._slots.append(SlotState(len(self._slots)))
         if index >= self._own_count:
             self._stop_timer(self._slots[index])
             self._port.set_added(index, True)
         return self._slots[index]
 
-    def _remove_idle(self, slot: Slot) -> None:
-        if slot.process is SlotProcess.READY:
-            slot.process = SlotProcess.DYING
+    def _remove_idle(self, slot: SlotState) -> None:
+        if slot.process is SlotProcessState.READY:
+            slot.process = SlotProcessState.DYING
         self._port.set_added(slot.index, False)
 
-    def _send(self, slot: Slot) -> None:
+    def _send(self, slot: SlotState) -> None:
         """Send the unsent attempts of a slot, if its process accepts them and the lease is valid.
 
         Call this only if the process is idle or has just ended an attempt. Otherwise a process with a long attempt
         would get those behind it again after each renewal of the lease.
         """
-        if not slot.unsent or slot.process is not SlotProcess.READY or self._closed:
+        if not slot.unsent or slot.process is not SlotProcessState.READY or self._closed:
             return
         if self._port.now_ms() >= self._deadline_ms:
             return
@@ -468,7 +468,7 @@ class SlotCore:
         if is_idle:
             self._begin_next(slot)
 
-    def _take_back(self, slot: Slot) -> None:
+    def _take_back(self, slot: SlotState) -> None:
         """Take back the queue of a slot's process. Afterwards, all attempts in ``slot.sent`` have begun."""
         token_texts = self._port.take_back(slot.index)
         before = slot.current
@@ -483,7 +483,7 @@ class SlotCore:
             self._begin_next(slot)  # the process has already begun this one
 
     @contextmanager
-    def _queues_taken_back(self, attempts: Iterable[Attempt]) -> Iterator[None]:
+    def _queues_taken_back(self, attempts: Iterable[AttemptState]) -> Iterator[None]:
         """In the ``with`` block, each of these attempts has begun if its phase is ``SENT``.
 
         After the block, a process that has nothing left to run gets the unsent attempts of its slot again.
@@ -497,14 +497,14 @@ class SlotCore:
             if not slot.sent:
                 self._send(slot)
 
-    def _withdraw_after(self, attempt: Attempt) -> None:
+    def _withdraw_after(self, attempt: AttemptState) -> None:
         """Return the later attempts of its slot to the leader, because this attempt may wait for them."""
         with self._queues_taken_back([attempt]):
             if self._is_latest(attempt):
                 for unsent in list(self._slots[attempt.assignment.slot].unsent):
                     self._finish(unsent, AttemptOutcome.WITHDRAWN)
 
-    def _begin_next(self, slot: Slot) -> None:
+    def _begin_next(self, slot: SlotState) -> None:
         """Record that the process of a slot begins the first of its attempts now. It may do so a little later."""
         if slot.sent:
             attempt = slot.sent[0]
@@ -516,7 +516,7 @@ class SlotCore:
 
     # --- stopping ---------------------------------------------------------------------------------------------------
 
-    def _stop(self, attempt: Attempt, reason: StopReason) -> None:
+    def _stop(self, attempt: AttemptState, reason: StopReason) -> None:
         if attempt.stop_outcome is not None:
             return
         if reason is StopReason.WITHDRAWN and attempt.phase is not Phase.UNSENT:
@@ -527,16 +527,16 @@ class SlotCore:
             why = f"ran longer than its timeout of {attempt.assignment.run_timeout_ms / 1000:g} s"
         self._begin_stop(attempt, STOPPED_AS[reason], why, self._grace_of(attempt))
 
-    def _grace_of(self, attempt: Attempt) -> int:
+    def _grace_of(self, attempt: AttemptState) -> int:
         return attempt.assignment.grace_ms or self._grace_ms
 
-    def _time_out(self, attempt: Attempt) -> None:
+    def _time_out(self, attempt: AttemptState) -> None:
         with self._queues_taken_back([attempt]):
             # If it was still in the queue, the process was busy for the whole time and has not begun it.
             if attempt.phase is Phase.SENT:
                 self._stop(attempt, StopReason.TIMED_OUT)
 
-    def _begin_stop(self, attempt: Attempt, outcome: AttemptOutcome, why: str, grace_ms: int) -> None:
+    def _begin_stop(self, attempt: AttemptState, outcome: AttemptOutcome, why: str, grace_ms: int) -> None:
         """Stop an attempt if it runs, and end it at once if it does not. Do nothing if it is being stopped already."""
         if attempt.stop_outcome is not None:
             return
@@ -549,11 +549,11 @@ class SlotCore:
         else:
             self._finish(attempt, outcome, why)
 
-    def _begin_grace(self, attempt: Attempt, grace_ms: int, when: str) -> None:
+    def _begin_grace(self, attempt: AttemptState, grace_ms: int, when: str) -> None:
         attempt.kill_at_ms = self._port.now_ms() + grace_ms
         self._start_timer(attempt, grace_ms + TERM_MARGIN_MS, lambda: self._end_grace(attempt, when))
 
-    def _end_grace(self, attempt: Attempt, when: str) -> None:
+    def _end_grace(self, attempt: AttemptState, when: str) -> None:
         with self._queues_taken_back([attempt]):
             if self._is_latest(attempt):
                 # Set the reason now: the slot may still report that its program was killed, before it is killed itself.
@@ -562,19 +562,19 @@ class SlotCore:
                 attempt.stop_reason = f"{attempt.stop_reason}; {killed}" if attempt.stop_reason else killed
             self._kill(attempt)
 
-    def _is_latest(self, attempt: Attempt) -> bool:
+    def _is_latest(self, attempt: AttemptState) -> bool:
         """Return whether the slot runs this attempt. If not, it has not begun, or it has ended and another one runs."""
         sent = self._slots[attempt.assignment.slot].sent
         return bool(sent) and sent[-1] is attempt
 
-    def _kill(self, attempt: Attempt) -> None:
+    def _kill(self, attempt: AttemptState) -> None:
         """Kill the slot's process, if it runs this attempt."""
         slot = self._slots[attempt.assignment.slot]
         if self._is_latest(attempt):
-            slot.process = SlotProcess.DYING
+            slot.process = SlotProcessState.DYING
             self._port.kill(slot.index)
 
-    def _crash(self, slot: Slot, outcome: AttemptOutcome, reason: str) -> None:
+    def _crash(self, slot: SlotState, outcome: AttemptOutcome, reason: str) -> None:
         """End the attempt that had begun in a process which has ended."""
         with self._queues_taken_back(slot.sent):
             for attempt in list(slot.sent):
@@ -585,7 +585,7 @@ class SlotCore:
 
     # --- the end of an attempt --------------------------------------------------------------------------------------
 
-    def _end(self, attempt: Attempt, report: Report) -> None:
+    def _end(self, attempt: AttemptState, report: Report) -> None:
         """End an attempt as its report says: at once if the result is small, otherwise after it is stored."""
         stop = attempt.stop_outcome
         # If this node has decided that the attempt fails, it does not matter how it has ended.
@@ -611,7 +611,7 @@ class SlotCore:
 
     def _finish(
         self,
-        attempt: Attempt,
+        attempt: AttemptState,
         outcome: AttemptOutcome,
         reason: str = "",
         result: bytes | BlobRef | None = None,
@@ -623,7 +623,7 @@ class SlotCore:
         slot = self._slots[attempt.assignment.slot]
         self._port.end_attempt(attempt, ended, slot.attempt_count > slot.refill_at)
 
-    def _leave_slot(self, attempt: Attempt, phase: Phase) -> None:
+    def _leave_slot(self, attempt: AttemptState, phase: Phase) -> None:
         """Move an attempt that does not run out of its slot, so that the next one can begin."""
         self._stop_timer(attempt)
         before, attempt.phase = attempt.phase, phase
@@ -638,7 +638,9 @@ class SlotCore:
         if slot.index >= self._own_count and not slot.attempt_count:
             self._start_timer(slot, IDLE_MS, lambda: self._remove_idle(slot))
 
-    def _start_timer(self, owner: Attempt | Slot, delay_ms: int, callback: Callable[[], None]) -> None:
+    def _start_timer(
+        self, owner: AttemptState | SlotState, delay_ms: int, callback: Callable[[], None]
+    ) -> None:
         """Start the timer of an attempt or a slot. Each has at most one."""
 
         def fire() -> None:
@@ -648,7 +650,7 @@ class SlotCore:
         self._stop_timer(owner)
         owner.cancel_timer = self._port.call_later(delay_ms, fire)
 
-    def _stop_timer(self, owner: Attempt | Slot) -> None:
+    def _stop_timer(self, owner: AttemptState | SlotState) -> None:
         if owner.cancel_timer is not None:
             owner.cancel_timer()
             owner.cancel_timer = None

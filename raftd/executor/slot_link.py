@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import is_exhausted
 from raftd.errors import RaftdError, Unavailable
 from raftd.executor.config import BlobStore
@@ -388,7 +388,7 @@ class Results:
 
 async def _retry(work: Callable[[], Awaitable[Done]], what: str, timeout_s: float = math.inf) -> Done:
     """Retry ``work`` after retryable errors, until ``timeout_s`` seconds after the first; then raise the last."""
-    pause = GrowingPause(_RETRY_FIRST_S, _RETRY_MAX_S)
+    pause = ExponentialBackoff(_RETRY_FIRST_S, _RETRY_MAX_S)
     loop = asyncio.get_running_loop()
     give_up = math.inf
     while True:

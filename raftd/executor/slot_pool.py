@@ -21,7 +21,7 @@ from raftd.executor.idle_interpreters import IdleInterpreters
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_link import Results, SlotLink
-from raftd.executor.slot_states import Attempt
+from raftd.executor.slot_states import AttemptState
 from raftd.executor.stall_monitor import StallWatch
 from raftd.executor.supervisor import Cause
 from raftd.executor.supervisor_client import SlotPipes
@@ -37,10 +37,10 @@ from raftd.slot.frames import (
     Frame,
     OutputPipes,
     ProcessEnded,
-    Progress,
-    Ready,
+    ProgressReport,
     RunRequest,
     SignalRequest,
+    SlotReady,
     StopRequest,
     StoreBlob,
     owner_of,
@@ -96,8 +96,8 @@ class SlotPool(SlotPort):
         self._logs = logs
         self._memory = memory
         self._links: dict[int, SlotLink] = {}  # the connection to the process of each slot that has one
-        self._outputs: dict[Attempt, AttemptOutput] = {}
-        self._storing: dict[Attempt, asyncio.Task[None]] = {}
+        self._outputs: dict[AttemptState, AttemptOutput] = {}
+        self._storing: dict[AttemptState, asyncio.Task[None]] = {}
         self._exiting: set[ProcessId] = set()
         self._idle = IdleInterpreters()
         self._work_dir = config.node.data_dir.absolute() / "work"
@@ -129,7 +129,7 @@ class SlotPool(SlotPort):
         self._disconnect_all("the supervisor died")
 
     def on_spawned(self, pipes: SlotPipes) -> None:
-        """Connect to a new slot process; it sends ``Ready`` when it accepts attempts."""
+        """Connect to a new slot process; it sends ``SlotReady`` when it accepts attempts."""
         self._links[pipes.slot] = SlotLink(pipes, self)
 
     def on_exited(self, slot: int, serial: int, status: int, cause: Cause) -> None:
@@ -202,7 +202,7 @@ class SlotPool(SlotPort):
         return ended_count > 1 and self.core.sent_count(link.slot) >= _MANY_SENT
 
     def _on_frame(self, link: SlotLink, frame: Frame) -> None:
-        if isinstance(frame, Progress):
+        if isinstance(frame, ProgressReport):
             self.core.on_progress(link.slot, frame.token, frame.fraction, frame.message)
             self.attach.on_progress()
         elif isinstance(frame, FetchRequest):
@@ -221,7 +221,7 @@ class SlotPool(SlotPort):
             self._results.cancel_transfers(link)
             link.drain_output()
             self.core.on_crash(link.slot, *self._explain_end(link, "its process", frame.status))
-        elif isinstance(frame, Ready):
+        elif isinstance(frame, SlotReady):
             run_dir = Path(os.fsdecode(frame.run_dir))
             # raftd removes this directory when the process has ended. A task can write to the socket, too. So use only
             # the first frame, which the slot has sent before it ran a task, and only a directory for slots.
@@ -261,7 +261,7 @@ class SlotPool(SlotPort):
 
     # --- stalled attempts -------------------------------------------------------------------------------------------
 
-    def _stall_candidates(self) -> dict[Attempt, int]:
+    def _stall_candidates(self) -> dict[AttemptState, int]:
         """Return the attempts that run, each with the process id of its slot.
 
         Attempts that wait for this node are left out: for a blob, or until the client has read their output.
@@ -275,7 +275,7 @@ class SlotPool(SlotPort):
                 found[attempt] = link.pid
         return found
 
-    def _stop_stalled(self, attempt: Attempt) -> None:
+    def _stop_stalled(self, attempt: AttemptState) -> None:
         timeout_s = self._config.stall_timeouts_ms[attempt.assignment.kind] / 1000
         why = f"stopped because it used no CPU time for {timeout_s:g} s"
         if self.core.fail(attempt, why):
@@ -289,18 +289,18 @@ class SlotPool(SlotPort):
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
         return asyncio.get_running_loop().call_later(delay_ms / 1000, callback).cancel
 
-    def send(self, attempt: Attempt, deadline_ms: int) -> bool:
+    def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
         return self._links[attempt.assignment.slot].queue.put(self._request_for(attempt, deadline_ms))
 
     def take_back(self, slot: int) -> Collection[str]:
         return self._links[slot].queue.take_back()
 
-    def stop(self, attempt: Attempt) -> None:
+    def stop(self, attempt: AttemptState) -> None:
         link = self._links[attempt.assignment.slot]
         link.send(StopRequest(attempt.token_text))
         self.control.term(link.serial)
 
-    def signal(self, attempt: Attempt, number: int) -> None:
+    def signal(self, attempt: AttemptState, number: int) -> None:
         self._links[attempt.assignment.slot].send(SignalRequest(attempt.token_text, number))
 
     def kill(self, slot: int) -> None:
@@ -315,7 +315,7 @@ class SlotPool(SlotPort):
     def set_added(self, slot: int, wanted: bool) -> None:
         self.control.set_added(slot, wanted)
 
-    def begin_output(self, attempt: Attempt) -> None:
+    def begin_output(self, attempt: AttemptState) -> None:
         if attempt in self._outputs:
             return
         assignment = attempt.assignment
@@ -325,14 +325,14 @@ class SlotPool(SlotPort):
             why = limit_error(limit_bytes, "bytes of output", "task_output_bytes")
             output.call_when_over(limit_bytes, lambda: self.core.fail(attempt, why))
 
-    def store_result(self, attempt: Attempt, path: bytes) -> None:
+    def store_result(self, attempt: AttemptState, path: bytes) -> None:
         self._outputs.pop(attempt).end()
         self._storing[attempt] = asyncio.create_task(self._store(attempt, path))
 
     def remove_result(self, path: bytes) -> None:
         self._results.remove_file(path)
 
-    def end_attempt(self, attempt: Attempt, ended: AttemptEnded | None, can_wait: bool) -> None:
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
         if attempt in self._outputs:
             self._outputs.pop(attempt).end()
         if attempt in self._storing:
@@ -345,12 +345,12 @@ class SlotPool(SlotPort):
     def report_waiting(self) -> None:
         self.attach.on_waiting()
 
-    async def _store(self, attempt: Attempt, path: bytes) -> None:
+    async def _store(self, attempt: AttemptState, path: bytes) -> None:
         stored = await self._results.store(path, attempt.assignment.task_id)
         del self._storing[attempt]
         self.core.on_stored(attempt, stored)
 
-    def _request_for(self, attempt: Attempt, deadline_ms: int) -> RunRequest:
+    def _request_for(self, attempt: AttemptState, deadline_ms: int) -> RunRequest:
         """Return the message that starts an attempt on its slot."""
         assignment, config = attempt.assignment, self._config
         request = RunRequest(

@@ -89,7 +89,7 @@ class Report(Protocol):
     interpreter: tuple[int, int] | None
 
 
-class Attempt(Struct, eq=False):
+class AttemptState(Struct, eq=False):
     """The state of one attempt.
 
     Attributes:
@@ -168,7 +168,7 @@ class Attempt(Struct, eq=False):
         )
 
 
-class SlotProcess(Enum):
+class SlotProcessState(Enum):
     """The state of a slot's process."""
 
     ABSENT = "absent"
@@ -179,7 +179,7 @@ class SlotProcess(Enum):
     """It was told to end. Another one may take its place when all its processes are gone."""
 
 
-class Slot(Struct, eq=False):
+class SlotState(Struct, eq=False):
     """The state of one slot.
 
     Attributes:
@@ -196,9 +196,9 @@ class Slot(Struct, eq=False):
     """
 
     index: int
-    process: SlotProcess = SlotProcess.ABSENT
-    unsent: deque[Attempt] = field(default_factory=deque)
-    sent: deque[Attempt] = field(default_factory=deque)
+    process: SlotProcessState = SlotProcessState.ABSENT
+    unsent: deque[AttemptState] = field(default_factory=deque)
+    sent: deque[AttemptState] = field(default_factory=deque)
     newest: FencingToken | None = None
     refill_at: int = 0
     resend_at: int = 0
@@ -206,7 +206,7 @@ class Slot(Struct, eq=False):
     cancel_timer: Callable[[], None] | None = None
 
     @property
-    def current(self) -> Attempt | None:
+    def current(self) -> AttemptState | None:
         """The attempt that runs or is about to begin, as far as raftd knows."""
         return self.sent[0] if self.sent else None
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
-from raftd.executor.slot_states import Attempt
+from raftd.executor.slot_states import AttemptState
 from raftd.slot import syscalls
 from raftd.slot.resource_limits import cpu_ms_of_waiting
 
@@ -35,8 +35,8 @@ class StallWatch:
     def __init__(
         self,
         timeouts_ms: Mapping[str, int],
-        running: Callable[[], Mapping[Attempt, int]],
-        on_stalled: Callable[[Attempt], None],
+        running: Callable[[], Mapping[AttemptState, int]],
+        on_stalled: Callable[[AttemptState], None],
     ) -> None:
         self._timeouts_ms = timeouts_ms
         self._running = running
@@ -50,7 +50,7 @@ class StallWatch:
         # For each attempt: how long it has been idle, and how much CPU time it had used before that. To get the idle
         # time, add the interval at each check. A clock would also count the time for which the machine or this node was
         # suspended.
-        still: dict[Attempt, tuple[float, int]] = {}
+        still: dict[AttemptState, tuple[float, int]] = {}
         while True:
             await asyncio.sleep(every_ms / 1000)
             watched = {

@@ -34,7 +34,7 @@ from collections import defaultdict, deque
 from enum import IntEnum
 from typing import NoReturn
 
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.slot import syscalls
 from raftd.slot.syscalls import (
     HASH_SEED,
@@ -113,7 +113,7 @@ class Cause(IntEnum):
     """The supervisor shuts down."""
 
 
-class Record:
+class SupervisorMessage:
     """One message between raftd and the supervisor.
 
     This is not a dataclass: importing ``dataclasses`` would take a quarter of the supervisor's memory and half of its
@@ -147,10 +147,10 @@ class Record:
         return _LAYOUT.pack(self.op, self.cause, self.slot, self.serial, self.pid, self.value)
 
 
-def decode(data: bytes) -> Record:
-    """Parse the bytes of ``Record.encode``. An invalid record is a bug and raises."""
+def decode(data: bytes) -> SupervisorMessage:
+    """Parse the bytes of ``SupervisorMessage.encode``. An invalid record is a bug and raises."""
     op, cause, slot, serial, pid, value = _LAYOUT.unpack(data)
-    return Record(Op(op), slot, serial, pid, value, Cause(cause))
+    return SupervisorMessage(Op(op), slot, serial, pid, value, Cause(cause))
 
 
 class SlotProcess:
@@ -214,12 +214,12 @@ class Supervisor:
         self._serial = 0
         self._slots: list[SlotProcess] = []
         self._start_at_ms = dict.fromkeys(range(slots), 0)  # by slot: when to start its process
-        self._start_pauses: defaultdict[int, GrowingPause[int]] = defaultdict(
-            lambda: GrowingPause(_RESPAWN_FIRST_MS, _RESPAWN_MAX_MS)
+        self._start_pauses: defaultdict[int, ExponentialBackoff[int]] = defaultdict(
+            lambda: ExponentialBackoff(_RESPAWN_FIRST_MS, _RESPAWN_MAX_MS)
         )
         self._wanted = set(range(slots))  # the slots that must have a process
         self._next_kill_ms = 0  # while a slot is dying: when to call _kill_dying next
-        self._kill_pause = GrowingPause(_KILL_INTERVAL_MS, _KILL_INTERVAL_MAX_MS)
+        self._kill_pause = ExponentialBackoff(_KILL_INTERVAL_MS, _KILL_INTERVAL_MAX_MS)
         self._survivors: set[int] = set()  # the processes to which _kill_dying last sent SIGKILL
         self._inbox = b""
         self._outbox: deque[tuple[bytes, tuple[int, ...]]] = deque()
@@ -233,7 +233,7 @@ class Supervisor:
         self._poll.register(self._control, select.POLLIN)
         if self._take_lock():
             self._clear_leftovers()
-            self._report(Record(Op.READY, pid=os.getpid()))
+            self._report(SupervisorMessage(Op.READY, pid=os.getpid()))
         while not self._closing or self._slots:
             self._start_due_slots()
             self._wait(self._timeout_ms())
@@ -297,7 +297,7 @@ class Supervisor:
                 self._inbox = b""
                 self._handle(record)
 
-    def _handle(self, record: Record) -> None:
+    def _handle(self, record: SupervisorMessage) -> None:
         if record.op is Op.LEASE:
             self._deadline_ms = record.value
             for slot in self._slots:
@@ -324,7 +324,7 @@ class Supervisor:
                     elif record.op is Op.SLOT_LEASE:
                         slot.lease_ms = record.value
 
-    def _report(self, record: Record, fds: tuple[int, ...] = ()) -> None:
+    def _report(self, record: SupervisorMessage, fds: tuple[int, ...] = ()) -> None:
         # Never block here: a suspended raftd must not stop this loop.
         self._outbox.append((record.encode(), fds))
         self._flush()
@@ -416,7 +416,7 @@ class Supervisor:
             self._start_later(index)
         else:
             self._slots.append(SlotProcess(index, self._serial, pid))
-            self._report(Record(Op.SPAWNED, index, self._serial, pid), for_raftd)
+            self._report(SupervisorMessage(Op.SPAWNED, index, self._serial, pid), for_raftd)
         finally:
             for fd in (theirs, out_writer, err_writer):
                 os.close(fd)
@@ -497,7 +497,9 @@ class Supervisor:
                     send_signal((slot.pid,), signal.SIGKILL)
 
     def _report_exit(self, slot: SlotProcess) -> None:
-        self._report(Record(Op.EXITED, slot.index, slot.serial, slot.pid, slot.status or 0, slot.cause))
+        self._report(
+            SupervisorMessage(Op.EXITED, slot.index, slot.serial, slot.pid, slot.status or 0, slot.cause)
+        )
         if self._closing or slot.index not in self._wanted:
             return
         # A slot exits with status 0 to be replaced after a task. Only other quick exits are start failures.

@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import Protocol
 
 import raftd
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import INHERITED_LIMIT
 from raftd.errors import Unavailable
 from raftd.executor.config import ExecutorConfig
-from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, Record, decode
+from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, SupervisorMessage, decode
 from raftd.slot import syscalls
 
 log = logging.getLogger(__name__)
@@ -134,7 +134,7 @@ class SupervisorClient:
     async def stop(self, timeout_s: float) -> None:
         """Stop the supervisor and all slots; kill them after ``timeout_s``."""
         self._stopping.set()
-        self._send(Record(Op.QUIT))
+        self._send(SupervisorMessage(Op.QUIT))
         if self._keeper is None:
             return
         try:
@@ -148,34 +148,34 @@ class SupervisorClient:
     def set_lease(self, deadline_ms: int) -> None:
         """Have all slots without a lease of their own killed at this time (``kernel.boottime_ms``)."""
         self._deadline_ms = deadline_ms
-        self._send(Record(Op.LEASE, value=deadline_ms))
+        self._send(SupervisorMessage(Op.LEASE, value=deadline_ms))
 
     def term(self, serial: int) -> None:
         """Send SIGTERM to a slot process. It does not end, but interrupts its task to read a stop from its socket."""
-        self._send(Record(Op.TERM, serial=serial))
+        self._send(SupervisorMessage(Op.TERM, serial=serial))
 
     def kill(self, serial: int) -> None:
         """Kill a slot's process tree; the supervisor then starts a new process for the slot."""
-        self._send(Record(Op.KILL, serial=serial))
+        self._send(SupervisorMessage(Op.KILL, serial=serial))
 
     def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
         """See ``slot_pool.SlotControl``."""
-        self._send(Record(Op.SLOT_LEASE, serial=serial, value=deadline_ms))
+        self._send(SupervisorMessage(Op.SLOT_LEASE, serial=serial, value=deadline_ms))
 
     def set_added(self, index: int, wanted: bool) -> None:
         """Keep a process running for an added slot, or end that process."""
         if not wanted:
             self._added.discard(index)
-            self._send(Record(Op.REMOVE, slot=index))
+            self._send(SupervisorMessage(Op.REMOVE, slot=index))
         elif index not in self._added:
             self._added.add(index)
-            self._send(Record(Op.ADD, slot=index))
+            self._send(SupervisorMessage(Op.ADD, slot=index))
 
     # --- the process ------------------------------------------------------------------------------------------------
 
     async def _keep(self) -> None:
         loop = asyncio.get_running_loop()
-        pause = GrowingPause(_RESTART_FIRST_S, _RESTART_MAX_S)
+        pause = ExponentialBackoff(_RESTART_FIRST_S, _RESTART_MAX_S)
         while not self._stopping.is_set():
             born = loop.time()
             self._gone.clear()
@@ -217,7 +217,7 @@ class SupervisorClient:
         self._inbox = b""
         loop.add_reader(ours, self._on_readable)
         if self._deadline_ms:
-            self._send(Record(Op.LEASE, value=self._deadline_ms))
+            self._send(SupervisorMessage(Op.LEASE, value=self._deadline_ms))
 
     def _reap(self) -> None:
         assert self._process is not None
@@ -234,7 +234,7 @@ class SupervisorClient:
 
     # --- records ----------------------------------------------------------------------------------------------------
 
-    def _send(self, record: Record) -> None:
+    def _send(self, record: SupervisorMessage) -> None:
         if self._sock is None:
             return
         try:
@@ -269,11 +269,11 @@ class SupervisorClient:
                 self._inbox, self._fds = b"", []
                 self._on_record(record, fds)
 
-    def _on_record(self, record: Record, fds: list[int]) -> None:
+    def _on_record(self, record: SupervisorMessage, fds: list[int]) -> None:
         if record.op is Op.READY:
             self._pid = record.pid
             for index in self._added:
-                self._send(Record(Op.ADD, slot=index))
+                self._send(SupervisorMessage(Op.ADD, slot=index))
             self._ready.set()
             self._listener.on_ready()
         elif record.op is Op.SPAWNED:
@@ -295,7 +295,7 @@ class SupervisorClient:
         elif record.op is Op.EXITED:
             self._listener.on_exited(record.slot, record.serial, record.value, record.cause)
 
-    def _replace_unreachable(self, record: Record, fds: list[int]) -> None:
+    def _replace_unreachable(self, record: SupervisorMessage, fds: list[int]) -> None:
         """Restart a slot process whose sockets and pipes raftd could not receive, because it has too many open files.
 
         Wait a few seconds before the restart: raftd may have fewer open files then.

@@ -11,11 +11,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from raftd.base.backoff import GrowingPause, until_next_multiple_s
+from raftd.base.backoff import ExponentialBackoff, until_next_multiple_s
 from raftd.blobs.local import in_groups, is_small
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads import blob_replication
 from raftd.scheduler.state.commands import RecordBlob
 from raftd.scheduler.state.indexes import blob_key
@@ -49,7 +49,7 @@ class Repair:
     """
 
     def __init__(
-        self, member: Member, nodes: Sequence[str], wanted: int, unverified: dict[str, tuple[str, ...]]
+        self, member: MemberContext, nodes: Sequence[str], wanted: int, unverified: dict[str, tuple[str, ...]]
     ) -> None:
         self._member = member
         self._nodes = nodes
@@ -119,7 +119,7 @@ class Repair:
         return self.failures.get(digest) or "; ".join(self.silent.values()) or "too few voters are up"
 
 
-class Upkeep:
+class BlobRepairer:
     """Replaces copies that are damaged, or lost because voters leave or stay down. Only the leader does this.
 
     It also copies the small inputs of unfinished tasks to all voters. One of them, the environment, may belong to
@@ -128,7 +128,7 @@ class Upkeep:
 
     def __init__(
         self,
-        member: Member,
+        member: MemberContext,
         *,
         check_s: float = CHECK_S,
         again_s: float = AGAIN_S,
@@ -137,7 +137,7 @@ class Upkeep:
         self._member = member
         self._directory = member.blobs.directory
         self._check_s = check_s
-        self._pause = GrowingPause(again_s / 32, again_s)
+        self._pause = ExponentialBackoff(again_s / 32, again_s)
         self._lost_after_ms = lost_after_ms
         self._tried: set[int] = set()
         """The keys of the blobs that still lacked copies after the last check."""

@@ -27,7 +27,7 @@ from raftd.blobs.ref import UNREADABLE
 from raftd.errors import InvalidChange, NotLeader, RaftdError
 from raftd.leader.blob_repair import CHECK_S, Repair
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import members_of
 from raftd.scheduler.reads.blob_replication import majority_of, staying_voters
 from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
@@ -46,23 +46,25 @@ NAMED_COUNT = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class DecommissionProgress:
     """How far a check is, and how many blobs of the member lack verified copies elsewhere."""
 
     is_done: bool
     lacking_count: int
 
 
-class Departures:
+class Decommissioner:
     """The checks that this node runs as the leader."""
 
-    def __init__(self, member: Member, *, check_s: float = CHECK_S, abandoned_s: float = ABANDONED_S) -> None:
+    def __init__(
+        self, member: MemberContext, *, check_s: float = CHECK_S, abandoned_s: float = ABANDONED_S
+    ) -> None:
         self._member = member
         self._check_s = check_s
         self._abandoned_s = abandoned_s
         self._checks: dict[tuple[str, str], _Check] = {}
 
-    async def check(self, name: str, successor: str, wait_s: float | None) -> Checked:
+    async def check(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
         """Verify and copy the blobs of a member that will leave, or that has left.
 
         Args:
@@ -104,7 +106,7 @@ class Departures:
 class _Check:
     """The check of one member. It runs in a task of its own, because it can take longer than any request."""
 
-    def __init__(self, member: Member, name: str, successor: str, pause_s: float) -> None:
+    def __init__(self, member: MemberContext, name: str, successor: str, pause_s: float) -> None:
         self._member = member
         self._name = name
         self._successor = successor
@@ -117,7 +119,7 @@ class _Check:
         self._lacking: list[BlobRecord] = []
         self._repair = Repair(member, (), 0, {})
 
-    async def wait(self, wait_s: float | None) -> Checked:
+    async def wait(self, wait_s: float | None) -> DecommissionProgress:
         if self._task is None or self._task.done():  # an earlier result may not be true any more
             self._task = asyncio.create_task(self._run())
             # Retrieve the exception, so that asyncio does not log it if no caller waits.
@@ -133,7 +135,7 @@ class _Check:
             raise NotLeader(f"{self._member.local.name} does not lead any more")
         if task.done():
             task.result()
-        return Checked(task.done(), len(self._lacking) - self._repair.tried_count)
+        return DecommissionProgress(task.done(), len(self._lacking) - self._repair.tried_count)
 
     def is_abandoned(self, for_s: float) -> bool:
         return not self._waiter_count and asyncio.get_running_loop().time() - self._waited_at_s >= for_s

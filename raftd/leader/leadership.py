@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from raftd.base.formats import FORMAT
 from raftd.errors import NoLeader, RaftdError
 from raftd.leader import due_schedules
-from raftd.leader.attach.manager import Sessions
+from raftd.leader.attach.manager import SessionManager
 from raftd.leader.leases import ClientLeases, NodeLeases
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.scheduler.planning.fair_share import LastPlan
 from raftd.scheduler.planning.planner import (
     InFlight,
@@ -69,10 +69,10 @@ class Leadership:
         last_plan: what the next plan needs to know of the last one.
     """
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         self._member = member
         self.leases = NodeLeases(member)
-        self.sessions = Sessions(member, self.leases, self._plan_soon)
+        self.sessions = SessionManager(member, self.leases, self._plan_soon)
         self._clients = ClientLeases()
         self._in_flight = InFlight()
         self._reservable = ReservableSlots()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.scheduler.state.attach import AttemptLease, LeaseBook, LeasePolicy
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import Attempt, FencingToken, Health, Node
@@ -45,7 +45,7 @@ class ClientLeases:
 class NodeLeases:
     """The leases of the nodes and of their attempts. There are none while this node does not lead."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._policy = LeasePolicy()
         self._book: LeaseBook | None = None

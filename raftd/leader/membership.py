@@ -12,8 +12,8 @@ from raftd.errors import (
     RaftdError,
     TransferFailed,
 )
-from raftd.leader.decommission import Checked, Departures
-from raftd.node.member_context import Member
+from raftd.leader.decommission import Decommissioner, DecommissionProgress
+from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import MemberView
 from raftd.raft.types import NO_NODE, NodeId, Role
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
@@ -43,7 +43,7 @@ class MemberChanges:
         departures: copies the blobs of a member to other nodes before it is removed.
     """
 
-    def __init__(self, member: Member, departures: Departures) -> None:
+    def __init__(self, member: MemberContext, departures: Decommissioner) -> None:
         self._node, self._members, self._calls = member.node, member.members, member.calls
         self._departures = departures
         self._goals: dict[NodeId, int] = {}
@@ -230,15 +230,15 @@ class MemberChanges:
                 log.info("%s has caught up and became a voter in entry %d", member.name, index)
             return
 
-    async def check_departure(self, name: str, successor: str, wait_s: float | None) -> Checked:
-        """See ``Departures.check``."""
+    async def check_departure(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
+        """See ``Decommissioner.check``."""
         # The only voter cannot be removed, and stays if it is replaced (``_promotion``).
         if [one.name for one in self._members.all() if one.voter] == [name]:
-            return Checked(True, 0)
+            return DecommissionProgress(True, 0)
         return await self._departures.check(name, successor, wait_s)
 
     async def _save_data(self, store_id: NodeId, successor: str, deadline: float | None) -> None:
-        """Wait until a member may leave, if there is one. Raises as ``Departures.check``, and ``DeadlinePassed``."""
+        """Wait until a member may leave, if there is one. Raises as ``Decommissioner.check``, and ``DeadlinePassed``."""
         if not (name := self._members.name_of(store_id)):
             return
         wait_s = None

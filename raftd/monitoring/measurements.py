@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from raftd.base.histogram import LATENCIES_S, Histogram
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import NodeId
 from raftd.scheduler.state.model import Task, TaskState
@@ -31,7 +31,7 @@ class Measurements:
         ended: how many tasks have ended, by kind and state.
     """
 
-    def __init__(self, member: Member, now_s: Callable[[], float] = time.perf_counter) -> None:
+    def __init__(self, member: MemberContext, now_s: Callable[[], float] = time.perf_counter) -> None:
         self._member = member
         self._now_s = now_s
         self.round_trips_s: dict[NodeId, Histogram] = {}

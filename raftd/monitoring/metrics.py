@@ -21,7 +21,7 @@ from raftd.executor.executor import Executor
 from raftd.monitoring.measurements import Measurements
 from raftd.monitoring.metrics_server import counter, gauge, gauges, histograms
 from raftd.monitoring.raft_events import RaftEventKind, RaftEvents
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.blob_replication import shortage
@@ -97,7 +97,7 @@ def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
 class MemberMetrics:
     """The metrics that only members have: Raft, the log, and the scheduler."""
 
-    member: Member
+    member: MemberContext
     storage: StorageThread
     raft_events: RaftEvents
     measured: Measurements

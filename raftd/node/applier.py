@@ -29,7 +29,7 @@ EffectsListener = Callable[[int, Sequence[Effect]], None]
 """Called on the event loop with the index of an applied entry and the changes (effects) that it has made."""
 
 
-class Core(Protocol):
+class ConfigurationCore(Protocol):
     """What computes the configuration: the consensus core of a node (``raftd.raft.raw_node.RawNode``)."""
 
     def apply_configuration(self, configuration: Configuration) -> None:
@@ -46,11 +46,11 @@ class OfflineCore:
         self.configuration = configuration
 
     def apply_configuration(self, configuration: Configuration) -> None:
-        """See ``Core``."""
+        """See ``ConfigurationCore``."""
         self.configuration = configuration
 
     def apply_conf_change(self, change: ConfChange) -> Configuration:
-        """See ``Core``."""
+        """See ``ConfigurationCore``."""
         self.configuration = next_configuration(self.configuration, change)
         return self.configuration
 
@@ -70,11 +70,11 @@ class Applier:
         self._listeners: list[EffectsListener] = []
         self._restored: list[Callable[[], None]] = []
         self._new_term: list[Callable[[int, int], None]] = []
-        self._core: Core | None = None
+        self._core: ConfigurationCore | None = None
         self.last_applied, self.last_applied_term = applied
         clock.observe(machine.state.cluster_time_ms)
 
-    def bind(self, core: Core) -> None:
+    def bind(self, core: ConfigurationCore) -> None:
         """Set the core, which receives every change of the configuration."""
         self._core = core
 

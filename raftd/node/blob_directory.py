@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
-from raftd.node.member_directory import Members
-from raftd.node.raft_node import Node
+from raftd.node.member_directory import MemberDirectory
+from raftd.node.raft_node import RaftNode
 from raftd.scheduler.reads.blob_replication import next_voters
 from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.rules.state_machine import StateMachine
@@ -41,7 +41,7 @@ async def select(state: State, is_wanted: Callable[[BlobRecord], bool]) -> Async
 class AppliedDirectory:
     """The blob directory of a member, read from the applied state (``raftd.blobs.cluster.BlobDirectory``)."""
 
-    def __init__(self, machine: StateMachine, members: Members, node: Node) -> None:
+    def __init__(self, machine: StateMachine, members: MemberDirectory, node: RaftNode) -> None:
         self._machine = machine
         self._members = members
         self._node = node

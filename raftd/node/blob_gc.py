@@ -22,7 +22,7 @@ from raftd.base.backoff import until_next_multiple_s
 from raftd.blobs.local import Copy, LocalBlobs, in_groups
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads.blob_replication import counted_voters, lacking_blobs
 from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
 from raftd.scheduler.state.commands import ForgetBlobs
@@ -52,7 +52,7 @@ CHECKED_AT_ONCE = 1000
 """After checking this many copies, let the event loop do other work."""
 
 
-class Cleanup:
+class BlobGarbageCollector:
     """The cleanup of one member.
 
     Args:
@@ -61,7 +61,7 @@ class Cleanup:
 
     def __init__(
         self,
-        member: Member,
+        member: MemberContext,
         write_barrier: Callable[[], Awaitable[None]],
         *,
         interval_s: float = INTERVAL_S,
@@ -181,7 +181,7 @@ class Cleanup:
                 await self._member.blobs.hold(group)
 
 
-class WorkerCleanup:
+class WorkerGarbageCollector:
     """The cleanup of a worker. Its files are only cached copies, and it does not learn which blobs were removed.
 
     Args:

@@ -1,6 +1,6 @@
 """What clients wait for: the latest changes of tasks, jobs and nodes, and the ends of single tasks.
 
-Every node keeps the latest changes from its own applied log (``History``). So any node can serve a watch, and a watch
+Every node keeps the latest changes from its own applied log (``ChangeFeed``). So any node can serve a watch, and a watch
 continues by index after a change of the leader.
 
 A client that waits for its own tasks needs only their results. ``AwaitedTasks`` reports the start and the end of these
@@ -87,8 +87,8 @@ class Page:
     gap: bool
 
 
-class Follower:
-    """Waits for changes of certain subjects (``History.follow``). Other changes do not wake it."""
+class Subscriber:
+    """Waits for changes of certain subjects (``ChangeFeed.follow``). Other changes do not wake it."""
 
     def __init__(self) -> None:
         self._index = 0
@@ -111,7 +111,7 @@ class Follower:
         return self._index
 
 
-class History:
+class ChangeFeed:
     """The changes of the latest applied entries.
 
     Args:
@@ -125,7 +125,7 @@ class History:
         self._count = self._size_bytes = 0
         self._floor = 1
         self._last_index = 0
-        self._followers: dict[Subject, set[Follower]] = {}
+        self._followers: dict[Subject, set[Subscriber]] = {}
 
     def listen_to(self, applier: Applier) -> None:
         """Add the changes of all entries that are applied from now on."""
@@ -180,9 +180,9 @@ class History:
         return Page(tuple(taken), max(from_index, self.next_index), from_index < self._floor)
 
     @contextmanager
-    def follow(self, subjects: Collection[Subject]) -> Iterator[Follower]:
+    def follow(self, subjects: Collection[Subject]) -> Iterator[Subscriber]:
         """Return an object that waits for changes of these subjects, until the block ends."""
-        follower = Follower()
+        follower = Subscriber()
         for subject in subjects:
             self._followers.setdefault(subject, set()).add(follower)
         try:

@@ -20,7 +20,7 @@ from raftd import codec, scheduler
 from raftd.codec.snapshot import encode_snapshot
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import RaftdError
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, NodeId
 from raftd.scheduler.state.commands import CompareStates
@@ -55,14 +55,14 @@ def code_version() -> str:
     return f"{raftd.__version__} {code.hexdigest()}"
 
 
-class Comparison:
+class ConsistencyChecker:
     """Compares the state of this node with those of the other members.
 
     Attributes:
         others: the members whose states differed from that of this node when both were last compared.
     """
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._version = code_version()
         self._due: asyncio.Queue[tuple[int, Configuration, Iterator[bytes]]] = asyncio.Queue()

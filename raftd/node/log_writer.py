@@ -16,7 +16,7 @@ from raftd.raft.types import HardState
 from raftd.storage.writer_thread import LogStore
 
 
-class Writes:
+class LogWriter:
     """Writes the output of the core to disk, and keeps track of what is durable.
 
     Args:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from raftd.errors import RaftdError, ShuttingDown
 from raftd.node.applier import Applier, ApplyQueue
 from raftd.node.clock import Clock, ClusterClock, Passed, Ticks
-from raftd.node.log_writer import Writes
+from raftd.node.log_writer import LogWriter
 from raftd.node.proposals import SHARE_ENTRY_S, Proposal, Proposer, Reads
 from raftd.node.protocols import LeaderDuties, MemberCalls, Peers, Received, Storage
 from raftd.node.role import DiskFailover, LeadershipState
@@ -50,7 +50,7 @@ During this time, the node reports the loss to the leader.
 """
 
 
-class Loop:
+class RaftLoop:
     """Runs the Raft core. The subclass ``raftd.node.raft_node.Node`` adds calls such as ``propose``.
 
     Args:
@@ -106,7 +106,7 @@ class Loop:
         self._reads = Reads()
         self._watchers = 0
         """How many clients of this node wait for new entries."""
-        self._writes = Writes(storage, view, self._send, clock.monotonic_ms)
+        self._writes = LogWriter(storage, view, self._send, clock.monotonic_ms)
         self._tick_ms = tick_ms
         self._awaits_disk = False
         """Whether the storage thread must wake the loop as soon as a write is on disk."""

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftd.base.config import Config
-from raftd.blobs.cluster import Blobs
+from raftd.base.config import NodeConfig
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.executor.config import Leader
 from raftd.node.applier import Applier
 from raftd.node.clock import Clock, ClusterClock
-from raftd.node.member_directory import Members
+from raftd.node.member_directory import MemberDirectory
 from raftd.node.protocols import MemberCalls
-from raftd.node.raft_node import Node
+from raftd.node.raft_node import RaftNode
 from raftd.scheduler.state.replicated import State
 from raftd.transport.channels import LocalNode
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Member:
+class MemberContext:
     """What every duty of a member needs. A member is a node that has the log.
 
     The duties, such as ``Leadership`` and ``Comparison``, take this object. It contains none of them, so they never
@@ -35,13 +35,13 @@ class Member:
         cluster_clock: the time of the cluster, for everything that is written to the log.
     """
 
-    config: Config
+    config: NodeConfig
     local: LocalNode
-    node: Node
+    node: RaftNode
     applier: Applier
-    members: Members
+    members: MemberDirectory
     calls: MemberCalls
-    blobs: Blobs
+    blobs: ClusterBlobs
     clock: Clock
     cluster_clock: ClusterClock
 
@@ -54,7 +54,7 @@ class Member:
 class MemberLeaderWatch:
     """The leader's name and address, for the executor of a member (``raftd.executor.config.LeaderWatch``)."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: MemberContext) -> None:
         self._member = member
 
     def leader(self) -> Leader | None:

@@ -62,7 +62,7 @@ def members_of(state: State) -> tuple[MemberView, ...]:
     return tuple(views)
 
 
-class Members:
+class MemberDirectory:
     """Finds members and workers in the applied state.
 
     Args:

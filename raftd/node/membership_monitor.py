@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 from raftd.errors import OldCopy, RaftdError, StoreRemoved, StoreTwice
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import MemberView
 from raftd.raft.types import NodeId
 from raftd.scheduler.state.replies import Effect, MembersChanged, NodeChanged
@@ -29,7 +29,7 @@ Without this limit, it could wait for ever: its list of voters may be old and co
 """
 
 
-class OwnMembership:
+class MembershipMonitor:
     """Watches the members in the applied state: connects this node to them, and notices if this node was removed.
 
     Args:
@@ -38,7 +38,7 @@ class OwnMembership:
 
     def __init__(
         self,
-        member: Member,
+        member: MemberContext,
         directory: DataDirectory,
         set_peers: Callable[[Sequence[RemoteNode]], Awaitable[None]],
     ) -> None:

@@ -10,18 +10,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from raftd.errors import DeadlinePassed, DiskFull, InvalidChange, OutcomeUnknown
-from raftd.node.loop import Loop
+from raftd.node.loop import RaftLoop
 from raftd.node.proposals import Proposal, ProposedChange, Waiter
 from raftd.raft import types as raft
 from raftd.scheduler.state.commands import Command, MembershipChange, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.replies import Reply
 
 LAST_ENTRIES_BYTES = 4 * 1024 * 1024
-"""The limit of ``Node.last_entries``, so that a request for the log cannot block a node."""
+"""The limit of ``RaftNode.last_entries``, so that a request for the log cannot block a node."""
 
 
-class Node(Loop):
-    """The public interface of a node: propose commands, and read the state. ``Loop`` does the work."""
+class RaftNode(RaftLoop):
+    """The public interface of a node: propose commands, and read the state. ``RaftLoop`` does the work."""
 
     async def propose(
         self, commands: Sequence[Command], *, timeout: float, size_bytes: int = 512, can_wait: bool = False

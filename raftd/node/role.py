@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.errors import NotLeader, RaftdError, no_leader
 from raftd.node.protocols import LeaderDuties
 from raftd.raft import types as raft
@@ -125,7 +125,7 @@ class DiskFailover:
         self._raw = raw
         self._next_tick = 0
         """Do not transfer the leadership again before this tick of the core."""
-        self._pause_elections = GrowingPause(RETRY_ELECTIONS, LONGEST_RETRY_ELECTIONS)
+        self._pause_elections = ExponentialBackoff(RETRY_ELECTIONS, LONGEST_RETRY_ELECTIONS)
         self._tried: set[raft.NodeId] = set()
         """Nodes to which this node has transferred the leadership since its disk became full or slow.
 

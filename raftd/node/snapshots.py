@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from raftd.base.backoff import GrowingPause
-from raftd.base.config import Config
+from raftd.base.backoff import ExponentialBackoff
+from raftd.base.config import NodeConfig
 from raftd.codec.entries import Undecodable, decode_genesis, registrations
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, UnknownFormat
@@ -79,7 +79,7 @@ class SnapshotTransport(Protocol):
         """Send a snapshot. Return when the receiver has it. Raises ``RaftdError``."""
 
 
-class Core(Protocol):
+class SnapshotHost(Protocol):
     """The node's loop, as snapshots use it (``raftd.node.raft_node.Node``)."""
 
     @property
@@ -129,8 +129,8 @@ class Snapshots:
         files: SnapshotFiles,
         transport: SnapshotTransport,
         applier: Applier,
-        core: Core,
-        config: Config,
+        core: SnapshotHost,
+        config: NodeConfig,
         blocking: Blocking = asyncio.to_thread,
         chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
@@ -147,7 +147,7 @@ class Snapshots:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._streams: dict[NodeId, tuple[InstallSnapshot, asyncio.Task[None]]] = {}
         """For each follower, the snapshot that is being sent to it. The core waits for the end of the transfer."""
-        self._resend_pauses: dict[NodeId, GrowingPause[float]] = {}
+        self._resend_pauses: dict[NodeId, ExponentialBackoff[float]] = {}
         """For each follower, how long to wait if the next stream to it fails. Each failure increases this."""
         self._closed = False
 
@@ -285,7 +285,7 @@ class Snapshots:
             if receiver in self._resend_pauses:
                 await asyncio.sleep(self._resend_pauses[receiver].take())
             else:  # the first failure is retried at once
-                self._resend_pauses[receiver] = GrowingPause(RESEND_FIRST_S, RESEND_LONGEST_S)
+                self._resend_pauses[receiver] = ExponentialBackoff(RESEND_FIRST_S, RESEND_LONGEST_S)
         finally:
             awaited = self._streams.get(receiver)
             if awaited is not None and awaited[0] is announcement:
@@ -339,7 +339,7 @@ class IncomingSnapshot:
     """A snapshot that is being received, chunk by chunk."""
 
     def __init__(
-        self, files: SnapshotFiles, core: Core, blocking: Blocking, announcement: InstallSnapshot
+        self, files: SnapshotFiles, core: SnapshotHost, blocking: Blocking, announcement: InstallSnapshot
     ) -> None:
         self._files = files
         self._core = core
@@ -418,7 +418,7 @@ class InitialState:
 def load_initial_state(directory: DataDirectory) -> InitialState:
     """Read the state and the configuration from a data directory.
 
-    This also works if the node was removed from the cluster. ``OwnMembership`` then ends the node after it has started.
+    This also works if the node was removed from the cluster. ``MembershipMonitor`` then ends the node after it has started.
 
     Raises:
         StorageError: the snapshot cannot be read, or the state in it does not belong to the snapshot's index.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.node.snapshots import InitialState
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
@@ -25,7 +25,7 @@ reason to change the leader.
 
 
 def load_core(
-    config: Config,
+    config: NodeConfig,
     directory: DataDirectory,
     initial: InitialState,
     on_transition: Callable[[Transition], None],
@@ -51,7 +51,7 @@ def load_core(
     return raw, view
 
 
-def _log_in_memory(directory: DataDirectory, config: Config) -> LogStore:
+def _log_in_memory(directory: DataDirectory, config: NodeConfig) -> LogStore:
     """Return the log for the Raft core, without old entries that the snapshot contains. They may still be on disk."""
     recovered, snapshot = directory.recovered, directory.snapshots.newest
     view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)

@@ -12,7 +12,7 @@ from raftd.output.replicator import ANSWER_S, STORE_LOGS
 from raftd.output.store import Key, OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import Caller, CallFailed, Purpose
+from raftd.transport.peer_client import CallFailed, PeerClient, Purpose
 
 log = logging.getLogger(__name__)
 
@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 class HandOver:
     """The hand-over during one change of the members. It remembers the answers, so a repetition sends only the rest."""
 
-    def __init__(self, logs: OutputStore, copies: CopyStore, caller: Caller) -> None:
+    def __init__(self, logs: OutputStore, copies: CopyStore, caller: PeerClient) -> None:
         self._logs = logs
         self._copies = copies
         self._caller = caller

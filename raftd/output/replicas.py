@@ -53,7 +53,7 @@ _PIECES = msgspec.json.Decoder(Annotated[list[Piece], msgspec.Meta(max_length=BA
 
 
 @dataclass(slots=True)
-class Batch:
+class OutputBatch:
     """Output that is about to be copied.
 
     Attributes:
@@ -99,9 +99,9 @@ def own_outputs(logs: OutputStore, after_ns: int = 0) -> Iterator[Output]:
         yield Output(key, ended.kept, partial(logs.place, key), ended.ended_ns)
 
 
-def in_batches(outputs: Iterable[Output], copied_ns: int = 0) -> Iterator[Batch]:
+def in_batches(outputs: Iterable[Output], copied_ns: int = 0) -> Iterator[OutputBatch]:
     """Cut output into pieces, and yield them in batches."""
-    batch = Batch(copied_ns)
+    batch = OutputBatch(copied_ns)
     for output in outputs:
         places = [
             (stream, segment, offset)
@@ -113,7 +113,7 @@ def in_batches(outputs: Iterable[Output], copied_ns: int = 0) -> Iterator[Batch]
             size = min(PIECE_BYTES, segment.size - offset)
             if batch.size_bytes + size > BATCH_BYTES or len(batch.pieces) >= BATCH_PIECES:
                 yield batch
-                batch = Batch(batch.ended_ns)
+                batch = OutputBatch(batch.ended_ns)
             piece = Piece(*output.key, stream, segment.start + offset, size, len(places))
             path, first = output.place(stream, segment.start)
             batch.pieces.append((piece, path, first + offset))
@@ -151,11 +151,11 @@ class Outbox:
         copied_ns = self._copied[store_id]
         return copied_ns if copied_ns < self._logs.latest_ended_ns else None
 
-    def batches(self, copied_ns: int) -> Iterator[Batch]:
+    def batches(self, copied_ns: int) -> Iterator[OutputBatch]:
         """Yield the output of all attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
         return in_batches(own_outputs(self._logs, copied_ns), copied_ns)
 
-    def confirm(self, store_id: int, batch: Batch) -> None:
+    def confirm(self, store_id: int, batch: OutputBatch) -> None:
         """Record that the node with this store id has received a batch."""
         self._copied[store_id] = batch.ended_ns
         with suppress(OSError):  # without the file, the output is copied again after a restart

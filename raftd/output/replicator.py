@@ -18,7 +18,7 @@ from raftd.errors import PeerUnreachable, RaftdError
 from raftd.output.replicas import Outbox
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import Caller, CallFailed, Purpose
+from raftd.transport.peer_client import CallFailed, PeerClient, Purpose
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class OutputCopier:
         self,
         outbox: Outbox,
         voters: Callable[[], Sequence[RemoteNode]],
-        caller: Caller,
+        caller: PeerClient,
         *,
         check_s: float = CHECK_S,
         retry_s: float = RETRY_S,

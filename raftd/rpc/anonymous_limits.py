@@ -27,7 +27,7 @@ REQUEST_TIMEOUT_S = 2.0
 """How long the request of a call without a token may take to arrive."""
 
 
-class StrangerLimits:
+class AnonymousLimits:
     """Counts the calls without a token on one port."""
 
     def __init__(self) -> None:

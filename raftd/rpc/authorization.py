@@ -16,8 +16,8 @@ from raftd.rpc import permissions
 from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
 from raftd.rpc.grpc_status import Context
 from raftd.rpc.handlers import MethodHandler, behaviour_of, write_answers
-from raftd.rpc.permissions import Role
-from raftd.rpc.principal import ProvedCaller, set_proved_caller
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal, set_proved_caller
 from raftd.wire.stream import respond
 
 CHECK_S = 0.5
@@ -30,15 +30,15 @@ MAX_ITEMS = 100_000
 class Callers:
     """What a node knows about who is allowed. This base class is for a node that has no log and runs no attempts."""
 
-    def of_invitation(self, token: InvitationToken) -> ProvedCaller:
+    def of_invitation(self, token: InvitationToken) -> Principal:
         """Return the caller that has the token of an invitation. Raises the errors of ``check``."""
         raise Unauthenticated("only a running member accepts invitations", try_="ask another node")
 
-    async def of_attempt(self, attempt: AttemptId, token: str) -> ProvedCaller:
+    async def of_attempt(self, attempt: AttemptId, token: str) -> Principal:
         """Return the caller that shows this token for an attempt. Raises the errors of ``check``."""
         raise attempt_ended(attempt)
 
-    def check(self, caller: ProvedCaller) -> None:
+    def check(self, caller: Principal) -> None:
         """Raise an error unless a caller is still allowed. This runs for each message, so it must be cheap.
 
         Raises:
@@ -55,7 +55,7 @@ def attempt_ended(attempt: AttemptId) -> Unauthenticated:
     )
 
 
-class Gate:
+class Authorizer:
     """The gate for one call.
 
     Args:
@@ -65,7 +65,7 @@ class Gate:
         Refused: the role of the caller may not make this call.
     """
 
-    def __init__(self, method: str, caller: ProvedCaller, check: Callable[[], None]) -> None:
+    def __init__(self, method: str, caller: Principal, check: Callable[[], None]) -> None:
         permissions.check(caller.role, method)
         self._caller = caller
         self._check = check
@@ -108,7 +108,7 @@ class Gate:
 
     def _check_lists(self, message: Any) -> None:
         """Refuse a message with millions of tiny items. Decoding them would stall this node, and cause an election."""
-        if self._caller.role is Role.MEMBER or message.ByteSize() <= MAX_ITEMS:
+        if self._caller.role is AccessRole.MEMBER or message.ByteSize() <= MAX_ITEMS:
             return
         for field, value in message.ListFields():
             # An array can be as long as the queue, and its lists need no decoding.

@@ -20,7 +20,7 @@ import grpc
 from google.protobuf.message import Message
 
 from raftd import __version__, errors
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 from raftd.storage.errors import StorageFull
 from raftd.transport.channels import VERSION_KEY, Metadata, RemoteNode
 from raftd.transport.peer_client import ERROR_KEY, LEADER_KEY, TRY_KEY, CallFailed, call_failed
@@ -177,9 +177,9 @@ async def _end(context: Context, error: Exception) -> Never:
     await context.abort(grpc.StatusCode.INTERNAL, errors.HANDLER_FAILED)
 
 
-def refuse(error: errors.RaftdError) -> Refused:
+def refuse(error: errors.RaftdError) -> Rejection:
     """Return an error as the refusal of one item in a batch."""
-    return Refused(error.code, error.message, error.try_, error.retryable)
+    return Rejection(error.code, error.message, error.try_, error.retryable)
 
 
 class OwnCall:

@@ -7,7 +7,7 @@ from enum import StrEnum
 from raftd.errors import Refused
 
 
-class Role(StrEnum):
+class AccessRole(StrEnum):
     """The kind of a caller. It follows from what the caller shows."""
 
     VIEWER = "viewer"  # the token of an invitation with this role
@@ -19,13 +19,13 @@ class Role(StrEnum):
     MEMBER = "member"  # the certificate of a member
 
 
-_MEMBERS = (Role.MEMBER,)
-_NODES = (Role.WORKER, *_MEMBERS)
-_OPERATORS = (Role.OPERATOR, *_MEMBERS)
-_SUBMITTERS = (Role.SUBMITTER, Role.ATTEMPT, *_OPERATORS)
-_VIEWERS = (Role.VIEWER, *_SUBMITTERS)
+_MEMBERS = (AccessRole.MEMBER,)
+_NODES = (AccessRole.WORKER, *_MEMBERS)
+_OPERATORS = (AccessRole.OPERATOR, *_MEMBERS)
+_SUBMITTERS = (AccessRole.SUBMITTER, AccessRole.ATTEMPT, *_OPERATORS)
+_VIEWERS = (AccessRole.VIEWER, *_SUBMITTERS)
 
-RIGHTS: dict[str, tuple[Role, ...]] = {
+RIGHTS: dict[str, tuple[AccessRole, ...]] = {
     # Look at tasks and at the cluster.
     "Scheduler/Get": _VIEWERS,
     "Scheduler/GetJob": _VIEWERS,
@@ -41,8 +41,8 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Admin/Members": _VIEWERS,
     "Admin/WatchRaft": _VIEWERS,
     "Admin/ReadLog": _VIEWERS,
-    "Admin/NodeInfo": (*_VIEWERS, Role.WORKER),
-    "Admin/WatchMembers": (*_VIEWERS, Role.WORKER),
+    "Admin/NodeInfo": (*_VIEWERS, AccessRole.WORKER),
+    "Admin/WatchMembers": (*_VIEWERS, AccessRole.WORKER),
     # Submit and change tasks. For submitters and attempts, only their own: see ``raftd.services.ownership``.
     "Scheduler/Submit": _SUBMITTERS,
     "Scheduler/SubmitGraph": _SUBMITTERS,
@@ -56,11 +56,11 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Scheduler/Signal": _SUBMITTERS,
     "Scheduler/ConfirmOutput": _SUBMITTERS,
     "Scheduler/KeepAlive": _SUBMITTERS,
-    "Scheduler/DeclareWaiting": (Role.ATTEMPT,),
+    "Scheduler/DeclareWaiting": (AccessRole.ATTEMPT,),
     # Blobs have no owner. A digest is enough to read one, so only operators may list them.
-    "Blobs/Get": (*_VIEWERS, Role.WORKER),
-    "Blobs/Stat": (*_VIEWERS, Role.WORKER),
-    "Blobs/Record": (*_SUBMITTERS, Role.WORKER),
+    "Blobs/Get": (*_VIEWERS, AccessRole.WORKER),
+    "Blobs/Stat": (*_VIEWERS, AccessRole.WORKER),
+    "Blobs/Record": (*_SUBMITTERS, AccessRole.WORKER),
     "Blobs/Put": _SUBMITTERS,
     "Blobs/Name": _SUBMITTERS,
     "Blobs/List": _OPERATORS,
@@ -87,7 +87,7 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Admin/RenewKey": _OPERATORS,
     "Admin/UpdateKeys": _MEMBERS,
     # Run tasks.
-    "Admin/Join": (Role.NEW_WORKER, Role.WORKER),
+    "Admin/Join": (AccessRole.NEW_WORKER, AccessRole.WORKER),
     "Scheduler/Attach": _NODES,
     "Scheduler/StoreLogs": _NODES,
     "Blobs/PutCopies": _NODES,
@@ -112,7 +112,7 @@ def is_for_strangers(method: str) -> bool:
     return method.startswith(("/grpc.health.v1.", "/grpc.reflection."))
 
 
-def check(role: Role, method: str) -> None:
+def check(role: AccessRole, method: str) -> None:
     """Raise ``Refused`` unless the table lets a role make a call, such as ``/raftd.v1.Scheduler/Get``."""
     call = method.removeprefix("/raftd.v1.")
     roles = RIGHTS.get(call, ())
@@ -120,7 +120,7 @@ def check(role: Role, method: str) -> None:
         return
     if not roles:
         raise Refused(f"no role may make the call {call}")
-    if roles[0] in (Role.VIEWER, Role.SUBMITTER, Role.OPERATOR):
+    if roles[0] in (AccessRole.VIEWER, AccessRole.SUBMITTER, AccessRole.OPERATOR):
         advice = f"use another join file. An operator makes one with: raftctl cluster invite NAME --role {roles[0]}"
     else:
         advice = "only nodes and running tasks make this call. To start a node: raftd run --join-file FILE"

@@ -13,10 +13,10 @@ from contextvars import ContextVar
 from msgspec import Struct, msgpack
 
 from raftd.rpc.authentication.tokens import AttemptId
-from raftd.rpc.permissions import Role
+from raftd.rpc.permissions import AccessRole
 
 
-class ProvedCaller(Struct, frozen=True, omit_defaults=True):
+class Principal(Struct, frozen=True, omit_defaults=True):
     """The caller of a handler. If a member has forwarded the call, this is the caller of that member.
 
     Attributes:
@@ -33,7 +33,7 @@ class ProvedCaller(Struct, frozen=True, omit_defaults=True):
             forwarded call, this is the key of the forwarding member: nothing else proves the caller.
     """
 
-    role: Role
+    role: AccessRole
     user: str = ""
     owner: str = ""
     invitation: str = ""
@@ -53,16 +53,16 @@ class ProvedCaller(Struct, frozen=True, omit_defaults=True):
         return msgpack.encode(self).hex()
 
     @staticmethod
-    def from_header(text: str) -> ProvedCaller:
+    def from_header(text: str) -> Principal:
         """Return the caller that a member has passed on."""
-        return msgpack.decode(bytes.fromhex(text), type=ProvedCaller)
+        return msgpack.decode(bytes.fromhex(text), type=Principal)
 
 
-_THIS_NODE = ProvedCaller(Role.MEMBER), lambda: None
-_current: ContextVar[tuple[ProvedCaller, Callable[[], None]]] = ContextVar("proved_caller")
+_THIS_NODE = Principal(AccessRole.MEMBER), lambda: None
+_current: ContextVar[tuple[Principal, Callable[[], None]]] = ContextVar("proved_caller")
 
 
-def proved_caller() -> ProvedCaller:
+def proved_caller() -> Principal:
     """Return who makes the call that is being handled. Outside of a call, this is a member without a name."""
     return _current.get(_THIS_NODE)[0]
 
@@ -72,6 +72,6 @@ def check_still_allowed() -> None:
     _current.get(_THIS_NODE)[1]()
 
 
-def set_proved_caller(caller: ProvedCaller, check: Callable[[], None]) -> None:
+def set_proved_caller(caller: Principal, check: Callable[[], None]) -> None:
     """Record who makes the call that is being handled, and how to check it again. Only the gate does this."""
     _current.set((caller, check))

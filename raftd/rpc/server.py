@@ -25,7 +25,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer
 from raftd.rpc.authentication.certificate_auth import NodeInterceptor
 from raftd.rpc.authentication.token_auth import ClientInterceptor
 from raftd.rpc.authorization import Callers
-from raftd.security.tls import Encryption, node_address
+from raftd.security.tls import TlsConfig, node_address
 from raftd.transport.admission import Stores
 from raftd.transport.channels import MAX_MESSAGE_BYTES, LocalNode
 from raftd.transport.partitions import FaultTable
@@ -112,7 +112,7 @@ class Ports:
     def __init__(
         self,
         listen: str,
-        encryption: Encryption,
+        encryption: TlsConfig,
         add_services: Callable[[grpc.aio.Server], None],
         for_clients: ClientInterceptor,
         for_nodes: NodeInterceptor,

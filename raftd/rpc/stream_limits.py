@@ -17,8 +17,8 @@ from typing import Any
 
 from raftd.errors import Unavailable
 from raftd.rpc.grpc_status import Context
-from raftd.rpc.permissions import Role
-from raftd.rpc.principal import ProvedCaller
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal
 
 MAX_UNREAD_BYTES = 16 * 1024 * 1024
 
@@ -46,9 +46,9 @@ class CountedStream:
     """
 
     def __init__(
-        self, context: Context, method: str, caller: ProvedCaller, unread: Counter[tuple[str, bool]]
+        self, context: Context, method: str, caller: Principal, unread: Counter[tuple[str, bool]]
     ) -> None:
-        is_data = method.endswith(_DATA_CALLS) and caller.role is not Role.VIEWER
+        is_data = method.endswith(_DATA_CALLS) and caller.role is not AccessRole.VIEWER
         # An attempt counts for its owner. Otherwise each task of a submitter would get a share of its own.
         self._key = caller.owner if caller.has_name else caller.user, is_data
         self._limit_bytes = MAX_UNREAD_DATA_BYTES if is_data else MAX_UNREAD_BYTES

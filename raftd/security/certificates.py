@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftd.errors import InvalidRequest
-from raftd.security.tls import Owner, key_id, owner_of, pem_parts, signer_name, store_name
+from raftd.security.tls import CertificateSubject, key_id, owner_of, pem_parts, signer_name, store_name
 
 MEMBER_LIFETIME = timedelta(days=365)
 WORKER_LIFETIME = timedelta(days=1)
@@ -156,7 +156,7 @@ def create_signer(cluster_id: int, replaces: bytes = b"") -> Signer:
 
 
 def issue(
-    signer: Signer, public: bytes, owner: Owner, now: datetime, lifetime: timedelta | None = None
+    signer: Signer, public: bytes, owner: CertificateSubject, now: datetime, lifetime: timedelta | None = None
 ) -> bytes:
     """Return a certificate for a node.
 
@@ -175,7 +175,7 @@ def issue(
     return _sign(signer, public, owner, now - CLOCK_DIFFERENCE, now + lifetime)
 
 
-def issue_endless(signer: Signer, public: bytes, owner: Owner) -> bytes:
+def issue_endless(signer: Signer, public: bytes, owner: CertificateSubject) -> bytes:
     """Return a certificate as ``issue`` does, which is valid whatever the clock shows.
 
     This is for local clusters: a laptop may sleep for years, or start with its clock in 1970.
@@ -183,7 +183,9 @@ def issue_endless(signer: Signer, public: bytes, owner: Owner) -> bytes:
     return _sign(signer, public, owner, *ALWAYS)
 
 
-def _sign(signer: Signer, public: bytes, owner: Owner, begins: datetime, ends: datetime) -> bytes:
+def _sign(
+    signer: Signer, public: bytes, owner: CertificateSubject, begins: datetime, ends: datetime
+) -> bytes:
     key = _private(signer.key)
     issuer = x509.load_pem_x509_certificate(signer.certificate).subject
     names = x509.SubjectAlternativeName([x509.DNSName(name) for name in owner.names])
@@ -246,7 +248,7 @@ def is_usable(own: bytes, trusted: bytes, now: datetime) -> bool:
     return bool(signing_key_of(own, pem_parts(trusted)[0])) and not validity_of(own).has_ended(now)
 
 
-def owner_in(certificate: bytes) -> Owner:
+def owner_in(certificate: bytes) -> CertificateSubject:
     """Return the node that a certificate was issued to."""
     extensions = x509.load_pem_x509_certificate(certificate).extensions
     names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value

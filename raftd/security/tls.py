@@ -65,7 +65,7 @@ def key_id(certificate: bytes) -> str:
     return hashlib.sha256(certificate).hexdigest()[:16]
 
 
-class Owner(Struct, frozen=True):
+class CertificateSubject(Struct, frozen=True):
     """The node that a certificate was issued to.
 
     Attributes:
@@ -93,7 +93,7 @@ class Owner(Struct, frozen=True):
         return (store_name(self.store_id), *of_cluster, *invited)
 
 
-def owner_of(names: Iterable[bytes]) -> Owner:
+def owner_of(names: Iterable[bytes]) -> CertificateSubject:
     """Return the node that has a certificate with these names. The certificate must have been verified.
 
     Raises:
@@ -108,8 +108,8 @@ def owner_of(names: Iterable[bytes]) -> Owner:
             f"the certificate does not belong to a node: its names are {', '.join(texts) or 'missing'}"
         )
     if invited:
-        return Owner(stores[0], None, *invited[0])
-    return Owner(stores[0], clusters[0] if clusters else None)
+        return CertificateSubject(stores[0], None, *invited[0])
+    return CertificateSubject(stores[0], clusters[0] if clusters else None)
 
 
 _CLOCKS = (
@@ -135,7 +135,7 @@ _REFUSALS = (
 """Parts of gRPC's error texts, what they say about the node, and what to do."""
 
 
-def explain_refusal(details: str, encryption: Encryption) -> tuple[str, str] | None:
+def explain_refusal(details: str, encryption: TlsConfig) -> tuple[str, str] | None:
     """Return why the certificates of two machines do not fit together, and what to do about it.
 
     Args:
@@ -155,7 +155,7 @@ def explain_refusal(details: str, encryption: Encryption) -> tuple[str, str] | N
     return next(((said, try_) for part, said, try_ in _REFUSALS if part in details), None)
 
 
-class Encryption:
+class TlsConfig:
     """What a node or a client needs to connect to the nodes of one cluster.
 
     Args:
@@ -247,7 +247,7 @@ def node_address(address: str) -> str:
 
 
 def open_channel(
-    address: str, options: Options, encryption: Encryption, store_id: int = 0
+    address: str, options: Options, encryption: TlsConfig, store_id: int = 0
 ) -> grpc.aio.Channel:
     """Open a gRPC channel to a node.
 

@@ -34,7 +34,7 @@ from raftd.errors import (
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, Context, Handler, own_call, remaining_s, served
-from raftd.rpc.permissions import Role
+from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import proved_caller
 from raftd.scheduler.reads import blob_replication, queries
 from raftd.scheduler.rules.blob_records import is_not_in_backup
@@ -48,7 +48,7 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.indexes import blob_key, blobs_of
 from raftd.scheduler.state.model import BlobRecord, BlobRef
-from raftd.scheduler.state.replies import Affected, Named, Recorded, Refused, Reply
+from raftd.scheduler.state.replies import Affected, Named, Recorded, Rejection, Reply
 from raftd.scheduler.state.tables import as_task
 from raftd.services.forwarding import was_forwarded
 from raftd.services.member_service import MemberService, ServingMember, on_leader
@@ -170,7 +170,7 @@ class BlobsService(MemberService, BlobsServicer):
     @on_leader(repeatable=True)  # it only adds holders
     async def _record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
-        if proved_caller().role is Role.WORKER:
+        if proved_caller().role is AccessRole.WORKER:
             await self._check_worker(request)
         reply = await self._execute(RecordBlob(ref, tuple(request.holders), request.task_id), context)
         assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
@@ -281,7 +281,7 @@ class BlobsService(MemberService, BlobsServicer):
         """Return the size and the holders of a blob; see blobs.proto."""
         if not request.name:
             check_digest(request.digest)
-        elif proved_caller().role is Role.WORKER:
+        elif proved_caller().role is AccessRole.WORKER:
             raise InvalidRequest("a worker reads blobs only by their digests")
         # Another node looks for a copy, and can use an answer that is a little old. Clients get an up-to-date answer,
         # so that they do not see a blob that they have just removed.
@@ -318,7 +318,7 @@ class BlobsService(MemberService, BlobsServicer):
             blob=encode_ref(record.ref),
             holders=record.holders,
             local=self._is_here(record.ref.digest),
-            names=() if proved_caller().role is Role.WORKER else row.names,
+            names=() if proved_caller().role is AccessRole.WORKER else row.names,
             user_count=row.user_count,
         )
 
@@ -453,7 +453,7 @@ def _check_group(blobs: Sized) -> None:
 
 
 def _removed_count(reply: Reply) -> int:
-    if isinstance(reply, Refused):
+    if isinstance(reply, Rejection):
         raise from_code(reply.code, reply.message, reply.try_)
     assert isinstance(reply, Affected), f"unexpected reply to the removal of a blob: {reply!r}"
     return reply.count

@@ -24,7 +24,7 @@ from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.types import NodeId
 from raftd.rpc.grpc_status import Context, remaining_s, served
-from raftd.rpc.principal import ProvedCaller, proved_caller
+from raftd.rpc.principal import Principal, proved_caller
 from raftd.services.member_service import MemberService, ServingMember
 from raftd.storage.errors import StorageFailed
 from raftd.storage.start_history import Start
@@ -84,7 +84,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         finally:
             self._member.network.connection_lost(sender.store_id)
 
-    def _accept_start(self, sender: ProvedCaller, header: pb.PeerHeader, known: Start) -> bool:
+    def _accept_start(self, sender: Principal, header: pb.PeerHeader, known: Start) -> bool:
         """Record the start of a sender, or refuse the sender if its data directory is a copy.
 
         Return False if this node has heard of another start of the store since the call began. If the sender still
@@ -113,7 +113,7 @@ class ConsensusService(MemberService, ConsensusServicer):
             raise PeerUnreachable(why) from error
         return True
 
-    def _take(self, sender: ProvedCaller, batch: pb.RaftBatch) -> None:
+    def _take(self, sender: Principal, batch: pb.RaftBatch) -> None:
         messages = [decode_message(message) for message in batch.messages]
         for message in messages:
             _check_sender(message, sender)
@@ -213,7 +213,7 @@ def latest_start_response(
     )
 
 
-def _describe(sender: ProvedCaller) -> str:
+def _describe(sender: Principal) -> str:
     return f"{sender.node} (store {hex_id(sender.store_id)})"
 
 
@@ -234,7 +234,7 @@ def _announcement(chunk: pb.SnapshotChunk) -> InstallSnapshot:
         raise InvalidRequest(f"the members in a snapshot are invalid: {error}") from None
 
 
-def _check_sender(message: Message, sender: ProvedCaller) -> None:
+def _check_sender(message: Message, sender: Principal) -> None:
     """Refuse a message in the name of another store than the caller."""
     if message.sender != sender.store_id:
         raise InvalidRequest(

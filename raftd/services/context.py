@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import raftd
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.executor.executor import Executor
 from raftd.pb import admin_pb2
 from raftd.security.certificates import validity_of
 from raftd.transport.channels import LocalNode, hex_id
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -27,10 +27,10 @@ class ServingNode:
         started_at_ms: when the process started, in Unix milliseconds.
     """
 
-    config: Config
+    config: NodeConfig
     local: LocalNode
     executor: Executor
-    caller: Caller
+    caller: PeerClient
     faults: FaultTable
     started_at_ms: int
 

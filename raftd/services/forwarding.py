@@ -28,12 +28,12 @@ from raftd.errors import (
     ShuttingDown,
     no_leader,
 )
-from raftd.node.member_directory import Members
-from raftd.node.raft_node import Node
+from raftd.node.member_directory import MemberDirectory
+from raftd.node.raft_node import RaftNode
 from raftd.rpc.grpc_status import Context, OwnCall, leader_pair, remaining_s
 from raftd.rpc.principal import check_still_allowed, proved_caller
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import BROKEN_KEY, ERROR_KEY, FORWARDED_KEY, Caller, CallFailed, Purpose
+from raftd.transport.peer_client import BROKEN_KEY, ERROR_KEY, FORWARDED_KEY, CallFailed, PeerClient, Purpose
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class _TryAgainError(Exception):
 class Forwarder:
     """Forwards calls to the leader."""
 
-    def __init__(self, node: Node, members: Members, caller: Caller) -> None:
+    def __init__(self, node: RaftNode, members: MemberDirectory, caller: PeerClient) -> None:
         self._node = node
         self._members = members
         self._caller = caller
@@ -256,7 +256,7 @@ class Forwarder:
             await self._leader_changed(pause)
 
     async def _read_under_one_leader(self, timeout_s: float) -> int:
-        """Call ``Node.read_barrier``, but stop when the leader changes.
+        """Call ``RaftNode.read_barrier``, but stop when the leader changes.
 
         Otherwise a read that waits for a frozen leader would fail at its deadline, although another node leads by then.
         """

@@ -14,14 +14,14 @@ from raftd.errors import from_code
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MemberChanges
 from raftd.monitoring.raft_events import RaftEvents
-from raftd.node.change_feed import AwaitedTasks, History
-from raftd.node.consistency_check import Comparison
-from raftd.node.member_context import Member
+from raftd.node.change_feed import AwaitedTasks, ChangeFeed
+from raftd.node.consistency_check import ConsistencyChecker
+from raftd.node.member_context import MemberContext
 from raftd.node.snapshots import Snapshots
 from raftd.output.replicas import CopyStore
 from raftd.rpc.grpc_status import Context, remaining_s
 from raftd.scheduler.state.commands import Command
-from raftd.scheduler.state.replies import Refused, Reply
+from raftd.scheduler.state.replies import Rejection, Reply
 from raftd.services.admin.signing_keys import SigningKeys
 from raftd.services.context import ServingNode
 from raftd.services.forwarding import Forwarder
@@ -32,8 +32,8 @@ from raftd.transport.network import Network
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class ServingMember(Member, ServingNode):
-    """A ``Member`` with its duties, and with the parts that only a real process has.
+class ServingMember(MemberContext, ServingNode):
+    """A ``MemberContext`` with its duties, and with the parts that only a real process has.
 
     Attributes:
         storage: writes the log.
@@ -52,11 +52,11 @@ class ServingMember(Member, ServingNode):
     forwarder: Forwarder
     leadership: Leadership
     membership: MemberChanges
-    comparison: Comparison
+    comparison: ConsistencyChecker
     snapshots: Snapshots
     backups: Backups
     raft_events: RaftEvents
-    history: History
+    history: ChangeFeed
     awaited: AwaitedTasks
     copies: CopyStore
     signing_keys: SigningKeys
@@ -71,7 +71,7 @@ class MemberService:
     async def _execute(self, command: Command, context: Context) -> Reply:
         """Propose a command, and return its reply. If the command is refused, raise the reason."""
         (reply,) = await self._member.node.propose((command,), timeout=remaining_s(context))
-        if isinstance(reply, Refused):
+        if isinstance(reply, Rejection):
             raise from_code(reply.code, reply.message, reply.try_)
         return reply
 

@@ -16,17 +16,17 @@ from raftd.base.measured import Measured
 from raftd.errors import from_code
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
-from raftd.rpc.permissions import Role
+from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import proved_caller
 from raftd.scheduler.reads.job_progress import spec_of
 from raftd.scheduler.rules.request_ids import OWNER_END
 from raftd.scheduler.state.model import SUBMITTING_ROLES, Attempt, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Refused, no_job, no_task
+from raftd.scheduler.state.replies import Rejection, no_job, no_task
 from raftd.services.member_service import ServingMember
 from raftd.wire.proto_mapper import parse_id
 
-_LIMITED = (Role.SUBMITTER, Role.ATTEMPT)
+_LIMITED = (AccessRole.SUBMITTER, AccessRole.ATTEMPT)
 
 _SHOWN = {
     TaskSpec: (
@@ -86,7 +86,7 @@ def _shown_fields(record: Task | TaskSpec | Attempt | Measured) -> dict[str, Any
     return {name: getattr(record, name) for name in _SHOWN[type(record)]}
 
 
-def refusal(state: State, name: str) -> Refused | None:
+def refusal(state: State, name: str) -> Rejection | None:
     """Return why the caller may not change the task or job ``t5`` or ``j2``, or read its output; None if it may.
 
     An id that does not exist yet is refused, because another owner may get it. One whose record was deleted is not.
@@ -106,7 +106,7 @@ def refusal(state: State, name: str) -> Refused | None:
         return no_task(number) if may_come or number >= state.next_task_id else None
     if not is_hidden(spec):
         return None
-    return Refused(
+    return Rejection(
         "refused",
         f"{name} belongs to {spec.owner or 'another owner'}, and you may use only your own tasks",
         "ask its owner or an operator. To list your own: raftctl task list --mine",

@@ -6,8 +6,8 @@ from raftd.errors import NoLeader, StoreRemoved, Unauthenticated, from_code
 from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
 from raftd.rpc.authorization import Callers, attempt_ended
 from raftd.rpc.grpc_status import own_call
-from raftd.rpc.permissions import Role
-from raftd.rpc.principal import ProvedCaller
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal
 from raftd.scheduler.rules.nodes import invitation_ended, still_leaving
 from raftd.scheduler.state.model import FencingToken, Invitation, Task
 from raftd.security import attempt_tokens
@@ -24,15 +24,15 @@ class MemberCallers(Callers):
         self._indexed: tuple[Invitation, ...] = ()
         self._by_id: dict[str, Invitation] = {}
 
-    def of_invitation(self, token: InvitationToken) -> ProvedCaller:
+    def of_invitation(self, token: InvitationToken) -> Principal:
         """See ``Callers``."""
         found = self._invitation(token.invitation, token.name, token.index)
         if found.token_digest != token.digest:
             raise _withdrawn(token.name)
-        role = Role.NEW_WORKER if found.role == WORKER else Role(found.role)
-        return ProvedCaller(role, found.name, found.name, found.id, token.index)
+        role = AccessRole.NEW_WORKER if found.role == WORKER else AccessRole(found.role)
+        return Principal(role, found.name, found.name, found.id, token.index)
 
-    async def of_attempt(self, attempt: AttemptId, token: str) -> ProvedCaller:
+    async def of_attempt(self, attempt: AttemptId, token: str) -> Principal:
         """See ``Callers``."""
         # Strangers must not cause a wait. So wait only for an attempt that the leader has sent to this node.
         if not self._has_applied(attempt) and self._member.executor.slots.has_token(attempt.token, token):
@@ -41,9 +41,9 @@ class MemberCallers(Callers):
         if not attempt_tokens.fits(token, task.attempts[-1].seal):
             raise attempt_ended(attempt)
         owner = task.spec.owner
-        return ProvedCaller(Role.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)
+        return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)
 
-    def check(self, caller: ProvedCaller) -> None:
+    def check(self, caller: Principal) -> None:
         """See ``Callers``."""
         if self._member.state.applied_index < self._committed_at_start and caller.has_name:
             # A later entry may withdraw the invitation or end the attempt.
@@ -55,12 +55,12 @@ class MemberCallers(Callers):
                     f"{caller.user} may not call the cluster: the invitation of its owner {caller.owner} was withdrawn",
                     try_=f"an operator can allow it again: raftctl cluster invite {caller.owner} --role submitter",
                 )
-        elif caller.role is Role.WORKER:
+        elif caller.role is AccessRole.WORKER:
             self._check_worker(caller)
         elif caller.invitation:
             self._invitation(caller.invitation, caller.user, caller.invited_index)
 
-    def _check_worker(self, worker: ProvedCaller) -> None:
+    def _check_worker(self, worker: Principal) -> None:
         """Refuse a worker that is locked out. ``StoreRemoved`` ends its process, so an old state must not cause it."""
         state = self._member.state
         if not worker.invitation:

@@ -16,8 +16,8 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.rpc.authentication.tokens import AttemptId
 from raftd.rpc.authorization import Callers, attempt_ended
 from raftd.rpc.grpc_status import Context, served
-from raftd.rpc.permissions import Role
-from raftd.rpc.principal import ProvedCaller
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal
 from raftd.services import ownership
 from raftd.services.context import ServingNode
 from raftd.services.forwarding import was_forwarded
@@ -51,13 +51,13 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
         self._members = members
         self._renew = renew
 
-    async def of_attempt(self, attempt: AttemptId, token: str) -> ProvedCaller:
+    async def of_attempt(self, attempt: AttemptId, token: str) -> Principal:
         """See ``Callers``. A worker does not know the owners of tasks."""
         if not self._node.executor.slots.has_token(attempt.token, token):
             raise attempt_ended(attempt)
-        return ProvedCaller(Role.ATTEMPT, f"t{attempt.task_id}", attempt=attempt)
+        return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", attempt=attempt)
 
-    def check(self, caller: ProvedCaller) -> None:
+    def check(self, caller: Principal) -> None:
         """See ``Callers``."""
         if caller.attempt is not None and not self._node.executor.slots.is_running(caller.attempt.token):
             raise attempt_ended(caller.attempt)

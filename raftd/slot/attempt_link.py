@@ -21,7 +21,7 @@ from raftd.slot.frames import (
     Channel,
     FetchBlob,
     Frame,
-    Progress,
+    ProgressReport,
     RunRequest,
     SignalRequest,
     StopRequest,
@@ -219,7 +219,7 @@ class AttemptLink:
         self._progress_at, self._done_sent = now, done
         # Convert here, so that a value of the wrong type fails in the task, and raftd gets only a number and valid
         # UTF-8.
-        frame = Progress(self._token, float(fraction), shorten(message))
+        frame = ProgressReport(self._token, float(fraction), shorten(message))
         if get_ident() != self._main:
             with self._sending:
                 if self._token:

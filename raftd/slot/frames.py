@@ -22,7 +22,7 @@ import msgspec
 from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
-from raftd.slot.resource_limits import NONE, Limits
+from raftd.slot.resource_limits import NONE, ResourceLimits
 from raftd.slot.stdio import OwnDescriptor
 from raftd.slot.syscalls import ProcessId
 
@@ -77,7 +77,7 @@ class RunRequest(Frame, tag=1):
     deadline_ms: int
     inline_bytes: int
     result_limit_bytes: int
-    limits: Limits = NONE
+    limits: ResourceLimits = NONE
     credentials: dict[str, str] = {}
     files: dict[str, str] = {}
     outputs: tuple[str, ...] = ()
@@ -120,7 +120,7 @@ class RunRequest(Frame, tag=1):
         return env
 
 
-class Owner(NamedTuple):
+class InterpreterOwner(NamedTuple):
     """To whom an interpreter belongs. It runs only attempts for which ``owner_of`` returns an equal value.
 
     Attributes:
@@ -145,7 +145,7 @@ class Owner(NamedTuple):
     reloads: str
 
 
-def owner_of(request: RunRequest) -> Owner:
+def owner_of(request: RunRequest) -> InterpreterOwner:
     """Return to whom the interpreter for this attempt belongs.
 
     Most functions of a Python project share an interpreter and a copy of the project. There are two exceptions:
@@ -158,7 +158,7 @@ def owner_of(request: RunRequest) -> Owner:
     alone = not request.program or (project and (len(request.files) > 1 or request.outputs or request.limits))
     token = request.token if alone else ""
     reloads = request.env.get(RELOADS_VARIABLE, "")
-    return Owner(
+    return InterpreterOwner(
         request.kind,
         request.program,
         request.slots,
@@ -217,13 +217,13 @@ class SignalRequest(Frame, tag=6):
 # --- from the slot ---------------------------------------------------------------------------------------------------
 
 
-class Ready(Frame, tag=16):
+class SlotReady(Frame, tag=16):
     """Tell raftd that the slot accepts attempts. They run in directories below ``run_dir``."""
 
     run_dir: bytes
 
 
-class Progress(Frame, tag=17):
+class ProgressReport(Frame, tag=17):
     """The progress of the running attempt: ``fraction`` from 0 to 1, or negative if unknown."""
 
     token: str
@@ -350,8 +350,8 @@ _decoder = msgspec.msgpack.Decoder(
     | BlobAnswer
     | Continue
     | SignalRequest
-    | Ready
-    | Progress
+    | SlotReady
+    | ProgressReport
     | FetchBlob
     | StoreBlob
     | FetchRequest

@@ -54,7 +54,7 @@ from raftd.slot.frames import (
 from raftd.slot.launch import Environment, Launch, set_limits
 from raftd.slot.own_packages import leave_packages
 from raftd.slot.programs import open_payload, search_path
-from raftd.slot.resource_limits import Limits, ProcessLimits
+from raftd.slot.resource_limits import ProcessLimits, ResourceLimits
 from raftd.slot.shared_memory import Notes
 from raftd.slot.stdio import (
     OwnDescriptor,
@@ -365,7 +365,7 @@ class Interpreter:
 
     # --- limits -----------------------------------------------------------------------------------------------------
 
-    def _apply_limits(self, limits: Limits) -> None:
+    def _apply_limits(self, limits: ResourceLimits) -> None:
         if not limits:
             return
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from raftd.scheduler.state.file_names import PROJECT
 from raftd.slot import shared_memory, syscalls
 from raftd.slot.children import Children
-from raftd.slot.frames import Channel, Frame, Owner, QueueReader, RunRequest, owner_of
+from raftd.slot.frames import Channel, Frame, InterpreterOwner, QueueReader, RunRequest, owner_of
 from raftd.slot.interpreter import Interpreter, main, serve
 from raftd.slot.launch import Environment, Launch, with_gpus
 from raftd.slot.own_packages import import_node_sdk
@@ -76,7 +76,13 @@ class InterpreterProcess:
     """
 
     def __init__(
-        self, owner: Owner, pid: int, channel: Channel, own_dir: Path, program_fd: int, until: ExitStack
+        self,
+        owner: InterpreterOwner,
+        pid: int,
+        channel: Channel,
+        own_dir: Path,
+        program_fd: int,
+        until: ExitStack,
     ) -> None:
         self.owner = owner
         self.pid = pid
@@ -133,7 +139,7 @@ class Interpreters:
         self._lock_fd = lock_fd
         self._run_dir = run_dir
         self._environment = environment
-        self._kept: dict[Owner, InterpreterProcess] = {}
+        self._kept: dict[InterpreterOwner, InterpreterProcess] = {}
         self._count = 0
         self._kept_ms = ADDED_KEPT_MS if is_added else KEPT_MS
         self._path_files = _path_files()

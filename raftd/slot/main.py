@@ -37,8 +37,8 @@ from raftd.slot.frames import (
     Outcome,
     ProcessEnded,
     QueueReader,
-    Ready,
     RunRequest,
+    SlotReady,
     describe_error,
     read_report,
     shorten,
@@ -52,7 +52,7 @@ from raftd.slot.programs import (
     start_failure,
     usage_monitor,
 )
-from raftd.slot.resource_limits import USAGE_CHECK_MS, Limits, describe_status, is_sigkill
+from raftd.slot.resource_limits import USAGE_CHECK_MS, ResourceLimits, describe_status, is_sigkill
 from raftd.slot.stdio import OwnDescriptor, has_unread_output, open_placeholders, set_up_stdio
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import make_run_dir
@@ -100,7 +100,7 @@ class Slot:
 
     def serve(self) -> None:
         """Run attempts until raftd closes the queue."""
-        self._channel.send(Ready(bytes(self._run_dir)))
+        self._channel.send(SlotReady(bytes(self._run_dir)))
         while True:
             request: RunRequest | None = self._next_request()
             while request is not None:
@@ -145,7 +145,7 @@ class Slot:
                 return None
             process = started
             # The interpreter itself limits the CPU time of each attempt.
-            self._watch(process, request, Limits(memory_bytes=request.limits.memory_bytes))
+            self._watch(process, request, ResourceLimits(memory_bytes=request.limits.memory_bytes))
         # Do not forward the SIGTERM of an earlier attempt. The interpreter itself checks for a pending stop.
         self._children.was_terminated = process.was_terminated = False
         process.channel.send(request)
@@ -203,7 +203,7 @@ class Slot:
 
     # --- interpreters -----------------------------------------------------------------------------------------------
 
-    def _watch(self, process: InterpreterProcess, request: RunRequest, limits: Limits) -> None:
+    def _watch(self, process: InterpreterProcess, request: RunRequest, limits: ResourceLimits) -> None:
         process.usage = usage_monitor(limits, request.memory_bytes, lambda _: {process.pid})
 
     def _follow(self, process: InterpreterProcess, request: RunRequest) -> RunRequest | None:

@@ -27,7 +27,7 @@ from raftd.slot.launch import Launch, lower, set_limits
 from raftd.slot.log_files import COPY_EVERY_MS, LogFiles, open_log_files
 from raftd.slot.resource_limits import (
     USAGE_CHECK_MS,
-    Limits,
+    ResourceLimits,
     UsageMonitor,
     describe_status,
     is_sigkill,
@@ -354,7 +354,7 @@ def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
 
 
 def usage_monitor(
-    limits: Limits,
+    limits: ResourceLimits,
     asked_bytes: int,
     find_roots: Callable[[Mapping[int, int]], set[int]],
     reaped_ms: Callable[[], int] = lambda: 0,

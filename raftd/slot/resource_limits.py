@@ -41,7 +41,7 @@ CPU_GRACE_S = 1
 """After the CPU limit, a task gets an exception. If it continues for this much more CPU time, the kernel kills it."""
 
 
-class Limits(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The limits of one attempt; 0 means no limit. A node's settings have the same names, with ``task_`` before them.
 
     Programs and isolated kinds of task have their own processes. Other attempts share an interpreter.
@@ -108,7 +108,7 @@ class Limits(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.error_for_signal(number) if number else ""
 
 
-NONE = Limits()
+NONE = ResourceLimits()
 
 
 def limit_error(limit: int, what: str, setting: str) -> str:
@@ -126,7 +126,7 @@ def asked_memory_error(used_bytes: int, asked_bytes: int) -> str:
     return f"used {used}, asked for {asked}, and may need more; try --mem {enough}"
 
 
-def describe_status(status: int | None, limits: Limits = NONE) -> str:
+def describe_status(status: int | None, limits: ResourceLimits = NONE) -> str:
     """Describe a wait status, with the limit that explains it; return an empty string for success.
 
     None means that the status is unknown.
@@ -171,7 +171,7 @@ class ProcessLimits:
         on_cpu: is called in the main thread when the CPU limit is reached; may raise.
     """
 
-    def __init__(self, limits: Limits, on_cpu: Callable[[int, FrameType | None], None]) -> None:
+    def __init__(self, limits: ResourceLimits, on_cpu: Callable[[int, FrameType | None], None]) -> None:
         self._limits = limits
         self._on_cpu = on_cpu
         self._before: dict[int, tuple[int, int]] = {}
@@ -246,7 +246,7 @@ class UsageMonitor:
 
     def __init__(
         self,
-        limits: Limits,
+        limits: ResourceLimits,
         asked_bytes: int,
         find_roots: Callable[[Mapping[int, int]], set[int]],
         reaped_ms: Callable[[], int] = lambda: 0,

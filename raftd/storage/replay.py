@@ -34,10 +34,10 @@ from raftd.storage.segment import (
     Base,
     Damage,
     EndOfLog,
-    Record,
     RecordKind,
     SegmentHeader,
     Torn,
+    WalRecord,
     decode_header,
     encode_seal,
     is_zero_from,
@@ -157,7 +157,7 @@ class Replay:
         """Return the index after the last entry."""
         return self.skipped_to + 1 if self.skipped_to else self.base[0] + 1 + len(self.entries)
 
-    def apply(self, record: Record) -> None:
+    def apply(self, record: WalRecord) -> None:
         """Add a record. A new entry replaces the older one with the same index, and all entries after that."""
         if record.base is not None:
             self.base, self.entries, self.skipped_to, self.replaced = record.base, [], 0, True
@@ -323,7 +323,7 @@ def _read_segment(
     while True:
         tail = Tail(path, header, offset, number, chain, b"")
         found = scan_record(raw, offset, number=number, chain=chain)
-        if isinstance(found, Record) and found.kind is RecordKind.ITEMS:
+        if isinstance(found, WalRecord) and found.kind is RecordKind.ITEMS:
             try:
                 replay.apply(found)
             except ValueError as error:
@@ -331,7 +331,7 @@ def _read_segment(
             start, offset, number, chain = offset, found.end, number + 1, found.chain
             continue
         tail = Tail(path, header, offset, number, chain, raw[start:offset])
-        if isinstance(found, Record):
+        if isinstance(found, WalRecord):
             if not is_zero_from(raw, found.end):
                 raise DamagedLog(path, found.end, "data after the seal of a segment")
             return tail, found.chain, None

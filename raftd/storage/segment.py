@@ -83,7 +83,7 @@ Base = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class WalRecord:
     """A complete record whose checksums were verified.
 
     Attributes:
@@ -220,7 +220,7 @@ def _write_tags(out: bytearray, count: int, first_sector: int, chain: int) -> No
         out[PAYLOAD_BYTES + 4 + byte :: SECTOR_BYTES] = chain_bytes[byte : byte + 1] * count
 
 
-def scan_record(raw: bytes, offset: int, *, number: int, chain: int) -> Record | EndOfLog | Torn | Damage:
+def scan_record(raw: bytes, offset: int, *, number: int, chain: int) -> WalRecord | EndOfLog | Torn | Damage:
     """Read the record at an offset of a segment. If there is none, return why.
 
     Args:
@@ -254,7 +254,7 @@ def scan_record(raw: bytes, offset: int, *, number: int, chain: int) -> Record |
         hard_state, entries, base = decode_items(body, count)
     except ValueError as error:
         return Damage(offset, f"a record with invalid items: {error}")
-    return Record(RecordKind(kind), hard_state, entries, base, end, record_crc)
+    return WalRecord(RecordKind(kind), hard_state, entries, base, end, record_crc)
 
 
 def find_record(raw: bytes, offset: int) -> tuple[int, int, int] | None:
@@ -266,7 +266,7 @@ def find_record(raw: bytes, offset: int) -> tuple[int, int, int] | None:
         mark, chain = _TAG.unpack_from(raw, start + PAYLOAD_BYTES)
         if mark == TAG_MARK | start // SECTOR_BYTES:
             number = _HEADER.unpack_from(raw, start)[4]
-            if isinstance(scan_record(raw, start, number=number, chain=chain), Record):
+            if isinstance(scan_record(raw, start, number=number, chain=chain), WalRecord):
                 return start, number, chain
     return None
 

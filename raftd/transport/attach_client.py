@@ -14,12 +14,12 @@ from raftd.codec.attach_messages import DOWN, UP
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.transport.channels import Metadata, RemoteNode
-from raftd.transport.peer_client import Caller, call_failed
+from raftd.transport.peer_client import PeerClient, call_failed
 from raftd.wire.stream import Stream
 
 
-class AttachStream:
-    """One stream to a leader, on a connection of its own (``raftd.executor.config.AttachStream``).
+class GrpcAttachStream:
+    """One stream to a leader, on a connection of its own (``raftd.executor.config.GrpcAttachStream``).
 
     When the stream has ended, ``send`` and ``receive`` raise a ``RaftdError`` whose type says why, for example
     ``IncarnationLost``.
@@ -56,15 +56,15 @@ class AttachStream:
         await self._channel.close()
 
 
-class AttachTransport:
-    """Connects the executor to leaders (``raftd.executor.config.AttachTransport``)."""
+class GrpcAttachTransport:
+    """Connects the executor to leaders (``raftd.executor.config.GrpcAttachTransport``)."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: PeerClient) -> None:
         self._caller = caller
 
-    async def connect(self, leader_name: str, address: str) -> AttachStream:
+    async def connect(self, leader_name: str, address: str) -> GrpcAttachStream:
         """Open a stream to the leader. Raises ``PeerUnreachable`` if it cannot be reached."""
         leader, encryption = RemoteNode(leader_name, 0, address), self._caller.local.encryption
         check = partial(encryption.check_keys, *encryption.keys)
         channel = await self._caller.open_connected(leader, bulk=False)
-        return AttachStream(channel, self._caller.metadata(leader), check)
+        return GrpcAttachStream(channel, self._caller.metadata(leader), check)

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from raftd import __version__
 from raftd.security import tls
-from raftd.security.tls import Encryption
+from raftd.security.tls import TlsConfig
 
 MAX_MESSAGE_BYTES = 8 * 1024 * 1024
 """The largest gRPC message. raftd's own messages are smaller, for example 1 MiB of log entries."""
@@ -46,7 +46,7 @@ class LocalNode(Struct, frozen=True):
 
     Attributes:
         encryption: its certificate, and the signing certificates that it accepts.
-        tokens: the cluster's token for each of ``Encryption.keys``; empty on a worker. Nodes never send them.
+        tokens: the cluster's token for each of ``TlsConfig.keys``; empty on a worker. Nodes never send them.
         address: the address that it serves on.
         start: a random number that this process chose when it started, so that others notice a restart; 0 if unknown.
         own_starts: the numbers of all starts in the data directory of a member; only needed for Raft's streams.
@@ -55,7 +55,7 @@ class LocalNode(Struct, frozen=True):
     cluster_id: int
     store_id: int
     name: str
-    encryption: Encryption
+    encryption: TlsConfig
     tokens: dict[str, str] = {}
     address: str = ""
     start: int = 0
@@ -153,7 +153,7 @@ def channel_options(*, bulk: bool = False) -> list[tuple[str, int | str]]:
 
 
 def open_channel(
-    address: str, secured: Encryption, store_id: int = 0, *, bulk: bool = False
+    address: str, secured: TlsConfig, store_id: int = 0, *, bulk: bool = False
 ) -> grpc.aio.Channel:
     """Open a channel with a connection of its own, which the caller must close.
 

@@ -18,7 +18,7 @@ import random
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.errors import RaftdError, StoreRemoved
 from raftd.scheduler.state.members import Member
 from raftd.transport.channels import RemoteNode
@@ -142,7 +142,7 @@ class Discovery:
 
     async def run(self) -> None:
         """Listen to one member after another, until cancelled. Raises ``StoreRemoved`` if this worker must leave."""
-        pause = GrowingPause(FIRST_PAUSE_S, MAX_PAUSE_S)
+        pause = ExponentialBackoff(FIRST_PAUSE_S, MAX_PAUSE_S)
         idle_rounds = 0
         while True:
             idle_rounds += 1

@@ -19,9 +19,9 @@ from raftd.pb import admin_pb2, consensus_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.raft.types import NodeId
 from raftd.scheduler.state.members import Member
-from raftd.security.tls import Encryption
+from raftd.security.tls import TlsConfig
 from raftd.transport.channels import RemoteNode, hex_id, open_channel
-from raftd.transport.peer_client import Caller, CallFailed, Purpose, call_failed
+from raftd.transport.peer_client import CallFailed, PeerClient, Purpose, call_failed
 
 NODE_INFO = "/raftd.v1.Admin/NodeInfo"
 READ_INDEX = "/raftd.v1.Consensus/GetReadIndex"
@@ -41,7 +41,7 @@ class PeerCalls:
         remote: returns the node of a store id, or None if it is not known.
     """
 
-    def __init__(self, caller: Caller, remote: Callable[[NodeId], RemoteNode | None]) -> None:
+    def __init__(self, caller: PeerClient, remote: Callable[[NodeId], RemoteNode | None]) -> None:
         self._caller = caller
         self._remote = remote
 
@@ -142,7 +142,7 @@ class StartReport:
     removed_stores: frozenset[int]
 
 
-async def ask_latest_start(caller: Caller, remote: RemoteNode, timeout_s: float) -> StartReport:
+async def ask_latest_start(caller: PeerClient, remote: RemoteNode, timeout_s: float) -> StartReport:
     """Ask a member for the latest start of this node's store that it knows, and for the members.
 
     Raises:
@@ -177,7 +177,7 @@ class MemberReport:
     removed_stores: frozenset[int]
 
 
-async def member_reports(caller: Caller, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
+async def member_reports(caller: PeerClient, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
     """Yield what a member knows about the leader and the members, at once and after every change.
 
     Raises:
@@ -211,7 +211,7 @@ class WorkerCredentials:
 
 
 async def join_cluster(
-    address: str, encryption: Encryption, token: str, public_key: bytes
+    address: str, encryption: TlsConfig, token: str, public_key: bytes
 ) -> WorkerCredentials:
     """Let a worker join with the token of its invitation. It has no certificate yet, so it calls like a client.
 
@@ -229,7 +229,7 @@ async def join_cluster(
 
 
 async def renew_certificate(
-    caller: Caller, remote: RemoteNode, public_key: bytes, token: str
+    caller: PeerClient, remote: RemoteNode, public_key: bytes, token: str
 ) -> WorkerCredentials:
     """Let a member sign a new certificate for this worker, which still has a valid one.
 

@@ -16,7 +16,7 @@ from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import CONNECT_TIMEOUT_S, Caller, CallFailed, Purpose, call_failed
+from raftd.transport.peer_client import CONNECT_TIMEOUT_S, CallFailed, PeerClient, Purpose, call_failed
 from raftd.wire.stream import upload
 
 PUT_COPIES = "/raftd.v1.Blobs/PutCopies"
@@ -63,7 +63,7 @@ class GrpcPeerBlobs:
         remote: returns the node of a name, or None.
     """
 
-    def __init__(self, caller: Caller, remote: Callable[[str], RemoteNode | None]) -> None:
+    def __init__(self, caller: PeerClient, remote: Callable[[str], RemoteNode | None]) -> None:
         self._caller = caller
         self._remote = remote
         self._pushes: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)

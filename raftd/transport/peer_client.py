@@ -121,7 +121,7 @@ def call_failed(error: grpc.aio.AioRpcError) -> CallFailed:
     return CallFailed(error.code(), error.details() or "", own)
 
 
-class Caller:
+class PeerClient:
     """Calls other nodes."""
 
     def __init__(self, local: LocalNode, faults: FaultTable) -> None:

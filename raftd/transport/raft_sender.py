@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 
 import grpc
 
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.codec.raft_messages import encode_message
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import consensus_pb2 as pb
@@ -127,7 +127,7 @@ class RaftSender:
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
-        pause = GrowingPause(BACKOFF_FIRST_S, BACKOFF_MAX_S)
+        pause = ExponentialBackoff(BACKOFF_FIRST_S, BACKOFF_MAX_S)
         while True:
             await self._batch_due.wait()
             # Use a new channel for each attempt. An old one would wait for gRPC's own pause before it connects again,

@@ -20,7 +20,7 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import NodeId
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import Caller, call_failed
+from raftd.transport.peer_client import PeerClient, call_failed
 from raftd.transport.raft_sender import peer_header
 from raftd.wire.stream import StreamEnd
 
@@ -48,7 +48,7 @@ class SnapshotSender:
 
     def __init__(
         self,
-        caller: Caller,
+        caller: PeerClient,
         incarnation: Callable[[], int],
         remote: Callable[[NodeId], RemoteNode | None],
         stall_s: float = STALL_S,

@@ -1,6 +1,6 @@
 """Conversion between records and protobuf messages that have the same fields.
 
-``Mirror`` matches the fields by name. So if you add a field to a record and to its message, no further code is needed.
+``ProtoMapper`` matches the fields by name. So if you add a field to a record and to its message, no further code is needed.
 If you forget one side, the first conversion fails and names the field. `compare_all` finds such fields in a test.
 
 The type of the record's field determines how its value is converted:
@@ -79,11 +79,11 @@ class _Field(NamedTuple):
         return f"convert_{self.name}(found) if (found := {found}) else {default}"
 
 
-class Mirror(Generic[R, M]):
+class ProtoMapper(Generic[R, M]):
     """Converts between a record type and a message type.
 
-    A record can contain other records. For each of them, a ``Mirror`` without further arguments is created
-    automatically. If an inner record needs arguments such as ``names``, create its ``Mirror`` before the outer one.
+    A record can contain other records. For each of them, a ``ProtoMapper`` without further arguments is created
+    automatically. If an inner record needs arguments such as ``names``, create its ``ProtoMapper`` before the outer one.
 
     Args:
         record: the type of the records.
@@ -190,17 +190,17 @@ class Mirror(Generic[R, M]):
         return function
 
 
-_MIRRORS: dict[tuple[type[Any], str], Mirror[Any, Any]] = {}
+_MIRRORS: dict[tuple[type[Any], str], ProtoMapper[Any, Any]] = {}
 """All mirrors, by record type and full name of the message. A mirror finds the mirrors of inner records here."""
 
 
 def compare_all() -> int:
-    """Compare all records and messages for which a `Mirror` exists. Return how many fields they have in common.
+    """Compare all records and messages for which a `ProtoMapper` exists. Return how many fields they have in common.
 
     Raises:
         TypeError: a field is missing on one side, or the types of a field do not match.
     """
-    compared: set[Mirror[Any, Any]] = set()
+    compared: set[ProtoMapper[Any, Any]] = set()
     # The converters of inner records add further mirrors.
     while new := [mirror for mirror in _MIRRORS.values() if mirror not in compared]:
         compared.update(new)
@@ -277,8 +277,8 @@ def _converter(kind: Any, field: Any, *, encodes: bool) -> Convert | None:
     return _enum_converter(kind, field, encodes=encodes) if issubclass(kind, Enum) else None
 
 
-def _mirror_of(record: type[Any], message: type[Message]) -> Mirror[Any, Any]:
-    return _MIRRORS.get((record, message.DESCRIPTOR.full_name)) or Mirror(record, message)
+def _mirror_of(record: type[Any], message: type[Message]) -> ProtoMapper[Any, Any]:
+    return _MIRRORS.get((record, message.DESCRIPTOR.full_name)) or ProtoMapper(record, message)
 
 
 def _class_of(field: Any) -> type[Message]:

@@ -16,7 +16,7 @@ from typing import NoReturn
 
 from raftd.app.bootstrap import create_founder_dir
 from raftd.app.member_server import MemberServer
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.node import proposals
 from raftd.scheduler.state.commands import Cancel
 from raftd.security import join_file
@@ -34,7 +34,7 @@ async def main(directory: Path, listen: str, entries: int) -> None:
     """Write this many entries, and print the figures that the module docstring lists."""
     proposals.MAX_CLIENT_COMMANDS = 1  # each command is a log entry of its own
     (joined,) = join_file.prepare("growth", [listen], allow=())
-    config = Config(directory, listen=listen, slots=1, join_file=directory.with_suffix(".join"))
+    config = NodeConfig(directory, listen=listen, slots=1, join_file=directory.with_suffix(".join"))
     join_file.write(config.join_file, joined, replace=True)
     create_founder_dir(directory, joined.name, joined.cluster_id, joined.members, config.segment_bytes)
     server = MemberServer(config, DataDirectory.open(str(directory)), _end)

@@ -18,22 +18,22 @@ from typing import Any, cast
 
 from raftd.app.bootstrap import create_worker_dir
 from raftd.app.credentials import accept_invitation
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_core import SlotCore
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken, StopReason
 from raftd.security import join_file
-from raftd.security.tls import Encryption
+from raftd.security.tls import TlsConfig
 from raftd.slot.syscalls import boottime_ms
 from raftd.storage.key_files import read_own, read_trusted
-from raftd.transport.attach_client import AttachTransport
+from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import LocalNode
 from raftd.transport.leader_discovery import Discovery
 from raftd.transport.member_client import member_reports
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 
 
 class Slots:
@@ -102,25 +102,25 @@ class Slots:
     running = waiting = set_deadline = nothing
 
 
-async def new_caller(joined: join_file.JoinFile, directory: Path) -> Caller:
+async def new_caller(joined: join_file.JoinFile, directory: Path) -> PeerClient:
     """Let a worker with the name of this directory join."""
     cluster_id, path = int(joined.cluster_id, 16), str(directory)
     store_id = create_worker_dir(directory, directory.name, cluster_id)
     await accept_invitation(path, joined)
-    local = LocalNode(cluster_id, store_id, directory.name, Encryption(read_trusted(path), read_own(path)))
-    return Caller(local, FaultTable(local.name, None))
+    local = LocalNode(cluster_id, store_id, directory.name, TlsConfig(read_trusted(path), read_own(path)))
+    return PeerClient(local, FaultTable(local.name, None))
 
 
-def new_worker(caller: Caller, leaders: Discovery, slot_count: int, task_s: float) -> AttachLoop:
+def new_worker(caller: PeerClient, leaders: Discovery, slot_count: int, task_s: float) -> AttachLoop:
     """Return a worker that is not running yet."""
 
     async def next_incarnation() -> int:
         return slots.loop.incarnation + 1
 
     local, slots = caller.local, Slots(slot_count, task_s)
-    node = Config(Path(), listen="127.0.0.1:9", slots=slot_count)
+    node = NodeConfig(Path(), listen="127.0.0.1:9", slots=slot_count)
     config = ExecutorConfig(node, local.store_id, local.name, "worker", ("noop",))
-    transport, core = AttachTransport(caller), cast(SlotCore, slots)
+    transport, core = GrpcAttachTransport(caller), cast(SlotCore, slots)
     slots.loop = AttachLoop(
         config, 1, next_incarnation, leaders, transport, core, boottime_ms, lambda _: None
     )

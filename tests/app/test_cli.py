@@ -13,7 +13,7 @@ import pytest
 
 from raftd.app import bootstrap, cli, process
 from raftd.base import capacity
-from raftd.base.config import SETTINGS, Config
+from raftd.base.config import SETTINGS, NodeConfig
 from raftd.errors import (
     ConfigError,
     InvalidRequest,
@@ -58,7 +58,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[DataDirectory | WorkerDirec
     """The directories that nodes have opened. With this fixture, a node ends as soon as it has opened its directory."""
     found: list[DataDirectory | WorkerDirectory] = []
 
-    async def serve(_: Config, directory: DataDirectory | WorkerDirectory, *__: object) -> None:
+    async def serve(_: NodeConfig, directory: DataDirectory | WorkerDirectory, *__: object) -> None:
         found.append(directory)
         directory.close()
 
@@ -98,7 +98,7 @@ def test_a_node_offers_its_machine_unless_its_settings_say_otherwise(
 ) -> None:
     configs = []
 
-    async def serve(config: Config, directory: DataDirectory) -> int:
+    async def serve(config: NodeConfig, directory: DataDirectory) -> int:
         labels = dict(config.labels)
         assert labels.pop("python") == PYTHON_VERSION
         configs.append((config.slots, labels))
@@ -270,7 +270,7 @@ def test_version_and_help_are_printed(raftd: Raftd) -> None:
 
 
 def test_options_become_settings(raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    served: list[Config] = []
+    served: list[NodeConfig] = []
     monkeypatch.setattr(process, "serve", lambda config, *_, **__: served.append(config))
     monkeypatch.setenv("RAFTD_ALLOW", "shell")
     monkeypatch.setenv("RAFTD_ONE_MACHINE", "yes")

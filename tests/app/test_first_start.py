@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftd.app.first_start import confirm_first_start
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.errors import PeerUnreachable, Unavailable
 from raftd.security.join_file import read
 from raftd.services.startup import WaitingServer
@@ -20,7 +20,7 @@ from raftd.storage.start_history import Start
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_client import ask_latest_start
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 from tests.certificates import member_node, write_join_file
 from tests.support import eventually, free_port, free_ports
 
@@ -36,9 +36,9 @@ class Machines:
         self.founders = [f"n{number}={number}@{address}" for number, address in enumerate(self.addresses, 1)]
         self._path = path
 
-    def config(self, number: int, listen: str = "") -> Config:
+    def config(self, number: int, listen: str = "") -> NodeConfig:
         address = self.addresses[number - 1]
-        return Config(
+        return NodeConfig(
             self._path / f"n{number}",
             name=f"n{number}",
             join_file=write_join_file(self._path / f"n{number}.join", CLUSTER, f"n{number}", self.founders),
@@ -133,7 +133,7 @@ async def test_only_the_machine_at_the_address_of_the_member_can_start(
 
 
 async def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp_path: Path) -> None:
-    caller = Caller(member_node(CLUSTER, 1, "n1"), FaultTable("n1", None))
+    caller = PeerClient(member_node(CLUSTER, 1, "n1"), FaultTable("n1", None))
     async with serving(machines.member(2)):
         with pytest.raises(PeerUnreachable, match="n3 is a worker, or another node than expected"):
             await ask_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)

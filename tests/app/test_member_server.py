@@ -17,10 +17,10 @@ import grpc
 import pytest
 
 from raftd.app.bootstrap import create_founder_dir, create_joining_dir
-from raftd.app.components import Parts
+from raftd.app.components import NodeComponents
 from raftd.app.credentials import keep_renewed
 from raftd.app.member_server import MemberServer
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.base.formats import FORMAT
 from raftd.errors import (
     ConfigError,
@@ -36,7 +36,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.raft.types import HardState
 from raftd.security.certificates import create_key, create_signer, issue, public_key
-from raftd.security.tls import Encryption, Owner
+from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
 from raftd.storage.identity import Identity
@@ -59,7 +59,7 @@ def fatal(error: BaseException) -> None:
     raise Failed(str(error)) from error
 
 
-def founded(path: Path, founders: int, **changes: Any) -> Config:
+def founded(path: Path, founders: int, **changes: Any) -> NodeConfig:
     """Return the settings of n1 in a new cluster of this many nodes. The other nodes are never started."""
     ports = free_ports(founders)
     members = [f"n{number}={number}@127.0.0.1:{port}" for number, port in enumerate(ports, 1)]
@@ -67,15 +67,15 @@ def founded(path: Path, founders: int, **changes: Any) -> Config:
     file = write_join_file(path / "n1.join", CLUSTER, "n1", members)
     listen = f"127.0.0.1:{ports[0]}"
     changes.setdefault("slots", 1)
-    return Config(path / "data", listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
+    return NodeConfig(path / "data", listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
 
 
-def opened(config: Config) -> DataDirectory:
+def opened(config: NodeConfig) -> DataDirectory:
     return DataDirectory.open(str(config.data_dir), segment_bytes=config.segment_bytes)
 
 
 @asynccontextmanager
-async def running(config: Config) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
+async def running(config: NodeConfig) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
     server = MemberServer(config, opened(config), fatal)
     await server.start()
     try:
@@ -188,13 +188,13 @@ async def test_the_started_parts_are_stopped_if_another_part_fails_to_start(
         await eventually(lambda: again.member.node.leads, 30, "it leads")
 
 
-def joined(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -> Config:
+def joined(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -> NodeConfig:
     """Return the settings of a new node that can join the cluster that `founded` creates. `number` is its store id."""
     name, listen = f"n{number}", f"127.0.0.1:{free_ports(1)[0]}"
     create_joining_dir(path / name, Identity(cluster_id, number, name), SEGMENT_BYTES)
     file = write_join_file(path / f"{name}.join", cluster_id, name, ["n1=1@127.0.0.1:1"], address=listen)
     changes.setdefault("slots", 1)
-    return Config(path / name, listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
+    return NodeConfig(path / name, listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
 
 
 @pytest.mark.parametrize("by_snapshot", [False, True])
@@ -265,7 +265,7 @@ async def test_compacted_entries_are_not_loaded_into_memory(tmp_path: Path) -> N
         assert server.member.node.status().first_index > 20
 
 
-def first_index_on_disk(config: Config) -> int:
+def first_index_on_disk(config: NodeConfig) -> int:
     directory = opened(config)
     directory.log.close()
     directory.close()
@@ -298,7 +298,7 @@ async def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> No
 async def test_only_a_full_disk_can_delay_a_new_incarnation(tmp_path: Path, code: int) -> None:
     config, disk = founded(tmp_path, 1), SimulatedDisk()
     init_directory("/n1", Identity(0xC1, 1, "n1"), HardState(1, 0, 0), [], fs=disk)
-    parts = Parts(config, DataDirectory.open("/n1", fs=disk), fatal)
+    parts = NodeComponents(config, DataDirectory.open("/n1", fs=disk), fatal)
     disk.fail_on = lambda what, _: code if what == "write" else 0
     with pytest.raises(StorageFailed if code == errno.EIO else DiskFull, match="writing the incarnation"):
         await parts.next_incarnation()
@@ -398,12 +398,12 @@ async def test_a_certificate_is_renewed_after_a_failure(failure: Exception) -> N
     signer, key = create_signer(0xC1), create_key()
     began = datetime.now(UTC) - timedelta(seconds=5)
     old, new = (
-        key + issue(signer, public_key(key), Owner(1), now, timedelta(seconds=length))
+        key + issue(signer, public_key(key), CertificateSubject(1), now, timedelta(seconds=length))
         for now, length in ((began, 10), (datetime.now(UTC), 3600))
     )
     failures = [failure]
 
-    encryption = Encryption(signer.certificate, old)
+    encryption = TlsConfig(signer.certificate, old)
 
     async def renew() -> None:
         if failures:

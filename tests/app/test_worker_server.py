@@ -18,7 +18,7 @@ from raftd.app.credentials import accept_invitation
 from raftd.app.member_server import MemberServer
 from raftd.app.process import build
 from raftd.app.worker_server import WorkerServer
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import NameTaken, Unauthenticated, Unavailable
 from raftd.pb import admin_pb2, blobs_pb2
@@ -40,15 +40,15 @@ from tests.support import eventually, free_port
 CLUSTER = 0xC1
 
 
-def worker_config(path: Path, join: str, name: str = "w1", **changes: Any) -> Config:
+def worker_config(path: Path, join: str, name: str = "w1", **changes: Any) -> NodeConfig:
     """Return the settings of a new worker for the member with the address ``join``."""
     create_worker_dir(path / name, name, CLUSTER)
     file = write_join_file(path / f"{name}.join", CLUSTER, "workers", [f"n1=1@{join}"], role=WORKER)
     changes.setdefault("slots", 1)
-    return Config(path / name, join_file=file, listen=f"127.0.0.1:{free_port()}", slot_nice=0, **changes)
+    return NodeConfig(path / name, join_file=file, listen=f"127.0.0.1:{free_port()}", slot_nice=0, **changes)
 
 
-async def invited(config: Config) -> JoinFile:
+async def invited(config: NodeConfig) -> JoinFile:
     """Return the join file of a worker. The first time, put the token of a new invitation into it."""
     content = read(config.join_file)
     if content.token == TOKEN:
@@ -60,7 +60,7 @@ async def invited(config: Config) -> JoinFile:
 
 
 @asynccontextmanager
-async def working(config: Config, on_fatal: Any = fatal) -> AsyncIterator[WorkerServer]:
+async def working(config: NodeConfig, on_fatal: Any = fatal) -> AsyncIterator[WorkerServer]:
     await accept_invitation(str(config.data_dir), await invited(config))
     worker = build(config, WorkerDirectory.open(str(config.data_dir)), on_fatal)
     assert isinstance(worker, WorkerServer)
@@ -71,7 +71,7 @@ async def working(config: Config, on_fatal: Any = fatal) -> AsyncIterator[Worker
         await asyncio.wait_for(worker.stop(), 30)
 
 
-async def ask(member: MemberServer, config: Config, method: str, request: Message) -> bytes:
+async def ask(member: MemberServer, config: NodeConfig, method: str, request: Message) -> bytes:
     """Let the member call a worker. Clients cannot do this, because they send their tokens only to members."""
     store_id = read_identity(RealFileSystem(), str(config.data_dir)).store_id
     remote = RemoteNode(config.data_dir.name, store_id, config.listen)

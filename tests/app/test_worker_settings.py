@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.app.worker_defaults import SLURM_MARGIN_S, ends_ms, for_start, with_suffix
-from raftd.base.config import Config, check_name, load
+from raftd.base.config import NodeConfig, check_name, load
 from raftd.errors import ConfigError
 from raftd.security.join_file import WORKER, read
 from raftd.slot.syscalls import boottime_ms
@@ -31,7 +31,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "t m p"
 
 
-def settings(path: Path, **flags: Any) -> Config:
+def settings(path: Path, **flags: Any) -> NodeConfig:
     file = path / "workers.join"
     if not file.exists():
         write_join_file(file, 0xC1, "workers", ["n1=1@127.0.0.1:1"], role=WORKER)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftd.app import bootstrap
-from raftd.backup.archive import Restoration, checksum_of
+from raftd.backup.archive import RestoreSource, checksum_of
 from raftd.blobs.ref import SMALL_BYTES, ContentMismatch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
@@ -44,7 +44,7 @@ def backup(tmp_path: Path) -> Path:
 def found(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") -> Path:
     """Create the store of a member from a backup, and return its directory."""
     data = backup.parent / "new" / name / "data"
-    source = Restoration(epoch, checksum or checksum_of(backup), backup)
+    source = RestoreSource(epoch, checksum or checksum_of(backup), backup)
     bootstrap.create_founder_dir(data, name, "c2", MEMBERS, SEGMENT_BYTES, source)
     return data
 
@@ -98,7 +98,7 @@ def test_members_refuse_a_file_that_has_changed(backup: Path) -> None:
     with pytest.raises(NotInitialised):
         start(backup.parent / "new" / "n1" / "data")
     with pytest.raises(ConfigError, match="EPOCH:CHECKSUM:FILE"):
-        Restoration.parse("a.backup", Path())
+        RestoreSource.parse("a.backup", Path())
 
 
 def restore_with_crashes(backup: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from raftd.base import addresses, capacity, config
 from raftd.base.addresses import split_address
-from raftd.base.config import SETTINGS, Config, is_loopback, split_reachable_address
+from raftd.base.config import SETTINGS, NodeConfig, is_loopback, split_reachable_address
 from raftd.errors import ConfigError
 from raftd.scheduler.rules import nodes
 from raftd.scheduler.state import model
@@ -17,7 +17,7 @@ from raftd.scheduler.state import model
 DATA = {"data_dir": "/data"}
 
 
-def load(flags: dict[str, Any], environment: dict[str, str], file: Path | None) -> Config:
+def load(flags: dict[str, Any], environment: dict[str, str], file: Path | None) -> NodeConfig:
     """Return the settings of a node whose join file gives it only its name."""
     return config.load(flags, environment, file, {"name": "n1"}, Path("/nodes"))
 
@@ -39,7 +39,7 @@ def toml(path: Path, text: str) -> Path:
 
 def test_no_setting_is_required() -> None:
     found = load({}, {}, None)
-    assert found == Config(Path("/nodes/n1"), name="n1")
+    assert found == NodeConfig(Path("/nodes/n1"), name="n1")
     assert found.address == found.listen
 
 

@@ -20,11 +20,11 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from raftd.base.filesystem import RealFileSystem
-from raftd.blobs.cluster import Blobs
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs
-from raftd.blobs.quorum_write import Limits
+from raftd.blobs.quorum_write import TransferTimeouts
 from raftd.blobs.ref import ref_of
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.scheduler.reads import blob_replication
@@ -37,7 +37,7 @@ from tests.read_errors import FlakyFile
 from tests.scheduler.world import SchedulerWorld
 
 if TYPE_CHECKING:
-    from raftd.node.member_context import Member
+    from raftd.node.member_context import MemberContext
 
 
 async def stream(frames: Iterable[bytes]) -> AsyncIterator[bytes]:
@@ -128,11 +128,11 @@ class FakeNetwork:
 
     def blobs(
         self, name: str, directory: FakeDirectory, *, is_worker: bool = False, **limits: float
-    ) -> Blobs:
-        """Return the blobs of the cluster as this node sees them. The further arguments are those of ``Limits``."""
-        patient = Limits(**{"hedge_s": 60, "stall_s": 60, "timeout_s": 60, "renew_s": 60, **limits})
+    ) -> ClusterBlobs:
+        """Return the blobs of the cluster as this node sees them. The further arguments are those of ``TransferTimeouts``."""
+        patient = TransferTimeouts(**{"hedge_s": 60, "stall_s": 60, "timeout_s": 60, "renew_s": 60, **limits})
         drop = None if is_worker else partial(directory.drop, name)
-        return Blobs(
+        return ClusterBlobs(
             name, self.nodes[name], FakePeers(self, directory), directory, directory.enter, drop, patient
         )
 
@@ -251,7 +251,7 @@ class FakeDirectory:
 
 
 class FakeMember:
-    """The parts of a ``Member`` that the duties for blobs use. It is also its own ``node``.
+    """The parts of a ``MemberContext`` that the duties for blobs use. It is also its own ``node``.
 
     Attributes:
         state: what this member has applied. A test can replace it, to let the member lag.
@@ -269,11 +269,11 @@ class FakeMember:
     async def hand_over_output(self, *_: object, **__: object) -> int:
         return 0
 
-    def as_member(self) -> Member:
-        return cast("Member", self)
+    def as_member(self) -> MemberContext:
+        return cast("MemberContext", self)
 
 
-class FakeSmallBlobs(Blobs):
+class FakeSmallBlobs(ClusterBlobs):
     """Stores and reads blobs in memory, which all nodes of a test share."""
 
     def __init__(self) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.cluster import Blobs
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import FRAME_BYTES, BadDigest, ref_of
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
 from raftd.scheduler.state.model import BlobRecord, BlobRef
@@ -21,7 +21,7 @@ DATA = bytes(range(256)) * (FRAME_BYTES // 100)
 
 async def held_by_others(
     path: Path, *, stall_s: float = 60
-) -> tuple[FakeNetwork, FakeDirectory, Blobs, BlobRef]:
+) -> tuple[FakeNetwork, FakeDirectory, ClusterBlobs, BlobRef]:
     """Give the blob to n2, n3 and n4. Return the network, the directory, the blobs of n1, and the blob's reference."""
     network, directory = FakeNetwork(path, NAMES), FakeDirectory(NAMES)
     for name in ("n2", "n3", "n4"):

@@ -11,8 +11,8 @@ from raftd.blobs.download import open_left
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.errors import BlobNotFound, DiskFull, InvalidChange, StorageError
 from raftd.leader.blob_repair import Repair
-from raftd.leader.decommission import Checked, Departures
-from raftd.node.blob_gc import Cleanup
+from raftd.leader.decommission import Decommissioner, DecommissionProgress
+from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.scheduler.state.commands import ForgetBlobs
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, local_blobs
 from tests.read_errors import fail_stat
@@ -53,7 +53,9 @@ class Cluster:
             pass
 
         for name in NAMES:
-            cleanup = Cleanup(self.member(name).as_member(), barrier, grace_s=0, unrecorded_ms=0, idle_ms=0)
+            cleanup = BlobGarbageCollector(
+                self.member(name).as_member(), barrier, grace_s=0, unrecorded_ms=0, idle_ms=0
+            )
             for _ in range(3):
                 await cleanup.clean()
                 await cleanup.delete_files()
@@ -139,12 +141,12 @@ async def test_a_member_cannot_leave_while_the_last_replica_is_unreadable_on_it(
     cluster.network.unreadable = {"n3"}
     if restarts:
         cluster.network.start("n3")
-    departures = Departures(cluster.member("n1").as_member(), check_s=0)
+    departures = Decommissioner(cluster.member("n1").as_member(), check_s=0)
     with pytest.raises(InvalidChange, match=cluster.digest[:12]):
         await departures.check("n3", "", None)
     cluster.network.unreadable.clear()
     await cluster.clean()
-    assert await departures.check("n3", "", None) == Checked(True, 0)
+    assert await departures.check("n3", "", None) == DecommissionProgress(True, 0)
     assert cluster.network.holders(data) == set(NAMES)
 
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES, Pace
+from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES, AdaptiveFrameSize
 from raftd.base.stall_detection import SharedProgress, note_progress, unless_stalled, with_reports
 from raftd.blobs.cluster import LIMITS
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import PeerUnreachable
-from raftd.node.blob_gc import Cleanup
+from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.scheduler.state.model import BlobRecord
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 from tests.sim.loop import SimulatedLoop, sleep
@@ -92,7 +92,7 @@ async def test_no_copy_is_deleted_while_another_one_is_on_its_way(scene: Scene) 
     cleanups = []
     for name in ("w1", "n1"):
         member = FakeMember(name, scene.network, scene.directory, leads=False)
-        cleanups.append(asyncio.create_task(Cleanup(member.as_member(), lambda: sleep(0)).run()))
+        cleanups.append(asyncio.create_task(BlobGarbageCollector(member.as_member(), lambda: sleep(0)).run()))
     assert (await scene.blobs["w1"].store([DATA]))[1] == ("n1", "n2")
     assert scene.network.holders(DATA) == {"w1", "n1", "n2"}
     await sleep(40)
@@ -152,7 +152,7 @@ async def test_a_transfer_that_waits_for_others_on_its_connection_has_not_stalle
 
 @pytest.mark.parametrize(("bytes_per_s", "frame_bytes"), [(250e3, MIN_FRAME_BYTES), (100e6, MAX_FRAME_BYTES)])
 def test_frames_begin_small_and_grow_only_on_a_fast_connection(bytes_per_s: float, frame_bytes: int) -> None:
-    pace, now_s, sizes = Pace(), 0.0, []
+    pace, now_s, sizes = AdaptiveFrameSize(), 0.0, []
     for _ in range(60):
         sizes.append(pace.frame_bytes(now_s))
         now_s += sizes[-1] / bytes_per_s

@@ -12,8 +12,8 @@ import sys
 from functools import partial
 
 from raftd.app import member_server
-from raftd.base.config import Config
-from raftd.node.change_feed import History
+from raftd.base.config import NodeConfig
+from raftd.node.change_feed import ChangeFeed
 from raftd.output import replicas
 from raftd.output import store as streams
 from raftd.scheduler.state import tables
@@ -38,8 +38,8 @@ class SteadyLoad(works.Works):
 if __name__ == "__main__":
     one_thread.replace(one_thread, LIMIT_S=86_400)
     one_thread.replace(tables, _PLAIN_PENDING=20)
-    one_thread.replace(works, Config=partial(Config, snapshot_entries=20, kept_entries=5))
-    one_thread.replace(member_server, History=partial(History, 20))
+    one_thread.replace(works, Config=partial(NodeConfig, snapshot_entries=20, kept_entries=5))
+    one_thread.replace(member_server, History=partial(ChangeFeed, 20))
     for store in (streams.OutputStore, replicas.CopyStore):
         defaults = store.__init__.__defaults__ or ()
         store.__init__.__defaults__ = tuple(20 if one == streams.KEPT_COUNT else one for one in defaults)

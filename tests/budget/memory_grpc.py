@@ -18,7 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftd.rpc.handlers import behaviour_of, write_answers
-from raftd.security.tls import Encryption
+from raftd.security.tls import TlsConfig
 from tests.budget.one_thread import replace
 
 LATENCY_S = 0.0002
@@ -28,12 +28,12 @@ _servers: dict[str, _Server] = {}
 
 def use_memory() -> None:
     """Replace gRPC's servers and channels for the rest of this process."""
-    channel = Encryption.channel
+    channel = TlsConfig.channel
 
-    def with_certificate(encryption: Encryption, *args: Any) -> tuple[str, bytes]:
+    def with_certificate(encryption: TlsConfig, *args: Any) -> tuple[str, bytes]:
         return channel(encryption, *args)[0], encryption.own
 
-    replace(Encryption, channel=with_certificate)
+    replace(TlsConfig, channel=with_certificate)
     replace(grpc.aio, server=_Server, secure_channel=_Channel)
 
 

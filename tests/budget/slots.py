@@ -17,7 +17,7 @@ import msgspec
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.slot.frames import EndReport, Ready, RunRequest, add_result, encode
+from raftd.slot.frames import EndReport, RunRequest, SlotReady, add_result, encode
 from raftd.slot.syscalls import boottime_ms
 from raftd.tasks import builtin
 from raftd.tasks.context import TaskContext, set_current_context
@@ -69,7 +69,7 @@ class Supervisor:
         ROLE.set("slots")
         directory = self._config.data_dir / "work" / str(slot)
         directory.mkdir(parents=True)
-        ours.send(encode(Ready(bytes(directory))))
+        ours.send(encode(SlotReady(bytes(directory))))
         while await queue.filled.wait():
             await asyncio.sleep(WAKE_S)
             queue.filled.clear()

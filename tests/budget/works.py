@@ -21,7 +21,7 @@ from raftctl.client.program import modules
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.bootstrap import create_founder_dir
 from raftd.app.member_server import MemberServer
-from raftd.base.config import ALLOW_ALL, Config
+from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.executor import executor
 from raftd.storage.directory import DataDirectory
 from tests.budget import memory_grpc, one_thread
@@ -44,7 +44,7 @@ async def _start_member(name: str) -> MemberServer:
     ROLE.set("leader" if name == "n1" else "followers")
     founders = [f"{one}={one[1:]:0>16}@{address}" for one, address in ADDRESSES.items()]
     path = Path.cwd() / name
-    config = Config(
+    config = NodeConfig(
         path,
         name=name,
         listen=ADDRESSES[name],

@@ -6,7 +6,7 @@ import pytest
 from msgspec import Struct
 
 from raftd.pb import scheduler_pb2 as pb
-from raftd.wire.proto_mapper import Mirror, compare_all
+from raftd.wire.proto_mapper import ProtoMapper, compare_all
 
 
 def test_all_records_and_messages_have_the_same_fields() -> None:
@@ -27,9 +27,9 @@ def test_a_field_that_one_side_lacks_is_named() -> None:
         up: int
 
     with pytest.raises(TypeError, match=r"Quorum lacks \['ok'\] of Quorum"):
-        Mirror(Quorum, pb.Quorum).to_message(Quorum(3, 3))
+        ProtoMapper(Quorum, pb.Quorum).to_message(Quorum(3, 3))
     with pytest.raises(TypeError, match=r"Quorum\.up has no counterpart in ReadOptions"):
-        Mirror(Quorum, pb.ReadOptions, names={"voters": "stale"}).to_message(Quorum(3, 3))
+        ProtoMapper(Quorum, pb.ReadOptions, names={"voters": "stale"}).to_message(Quorum(3, 3))
 
 
 def test_an_inner_record_is_compared_at_its_first_use_and_by_compare_all(
@@ -42,7 +42,7 @@ def test_an_inner_record_is_compared_at_its_first_use_and_by_compare_all(
         quorum: Quorum | None = None
 
     monkeypatch.setattr("raftd.wire.proto_mapper._MIRRORS", {})
-    mirror = Mirror(Status, pb.StatusResponse, only_message=None)
+    mirror = ProtoMapper(Status, pb.StatusResponse, only_message=None)
     assert mirror.from_message(pb.StatusResponse()) == Status()
     with pytest.raises(TypeError, match="Quorum lacks"):
         compare_all()
@@ -60,5 +60,5 @@ def test_compare_all_includes_the_fields_of_inner_records(monkeypatch: pytest.Mo
         quorum: Quorum
 
     monkeypatch.setattr("raftd.wire.proto_mapper._MIRRORS", {})
-    Mirror(Status, pb.StatusResponse, only_message=None)
+    ProtoMapper(Status, pb.StatusResponse, only_message=None)
     assert compare_all() == 1 + 3

@@ -76,7 +76,7 @@ def test_lazily_imported_modules_work_in_an_old_slot() -> None:
 
 
 def test_supervisor_record() -> None:
-    record = supervisor.Record(
+    record = supervisor.SupervisorMessage(
         supervisor.Op.EXITED, slot=3, serial=4, pid=5, value=6, cause=supervisor.Cause.EXPIRED
     )
     assert record.encode().hex() == MESSAGES["supervisor"]

@@ -21,7 +21,7 @@ import pytest
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.process import ProcessIdentity, marked_with, send_signal, wait_gone
 from raftd.security import join_file
-from raftd.security.tls import Encryption
+from raftd.security.tls import TlsConfig
 from tests.e2e.commands import run_command
 from tests.support import wait_until
 
@@ -104,9 +104,9 @@ class ProcessCluster:
         ]
         return Endpoints(tuple(nodes), own.token, own.signing_certificates, self.name)
 
-    def encryption(self) -> Encryption:
+    def encryption(self) -> TlsConfig:
         """Return what a gRPC channel to a member needs."""
-        return Encryption(join_file.read(self.join_file).signing_certificates.encode())
+        return TlsConfig(join_file.read(self.join_file).signing_certificates.encode())
 
     def run(self, *arguments: str, code: int | None = 0, stdin: str = "") -> Outcome:
         """Run a command to its end and check its exit code (None: any)."""

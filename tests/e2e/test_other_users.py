@@ -17,7 +17,7 @@ from raftctl.client.models import Submission
 from raftd.base.addresses import node_port, split_address
 from raftd.security import join_file
 from raftd.security.certificates import create_signer, validity_of
-from raftd.security.tls import Owner
+from raftd.security.tls import CertificateSubject
 from tests.certificates import certified
 from tests.e2e.conftest import ClusterFactory, ProcessCluster
 from tests.e2e.test_encryption import CAPTURE
@@ -68,7 +68,7 @@ def impostors(*ports: int, tls: ssl.SSLContext | None = None) -> Iterator[list[I
 def forged(cluster: ProcessCluster, node: str, directory: Path) -> ssl.SSLContext:
     """Return TLS with a certificate that has all the names of a member, but was signed with another key."""
     cluster_id = int(join_file.read(cluster.join_file).cluster_id, 16)
-    owner = Owner(int(cluster.nodes()[node]["store_id"], 16), cluster_id)
+    owner = CertificateSubject(int(cluster.nodes()[node]["store_id"], 16), cluster_id)
     (directory / "forged.pem").write_bytes(certified(owner, create_signer(cluster_id)).own)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(directory / "forged.pem")

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from msgspec import structs
 
-from raftd.base.config import SETTINGS, Config
+from raftd.base.config import SETTINGS, NodeConfig
 from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
 from raftd.executor.config import ExecutorConfig
@@ -33,7 +33,7 @@ from raftd.scheduler.state.attach import (
     Welcome,
 )
 from raftd.scheduler.state.model import BlobRef, FencingToken, StopReason
-from raftd.slot.resource_limits import NONE, Limits
+from raftd.slot.resource_limits import NONE, ResourceLimits
 from tests.support import eventually
 
 WAIT_S = 30.0
@@ -323,9 +323,9 @@ class Rig(AbstractAsyncContextManager["Rig"]):
     """An executor with real processes and a fake leader; all processes end with the `async with` block."""
 
     def __init__(
-        self, directory: Path, *, lease_ms: int = 20_000, limits: Limits = NONE, **settings: Any
+        self, directory: Path, *, lease_ms: int = 20_000, limits: ResourceLimits = NONE, **settings: Any
     ) -> None:
-        """``settings`` are fields of ``Config`` or of ``ExecutorConfig``."""
+        """``settings`` are fields of ``NodeConfig`` or of ``ExecutorConfig``."""
         self.leader = FakeLeader(lease_ms=lease_ms)
         self.leaders = FakeLeaders((self.leader.name, "nowhere:1"))
         self.network = FakeNetwork(self.leader)
@@ -336,7 +336,7 @@ class Rig(AbstractAsyncContextManager["Rig"]):
         of_node = {key: settings.pop(key) for key in SETTINGS if key in settings}
         of_node |= {f"task_{key}": value for key, value in structs.asdict(limits).items()}
         values: dict[str, Any] = {
-            "node": Config(directory, **of_node),
+            "node": NodeConfig(directory, **of_node),
             "store_id": int.from_bytes(hashlib.sha256(str(directory).encode()).digest()[:8], "big"),
             "name": "n1",
             "kinds": KINDS,

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from functools import partial
 
 from raftd.executor.slot_core import SlotCore, SlotPort
-from raftd.executor.slot_states import Attempt, Phase, SlotProcess
+from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
 from raftd.slot.frames import EndReport, Frame, ProcessEnded, RunRequest
@@ -97,7 +97,7 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
 
     Call this only between two events.
     """
-    placed: list[Attempt] = []
+    placed: list[AttemptState] = []
     for slot in core._slots:
         process = processes.get(slot.index)
         sent = [attempt.token_text for attempt in slot.sent]
@@ -109,7 +109,7 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
         assert not slot.has_lease or len(sent) <= 1, f"slot {slot.index} has the lease of one of {sent}"
         placed += [*slot.sent, *slot.unsent]
         if (
-            slot.process is SlotProcess.READY
+            slot.process is SlotProcessState.READY
             and slot.unsent
             and now_ms < core.deadline_ms
             and not core._closed
@@ -121,7 +121,7 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
         if attempt.stop_outcome is not None or attempt.phase is Phase.INTERRUPTED:
             slot = core._slots[attempt.assignment.slot]
             will_end = (
-                attempt.cancel_timer or slot.process is SlotProcess.DYING or attempt is not slot.sent[-1]
+                attempt.cancel_timer or slot.process is SlotProcessState.DYING or attempt is not slot.sent[-1]
             )
             assert will_end, f"nothing ends the stop of {attempt.token_text}"
 
@@ -329,7 +329,7 @@ class RecordingPort(SlotPort):
         self.timers[timer] = self.now_ms() + delay_ms
         return partial(self.timers.__delitem__, timer)
 
-    def send(self, attempt: Attempt, deadline_ms: int) -> bool:
+    def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
         assert self.now_ms() < deadline_ms, "nothing is sent without a valid lease"
         one = attempt.assignment
         queue = self._world.processes[one.slot].queue
@@ -343,10 +343,10 @@ class RecordingPort(SlotPort):
     def take_back(self, slot: int) -> Collection[str]:
         return self._world.processes[slot].take_back(lambda: self._world.meanwhile(slot))
 
-    def stop(self, attempt: Attempt) -> None:
+    def stop(self, attempt: AttemptState) -> None:
         self._world.ask("stop", attempt.assignment.task_id)
 
-    def signal(self, attempt: Attempt, number: int) -> None:
+    def signal(self, attempt: AttemptState, number: int) -> None:
         self._world.ask(f"signal {number} for", attempt.assignment.task_id)
 
     def kill(self, slot: int) -> None:
@@ -361,16 +361,16 @@ class RecordingPort(SlotPort):
     def set_added(self, slot: int, wanted: bool) -> None:
         self._world.ask("add slot" if wanted else "remove slot", slot)
 
-    def begin_output(self, attempt: Attempt) -> None:
+    def begin_output(self, attempt: AttemptState) -> None:
         """Do nothing: these attempts have no output."""
 
-    def store_result(self, attempt: Attempt, path: bytes) -> None:
+    def store_result(self, attempt: AttemptState, path: bytes) -> None:
         self._world.storing.append(attempt.assignment.task_id)
 
     def remove_result(self, path: bytes) -> None:
         self._world.asked.append(f"remove {path.decode()}")
 
-    def end_attempt(self, attempt: Attempt, ended: AttemptEnded | None, can_wait: bool) -> None:
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
         world, counter = self._world, attempt.assignment.task_id
         if counter in world.storing:
             world.storing.remove(counter)

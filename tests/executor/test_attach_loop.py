@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.errors import (
     DiskFull,
     IncarnationLost,
@@ -54,7 +54,7 @@ class Stage:
         self.running: asyncio.Task[None] | None = None
         self.loop = AttachLoop(
             ExecutorConfig(
-                Config(Path("unused"), slots=2),
+                NodeConfig(Path("unused"), slots=2),
                 store_id=9,
                 name="n5",
                 kinds=("noop",),

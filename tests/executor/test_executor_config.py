@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.executor.config import ExecutorConfig
 
 
@@ -18,4 +18,4 @@ def test_the_directory_of_raftd_is_first_on_the_path(tmp_path: Path, monkeypatch
         (f"{tmp_path}/raftd", "/linked/bin:/usr/bin:/venv/bin"),
     ):
         monkeypatch.setattr(sys, "argv", [script])
-        assert ExecutorConfig(Config(tmp_path), 1, "n1").base_env()["PATH"] == path
+        assert ExecutorConfig(NodeConfig(tmp_path), 1, "n1").base_env()["PATH"] == path

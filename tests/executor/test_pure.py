@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.executor.attach_loop import Lease, Plan, reconcile
 from raftd.executor.config import ExecutorConfig
-from raftd.executor.supervisor import RECORD_BYTES, Cause, Op, Record, decode
+from raftd.executor.supervisor import RECORD_BYTES, Cause, Op, SupervisorMessage, decode
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import StopReason
 from raftd.slot import syscalls
 from raftd.slot.frames import BlobAnswer, Decoder, EndReport, RunRequest, encode
-from raftd.slot.resource_limits import Limits, describe_status
+from raftd.slot.resource_limits import ResourceLimits, describe_status
 from raftd.slot.syscalls import descendants_in_order
 from tests.executor.fakes import FakeClock, assignment, token
 
@@ -117,13 +117,15 @@ def test_frames_are_decoded_from_any_pieces(frames: list[BlobAnswer], cuts: list
 
 
 def test_requests_and_reports_keep_their_fields() -> None:
-    request = RunRequest(3, 2, "1.9", "noop", ("a",), b"p", {"K": "v"}, None, 5, 6, 7, Limits(cpu_ms=3))
+    request = RunRequest(
+        3, 2, "1.9", "noop", ("a",), b"p", {"K": "v"}, None, 5, 6, 7, ResourceLimits(cpu_ms=3)
+    )
     report = EndReport("1.9", "failed", "why", "file", b"", b"/some/where\xff", 1, 2, True)
     assert Decoder().feed(encode(request) + encode(report)) == [request, report]
 
 
 def test_records_keep_their_fields() -> None:
-    record = Record(Op.EXITED, 3, 1 << 31, 4_000_000, -1, Cause.EXPIRED)
+    record = SupervisorMessage(Op.EXITED, 3, 1 << 31, 4_000_000, -1, Cause.EXPIRED)
     data = record.encode()
     assert len(data) == RECORD_BYTES
     again = decode(data)
@@ -159,7 +161,7 @@ def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setenv("RAFTD_TOKEN", "secret")
     monkeypatch.setenv("RAFTCTL_CLUSTER", "mine")
     monkeypatch.setenv("COLOUR", "green")
-    env = ExecutorConfig(Config(tmp_path), store_id=2, name="n1").base_env()
+    env = ExecutorConfig(NodeConfig(tmp_path), store_id=2, name="n1").base_env()
     assert env["COLOUR"] == "green"
     assert not {"RAFTD_TOKEN", "RAFTCTL_CLUSTER"} & env.keys()
 

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import Unavailable
-from raftd.executor.slot_states import Attempt
+from raftd.executor.slot_states import AttemptState
 from raftd.executor.stall_monitor import StallWatch
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.resource_limits import cpu_ms_of_waiting
@@ -70,12 +70,12 @@ async def test_a_program_that_waits_for_its_reader_is_not_stalled(tmp_path: Path
 
 @pytest.mark.parametrize("outer_pid", [WAITS], indirect=True)
 async def test_only_attempts_of_kinds_with_a_timeout_are_stalled(outer_pid: int) -> None:
-    patient, hasty = Attempt(assignment(1, "sleep"), "1.1"), Attempt(assignment(2, "shell"), "1.2")
+    patient, hasty = AttemptState(assignment(1, "sleep"), "1.1"), AttemptState(assignment(2, "shell"), "1.2")
     running = {patient: outer_pid}
     checks: list[int] = []
-    stalled: list[Attempt] = []
+    stalled: list[AttemptState] = []
 
-    def look() -> dict[Attempt, int]:
+    def look() -> dict[AttemptState, int]:
         checks.append(len(running))
         return running
 

@@ -21,7 +21,7 @@ import pytest
 
 from raftd.errors import IncarnationLost, StorageError
 from raftd.executor import supervisor, supervisor_client
-from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, Record, decode
+from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, SupervisorMessage, decode
 from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.syscalls import boottime_ms, children, descendants, process_table, send_signal
@@ -404,7 +404,7 @@ def test_a_slot_that_has_outlived_a_lease_is_protected_by_the_next_one(tmp_path:
         past_ms, future_ms = 1, boottime_ms() + 3_600_000
 
         def dies_after(op: Op, until_ms: int) -> bool:
-            one._handle(Record(op, slot.index, slot.serial, value=until_ms))
+            one._handle(SupervisorMessage(op, slot.index, slot.serial, value=until_ms))
             one._check_lease()
             return slot.dying
 

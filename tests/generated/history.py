@@ -30,14 +30,14 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import InvalidRequest, RaftdError
 from raftd.leader.attach.session import MAX_PER_MESSAGE, MESSAGE_BYTES, assignment_bytes
 from raftd.node.applier import Applier
-from raftd.node.change_feed import History
+from raftd.node.change_feed import ChangeFeed
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.member_directory import Members
+from raftd.node.member_directory import MemberDirectory
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import own_call
-from raftd.rpc.permissions import RIGHTS, Role
-from raftd.rpc.principal import ProvedCaller, set_proved_caller
+from raftd.rpc.permissions import RIGHTS, AccessRole
+from raftd.rpc.principal import Principal, set_proved_caller
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
 from raftd.scheduler.reads import demand, queries
 from raftd.scheduler.rules.state_machine import StateMachine
@@ -70,7 +70,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
 )
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Refused, Reply
+from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Rejection, Reply
 from raftd.services.admin.service import AdminService
 from raftd.services.blobs import BlobsService
 from raftd.services.member_service import ServingMember
@@ -120,8 +120,8 @@ MOST_ITEMS = {
 """Lists that are limited only by their length. A history is too short to fill them, so each item must be small."""
 
 CALLERS = (
-    ProvedCaller(Role.OPERATOR, "olga"),
-    *(ProvedCaller(Role.SUBMITTER, name, name, f"for {name}") for name in ("anna", "ben")),
+    Principal(AccessRole.OPERATOR, "olga"),
+    *(Principal(AccessRole.SUBMITTER, name, name, f"for {name}") for name in ("anna", "ben")),
 )
 
 _FILES = tuple((name, BlobRef(digit * 64, 7)) for name, digit in (("a", "a"), ("b", "b"), ("c/", "c")))
@@ -196,12 +196,12 @@ class GeneratedHistory:
         self._replica = self._from_snapshot()
         self._historian = Historian(seed)
         self._values = Values(self._random, self._state)
-        self._changes, self._clock = History(), ClusterClock(_StoppedClock())
+        self._changes, self._clock = ChangeFeed(), ClusterClock(_StoppedClock())
         member = dataclasses.replace(
             real,
             applier=Applier(self._machine, self._clock),
             node=cast("Any", _Node(real.node, self)),
-            members=Members(self._machine, 1),
+            members=MemberDirectory(self._machine, 1),
             cluster_clock=self._clock,
             history=self._changes,
         )
@@ -261,7 +261,7 @@ class GeneratedHistory:
             [reply] = self.propose([command])
         except RaftdError:
             return  # no log entry can hold this command
-        if not isinstance(reply, Refused):
+        if not isinstance(reply, Rejection):
             self.propose(
                 plan(PlanningView(self._state, InFlight()), Observations(), self._state.cluster_time_ms)
             )
@@ -287,7 +287,7 @@ class GeneratedHistory:
         for command, reply in zip(getattr(entry, "commands", ()), outcome.replies, strict=True):
             replies = reply.replies if isinstance(reply, Merged) else (reply,)
             if not any(
-                isinstance(one, Refused) or (isinstance(one, Accepted) and one.duplicate) for one in replies
+                isinstance(one, Rejection) or (isinstance(one, Accepted) and one.duplicate) for one in replies
             ):
                 self.accepted |= set_in(command)
                 self._values.notice(command)
@@ -417,7 +417,7 @@ class GeneratedHistory:
             "with_reused": True,
         }
         for method in METHODS:
-            if Role.VIEWER not in RIGHTS[f"{method.containing_service.name}/{method.name}"]:
+            if AccessRole.VIEWER not in RIGHTS[f"{method.containing_service.name}/{method.name}"]:
                 continue
             kind, names = GetMessageClass(method.input_type), method.input_type.fields_by_name
             common = {name: value for name, value in whole.items() if name in names}
@@ -426,7 +426,7 @@ class GeneratedHistory:
                 await self._call(method, kind(**common, **chosen), CALLERS[0])
             await self._call(method, kind(**common), CALLERS[1])
 
-    async def _call(self, method: Any, request: Message, caller: ProvedCaller) -> None:
+    async def _call(self, method: Any, request: Message, caller: Principal) -> None:
         """Make a call. It may fail only with a typed error, and each of its answers must fit into a message."""
         service = self._services[method.containing_service.name]
         set_proved_caller(caller, lambda: None)

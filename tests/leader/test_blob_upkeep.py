@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
-from raftd.leader.blob_repair import Upkeep
+from raftd.leader.blob_repair import BlobRepairer
 from raftd.scheduler.reads.blob_replication import Shortage, shortage
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import BlobRef, TaskSpec
@@ -34,7 +34,7 @@ class Scene:
         self.network = FakeNetwork(path, NAMES)
         self.directory = FakeDirectory(NAMES)
         self.member = FakeMember("n1", self.network, self.directory, leads=True)
-        self.upkeep = Upkeep(
+        self.upkeep = BlobRepairer(
             self.member.as_member(),
             check_s=1e-9,
             again_s=1e6,

@@ -32,7 +32,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Refused, TaskChanged
+from raftd.scheduler.state.replies import Rejection, TaskChanged
 from tests.base.test_cron import AUTUMN, BERLIN, SPRING, ms
 from tests.scheduler.world import GENESIS, SchedulerWorld, graph, resubmission, submission
 from tests.support import EFFORT
@@ -271,7 +271,7 @@ def test_an_owner_has_a_quarter_of_the_schedules(monkeypatch: pytest.MonkeyPatch
     world.cancel(1)
     ids = {owner: world.accept(schedule_of(owner)).first_task_id for owner in ("sam", "bob", "ada", "eve")}
     refusal = world.do(schedule_of("anna"))
-    assert isinstance(refusal, Refused)
+    assert isinstance(refusal, Rejection)
     assert f"t{ids['ada']} of ada" in refusal.message
 
 

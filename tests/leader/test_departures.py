@@ -9,14 +9,14 @@ import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.errors import InvalidChange, NotLeader, PeerUnreachable
-from raftd.leader.decommission import Checked, Departures
+from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.scheduler.reads.blob_replication import Shortage, shortage
 from raftd.scheduler.rules.blob_records import forget_holder
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 from tests.support import eventually
 
 NAMES = ("n1", "n2", "n3", "n4")
-DONE = Checked(True, 0)
+DONE = DecommissionProgress(True, 0)
 
 pytestmark = pytest.mark.parametrize("data", [b"tile", b"tile" + bytes(SMALL_BYTES)], ids=["small", "large"])
 
@@ -29,14 +29,14 @@ class Scene:
         self.directory = FakeDirectory(NAMES[:3])
         self.directory.elect("n1", "n2", "n3", n4="n3")
         self.member = FakeMember("n1", self.network, self.directory, leads=True)
-        self.departures = Departures(self.member.as_member(), check_s=1e-3, abandoned_s=0)
+        self.departures = Decommissioner(self.member.as_member(), check_s=1e-3, abandoned_s=0)
 
     async def put(self, data: bytes, *holders: str) -> None:
         for name in holders:
             await hold(self.network.nodes[name], data)
         self.directory.note(ref_of(data), *holders)
 
-    async def check(self, successor: str = "n4", wait_s: float | None = None) -> Checked:
+    async def check(self, successor: str = "n4", wait_s: float | None = None) -> DecommissionProgress:
         return await self.departures.check("n3", successor, wait_s)
 
     async def others_with(self, data: bytes) -> set[str]:
@@ -105,7 +105,7 @@ async def test_a_silent_member_needs_one_verified_copy_to_leave_and_a_majority_t
     assert await scene.check() == DONE
     scene.directory.elect("n1", "n2", "n4")
     forget_holder(scene.member.state, "n3")
-    assert await scene.check() == Checked(True, 1)
+    assert await scene.check() == DecommissionProgress(True, 1)
     scene.network.full = set()
     assert await scene.check() == DONE
     assert len(await scene.others_with(data)) == 2

@@ -11,10 +11,10 @@ from typing import cast
 import pytest
 
 from raftd.leader import membership as member_changes
-from raftd.leader.decommission import Departures
+from raftd.leader.decommission import Decommissioner
 from raftd.leader.membership import MemberChanges
-from raftd.node.member_context import Member
-from raftd.node.member_directory import Members
+from raftd.node.member_context import MemberContext
+from raftd.node.member_directory import MemberDirectory
 from raftd.raft.ready import ProgressStatus, Status
 from raftd.raft.types import Configuration, Role
 from raftd.scheduler.rules.state_machine import StateMachine
@@ -69,8 +69,8 @@ async def promoted_after(*answers: Status) -> int:
     state = State()
     state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
     node = ToldNode(*answers)
-    member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
-    membership = MemberChanges(cast("Member", member), cast("Departures", NothingToCopy()))
+    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), calls=None)
+    membership = MemberChanges(cast("MemberContext", member), cast("Decommissioner", NothingToCopy()))
     assert await membership.promote("n4", timeout=30) == 99
     (change,) = node.changes
     assert (change.kind, change.store_id) == (MembershipChangeKind.ADD_VOTER, 4)
@@ -112,8 +112,10 @@ async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
     node, upkeep = ToldNode(), NothingToCopy()
     monkeypatch.setattr(node, "status", lambda: status(50, LEARNER))
     upkeep.with_only_copy.add("n2")
-    member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
-    promoting = asyncio.create_task(MemberChanges(cast("Member", member), cast("Departures", upkeep)).run())
+    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), calls=None)
+    promoting = asyncio.create_task(
+        MemberChanges(cast("MemberContext", member), cast("Decommissioner", upkeep)).run()
+    )
     await eventually(lambda: node.changes or upkeep.refused_count > 1, 10, "two tries")
     assert not node.changes
     upkeep.with_only_copy.clear()

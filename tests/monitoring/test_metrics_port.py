@@ -17,7 +17,7 @@ from raftd.monitoring import metrics_server
 from raftd.monitoring.metrics import KINDS_SHOWN, OTHER, certificate_metrics, shown_kinds
 from raftd.monitoring.metrics_server import Metrics, MetricsServer, gauge, histograms
 from raftd.security.certificates import create_key, create_signer, issue, public_key, validity_of
-from raftd.security.tls import Owner
+from raftd.security.tls import CertificateSubject
 from tests.support import free_port
 
 
@@ -111,7 +111,9 @@ def test_the_number_of_kinds_is_limited() -> None:
 
 
 def test_the_certificate_is_reported_with_its_end() -> None:
-    certificate = issue(create_signer(1), public_key(create_key()), Owner(2, 1), datetime.now(UTC))
+    certificate = issue(
+        create_signer(1), public_key(create_key()), CertificateSubject(2, 1), datetime.now(UTC)
+    )
     validity = validity_of(certificate)
     assert [metric.samples[0].value for metric in certificate_metrics(certificate)] == [
         validity.issued.timestamp(),

@@ -17,22 +17,22 @@ from typing import Self, cast
 
 from msgspec.structs import replace
 
-from raftd.base.config import Config as Settings
+from raftd.base.config import NodeConfig as Settings
 from raftd.codec.entries import encode_genesis
 from raftd.codec.snapshot import decode_snapshot
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import InvalidChange, PeerUnreachable
-from raftd.leader.decommission import Checked, Departures
+from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MemberChanges
 from raftd.node.applier import Applier
-from raftd.node.change_feed import AwaitedTasks, History
+from raftd.node.change_feed import AwaitedTasks, ChangeFeed
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.consistency_check import Comparison
-from raftd.node.member_context import Member as RealMember
-from raftd.node.member_directory import Members
+from raftd.node.consistency_check import ConsistencyChecker
+from raftd.node.member_context import MemberContext as RealMember
+from raftd.node.member_directory import MemberDirectory
 from raftd.node.protocols import MemberCalls
-from raftd.node.raft_node import Node
+from raftd.node.raft_node import RaftNode
 from raftd.node.role import DiskFailover
 from raftd.node.snapshots import IncomingSnapshot, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot, Message
@@ -83,7 +83,7 @@ class Wire:
     """By store id: the nodes that ask the leader for a read index over gRPC. The others call the leader directly."""
     servers: dict[int, RemoteNode] = field(default_factory=dict)
     """By store id: the nodes that have a gRPC server."""
-    comparisons: dict[int, Comparison] = field(default_factory=dict)
+    comparisons: dict[int, ConsistencyChecker] = field(default_factory=dict)
     """By store id: the nodes that compare their states."""
     streams: Streams = field(init=False)
     small_blobs: FakeSmallBlobs = field(default_factory=FakeSmallBlobs)
@@ -120,7 +120,7 @@ class Wire:
         self.cut.clear()
 
 
-class WireMembers(Members):
+class WireMembers(MemberDirectory):
     """The members, with the addresses of their gRPC servers instead of those in the state."""
 
     def __init__(self, wire: Wire, machine: StateMachine, own: int) -> None:
@@ -159,18 +159,18 @@ class WireCalls:
 
 
 class NothingToCopy:
-    """The ``Departures`` of a cluster whose nodes share their blobs, except for the members in ``with_only_copy``."""
+    """The ``Decommissioner`` of a cluster whose nodes share their blobs, except for the members in ``with_only_copy``."""
 
     def __init__(self) -> None:
         self.with_only_copy: set[str] = set()
         self.refused_count = 0
 
-    async def check(self, name: str, successor: str, wait_s: float | None) -> Checked:
+    async def check(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
         """Return or refuse at once."""
         if name in self.with_only_copy:
             self.refused_count += 1
             raise InvalidChange(f"only {name} has a blob")
-        return Checked(True, 0)
+        return DecommissionProgress(True, 0)
 
 
 class PatientFailover(DiskFailover):
@@ -233,7 +233,7 @@ class Member:
             applied=applied[0],
             snapshot=newest,
         )
-        self.node = Node(
+        self.node = RaftNode(
             raw=self.raw,
             storage=self.storage,
             view=view,
@@ -259,7 +259,7 @@ class Member:
         )
         self.leadership = Leadership(self.parts)
         self.sessions = self.leadership.sessions
-        self.history = History()
+        self.history = ChangeFeed()
         self.history.listen_to(self.applier)
         self.applier.on_effects(self._on_effects)
         self.awaited = AwaitedTasks(self.applier)
@@ -267,7 +267,7 @@ class Member:
             cast("SnapshotFiles", files), wire.streams, self.applier, self.node, snapshot_config
         )
         self.upkeep = NothingToCopy()
-        self.membership = MemberChanges(self.parts, cast("Departures", self.upkeep))
+        self.membership = MemberChanges(self.parts, cast("Decommissioner", self.upkeep))
         self._promoting: asyncio.Task[None] | None = None
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
-from raftd.node.blob_gc import IDLE_MS, INTERVAL_S, Cleanup, WorkerCleanup
+from raftd.node.blob_gc import IDLE_MS, INTERVAL_S, BlobGarbageCollector, WorkerGarbageCollector
 from raftd.scheduler.reads.blob_replication import Shortage, shortage
 from raftd.scheduler.state.model import FencingToken
 from raftd.scheduler.state.replicated import State
@@ -34,7 +34,7 @@ class Scene:
         }
         self.during_barrier: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
         self._cleanups = {
-            name: Cleanup(
+            name: BlobGarbageCollector(
                 member.as_member(),
                 self._barrier,
                 grace_s=grace_s,
@@ -200,7 +200,7 @@ async def test_members_that_cannot_get_a_copy_back_leave_the_record_and_go_on(
 async def test_a_worker_deletes_idle_copies_when_no_task_can_have_their_paths(tmp_path: Path) -> None:
     now_ms, running = 0, frozenset({FencingToken(1, 1)})
     local = local_blobs(tmp_path, clock_ms=lambda: now_ms)
-    cleanup = WorkerCleanup(local, lambda: running)
+    cleanup = WorkerGarbageCollector(local, lambda: running)
     idle, used = (local.disk.put(data, pinned=False) for data in (LARGE, b"other"))
     now_ms += IDLE_MS
     for _ in range(3):

@@ -9,10 +9,10 @@ import pytest
 from msgspec import structs
 
 from raftd.errors import DeadlinePassed, NotLeader, OutcomeUnknown, ShuttingDown, TooManyUncommitted
-from raftd.node.change_feed import History, task_subject
+from raftd.node.change_feed import ChangeFeed, task_subject
 from raftd.node.clock import ClusterClock
 from raftd.node.member_context import MemberLeaderWatch
-from raftd.node.member_directory import Members
+from raftd.node.member_directory import MemberDirectory
 from raftd.node.proposals import (
     MAX_BATCH_BYTES,
     MAX_CLIENT_COMMANDS,
@@ -385,7 +385,7 @@ def test_a_leader_serves_after_the_first_entry_of_its_term_is_applied() -> None:
 
 def test_a_member_has_the_address_with_which_it_last_registered() -> None:
     state = State()
-    members = Members(StateMachine(state), 1)
+    members = MemberDirectory(StateMachine(state), 1)
     assert members.all() == ()
     assert members.by_store_id(1) is None
     state.members = (
@@ -442,12 +442,12 @@ def a_task_change(index: int, task_id: int) -> TaskChanged:
     return TaskChanged(index, 1, TaskChange.SUBMITTED, task)
 
 
-def indices(history: History, from_index: int, limit: int = 100) -> list[int]:
+def indices(history: ChangeFeed, from_index: int, limit: int = 100) -> list[int]:
     return [change.index for change in history.page(from_index, limit).changes]
 
 
 def test_a_page_begins_at_its_index_and_has_only_whole_entries() -> None:
-    history = History()
+    history = ChangeFeed()
     for index in (3, 5, 9):
         history.on_effects(index, [a_change(index), a_change(index, "n2")])
     history.on_effects(11, [SlotFreed(11, "n1", 1, 0, 1, FencingToken(1, 1))])
@@ -462,7 +462,7 @@ def test_a_page_begins_at_its_index_and_has_only_whole_entries() -> None:
 
 
 def test_a_page_reports_a_gap_if_older_changes_were_dropped() -> None:
-    history = History(changes_kept=3)
+    history = ChangeFeed(changes_kept=3)
     for index in range(1, 7):
         history.on_effects(index, [a_change(index)])
     page = history.page(2, 100)
@@ -474,7 +474,7 @@ def test_a_page_reports_a_gap_if_older_changes_were_dropped() -> None:
 
 def test_the_changes_do_not_keep_large_tasks_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftd.node.change_feed.KEPT_BYTES", 100_000)
-    history = History()
+    history = ChangeFeed()
     for index in range(1, 7):
         task = a_task_change(index, index).task
         ended = structs.replace(task, finished_at_ms=1, result=bytes(40_000))
@@ -483,7 +483,7 @@ def test_the_changes_do_not_keep_large_tasks_in_memory(monkeypatch: pytest.Monke
 
 
 async def test_a_follower_wakes_only_for_its_subjects() -> None:
-    history = History()
+    history = ChangeFeed()
     with history.follow((task_subject(1), task_subject(2))) as follower:
         waiting = asyncio.create_task(follower.changed())
         await asyncio.sleep(0)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.errors import (
     ChangePending,
     DeadlinePassed,
@@ -44,7 +44,7 @@ from tests.node.test_node import propose_somewhere, register
 from tests.scheduler import invariants
 from tests.support import eventually
 
-EAGER = Config(Path(), snapshot_entries=10, snapshot_log_bytes=1 << 40, kept_entries=3)
+EAGER = NodeConfig(Path(), snapshot_entries=10, snapshot_log_bytes=1 << 40, kept_entries=3)
 
 
 async def submit_many(cluster: MemberCluster, prefix: str, count: int) -> list[int]:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from raftd import scheduler
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import Unavailable
-from raftd.node.consistency_check import Comparison, code_version
+from raftd.node.consistency_check import ConsistencyChecker, code_version
 from raftd.scheduler.state.commands import Command, CompareStates
 from raftd.storage.errors import WrongState
 from tests.node.cluster import Member, MemberCluster
@@ -22,7 +22,7 @@ from tests.node.test_node import propose_somewhere
 from tests.support import eventually
 
 
-class Comparisons(dict[int, Comparison]):
+class Comparisons(dict[int, ConsistencyChecker]):
     """The comparisons of a cluster by store id. A member that is not here cannot be reached."""
 
     def __init__(self, tasks: asyncio.TaskGroup) -> None:
@@ -33,7 +33,7 @@ class Comparisons(dict[int, Comparison]):
     def start(self, member: Member, every_s: float = 0) -> None:
         """Let a member take part."""
         config = replace(member.parts.config, comparison_s=every_s)
-        made = self[member.store_id] = Comparison(dataclasses.replace(member.parts, config=config))
+        made = self[member.store_id] = ConsistencyChecker(dataclasses.replace(member.parts, config=config))
         member.wire.comparisons = self
         self._running += [self._tasks.create_task(made.run()), self._tasks.create_task(made.propose())]
 

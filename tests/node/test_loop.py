@@ -23,7 +23,7 @@ from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import LostEntries
 from raftd.scheduler.state.commands import Cancel, NodeLost
 from raftd.scheduler.state.model import Health
-from raftd.scheduler.state.replies import Accepted, Effect, Refused
+from raftd.scheduler.state.replies import Accepted, Effect, Rejection
 from tests.node.cluster import Member, MemberCluster
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import a_submit, register, submit
@@ -294,7 +294,7 @@ async def test_submissions_are_refused_before_upkeep_if_much_data_is_uncommitted
             await leader.node.propose([a_submit("one")], timeout=10)
         assert refused.value.retryable
         (reply,) = await leader.node.propose([NodeLost("nobody", 1)], timeout=10)
-        assert isinstance(reply, Refused)
+        assert isinstance(reply, Rejection)
         quota.bytes -= used
         await leader.node.propose([a_submit("one")], timeout=10)
 

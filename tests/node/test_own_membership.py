@@ -13,8 +13,8 @@ import pytest
 from raftd.errors import NoLeader, OldCopy, StoreRemoved, StoreTwice, WrongIdentity
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.member_directory import Members
-from raftd.node.membership_monitor import OwnMembership
+from raftd.node.member_directory import MemberDirectory
+from raftd.node.membership_monitor import MembershipMonitor
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import Eligibility, Health, Node, NodeRole
@@ -31,7 +31,7 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Watched:
-    """The `OwnMembership` of node n1 with the store id 1. The node's incarnation, which every start increases, is 3."""
+    """The `MembershipMonitor` of node n1 with the store id 1. The node's incarnation, which every start increases, is 3."""
 
     def __init__(self, state: State | None = None) -> None:
         self.state = state or State()
@@ -43,9 +43,9 @@ class Watched:
             node=SimpleNamespace(halt=self.fatal.append, members_changed=lambda: None),
             applier=applier,
             state=self.state,
-            members=Members(applier.machine, 1),
+            members=MemberDirectory(applier.machine, 1),
         )
-        self.own_membership = OwnMembership(
+        self.own_membership = MembershipMonitor(
             cast("Any", member), cast("Any", SimpleNamespace(incarnation=3)), self._set_peers
         )
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError
 from raftd.node.applier import Applier
@@ -146,7 +146,7 @@ async def test_a_new_stream_to_a_follower_ends_the_previous_one() -> None:
     files.newest = Snapshot(4, 1, CONFIGURATION)
     files.published[files.newest] = b"state"
     applier = Applier(StateMachine(), ClusterClock(SystemClock()), (0, 0))
-    snapshots = Snapshots(cast("SnapshotFiles", files), streams, applier, core, Config(Path()), at_once)
+    snapshots = Snapshots(cast("SnapshotFiles", files), streams, applier, core, NodeConfig(Path()), at_once)
     unneeded, other, new = (
         InstallSnapshot(1, to, term, files.newest) for to, term in ((3, 1), (2, 1), (3, 2))
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-from raftd.node.log_writer import Writes
+from raftd.node.log_writer import LogWriter
 from raftd.raft.messages import Message, RequestVoteReply
 from raftd.raft.ready import Ready
 from raftd.raft.types import Entry, EntryType, HardState
@@ -75,9 +75,9 @@ def a_ready(number: int, *, commit: int = 0, entry: int = 0, held: bool = False,
     )
 
 
-def made() -> tuple[Writes, Fakes]:
+def made() -> tuple[LogWriter, Fakes]:
     around = Fakes()
-    return Writes(around, cast("LogStore", around), around.send, lambda: 0), around
+    return LogWriter(around, cast("LogStore", around), around.send, lambda: 0), around
 
 
 def test_a_commit_index_alone_waits_for_the_next_write() -> None:

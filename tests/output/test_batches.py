@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import InvalidRequest, LogsGone
-from raftd.output.replicas import BATCH_BYTES, Batch, CopyStore, Outbox
+from raftd.output.replicas import BATCH_BYTES, CopyStore, Outbox, OutputBatch
 from raftd.output.store import AttemptLogs, OutputStore
 from tests.read_errors import fail_stat
 
@@ -33,7 +33,7 @@ def write(logs: OutputStore, task_id: int, text: bytes, stream: str = "stdout") 
     output.end()
 
 
-async def copy(outbox: Outbox, copies: CopyStore) -> list[Batch]:
+async def copy(outbox: Outbox, copies: CopyStore) -> list[OutputBatch]:
     """Copy everything that the other node lacks, and return the batches."""
     batches = []
     for batch in outbox.batches(outbox.copied_ns(OTHER) or 0):

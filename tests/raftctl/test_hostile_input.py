@@ -36,7 +36,7 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, RaftdError, StorageError
 from raftd.security import join_file
 from raftd.security.certificates import create_key, create_signer
-from raftd.security.tls import Encryption
+from raftd.security.tls import TlsConfig
 from raftd.storage import identity, key_files
 from raftd.transport.partitions import FaultTable
 from tests.backup.test_archive import ABOUT, BLOB, STATE, WHOLE, content
@@ -77,7 +77,7 @@ def join_text(*, checksum: bool = True) -> bytes:
     return "".join(line for line in lines if checksum or join_file.CHECKSUM_KEY not in line).encode()
 
 
-def node_settings(joined: Path | None = None, file: Path | None = None) -> config.Config:
+def node_settings(joined: Path | None = None, file: Path | None = None) -> config.NodeConfig:
     found = MEMBER if joined is None else join_file.read(joined, verify=True)
     return config.load({}, {}, file, found.node_settings(Path("m1.join")), found.nodes_dir)
 
@@ -159,7 +159,7 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
         "join file of a client": Reader(
             "m1.join",
             join_text(),
-            lambda path: Encryption(find_endpoints(address=f"@{path}").certificates.encode()),
+            lambda path: TlsConfig(find_endpoints(address=f"@{path}").certificates.encode()),
         ),
         "settings of a node": Reader("raftd.toml", toml, lambda path: node_settings(file=path), in_node=True),
         "settings of a cluster": Reader("raftd.toml", toml, lambda path: UpRequest(config=path).options()),

@@ -97,8 +97,8 @@ def test_each_call_has_a_row() -> None:
     assert permissions.RIGHTS.keys() == CALLS.keys()
 
 
-@pytest.mark.parametrize("role", permissions.Role)
-def test_a_call_without_a_row_is_refused(role: permissions.Role) -> None:
+@pytest.mark.parametrize("role", permissions.AccessRole)
+def test_a_call_without_a_row_is_refused(role: permissions.AccessRole) -> None:
     with pytest.raises(Refused, match="no role may"):
         permissions.check(role, "/raftd.v1.Admin/Forgotten")
 

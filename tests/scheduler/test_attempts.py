@@ -18,7 +18,7 @@ from raftd.scheduler.state.replies import (
     Assigned,
     Occupied,
     Recorded,
-    Refused,
+    Rejection,
     SlotFreed,
     TaskChange,
     TaskChanged,
@@ -110,7 +110,7 @@ def test_a_repeated_outcome_is_recorded_once() -> None:
     vacate = Vacate(task_id, 1, occupied.token, AttemptOutcome.FAILED, "boom")
     replies = world.apply(vacate, vacate).replies
     assert isinstance(replies[0], Vacated)
-    assert isinstance(replies[1], Refused)
+    assert isinstance(replies[1], Rejection)
     assert world.task(task_id).failures == 1
 
 
@@ -143,7 +143,7 @@ def test_the_first_of_two_tasks_for_one_slot_gets_it() -> None:
     first, second = world.submit(), world.submit()
     replies = world.apply(Occupy(first, "n1", 1, 0), Occupy(second, "n1", 1, 0)).replies
     assert isinstance(replies[0], Occupied)
-    assert isinstance(replies[1], Refused)
+    assert isinstance(replies[1], Rejection)
     assert world.executing() == {("n1", 0): first}
 
 

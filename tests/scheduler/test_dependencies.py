@@ -13,7 +13,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import JobChanged, Refused, TaskChange, TaskChanged
+from raftd.scheduler.state.replies import JobChanged, Rejection, TaskChange, TaskChanged
 from tests.scheduler.world import SchedulerWorld, submission
 
 P, S, F, C = TaskState.PENDING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
@@ -48,7 +48,7 @@ def test_a_task_is_released_when_its_dependency_succeeds() -> None:
     assert world.queue() == [first]
     assert world.task(second).after == (ok(first),)
     reply = world.do(Occupy(second, "n1", 1, 0))
-    assert isinstance(reply, Refused)
+    assert isinstance(reply, Rejection)
     assert reply.code == "rejected"
     world.run(first)
     assert changes(world) == [(first, TaskChange.SUCCEEDED), (second, TaskChange.RELEASED)]
@@ -258,7 +258,7 @@ def test_the_number_of_unmet_dependencies_is_limited() -> None:
     targets = tuple(ok(wide.submit()) for _ in range(10))
     for expected in (10, 20):
         reply = wide.do(submission(f"r{expected}", TaskSpec("noop"), None, targets))
-        assert not isinstance(reply, Refused)
+        assert not isinstance(reply, Rejection)
         assert len(wide.state.indexes.dependents) == expected
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
     first = world.submit()

@@ -17,7 +17,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 from tests.codec.formats import previous_format
 from tests.scheduler.world import SchedulerWorld, submission
 
@@ -129,5 +129,5 @@ def test_new_tasks_cannot_get_files_that_were_left_out_of_the_backup() -> None:
     later = submission("later", TaskSpec("noop", inputs=(f"t{task_id}:model.bin",)))
     restore(world)
     reply = world.do(later)
-    assert isinstance(reply, Refused)
+    assert isinstance(reply, Rejection)
     assert f"raftctl task retry t{task_id}" in reply.message

@@ -11,7 +11,7 @@ from raftd.scheduler.rules import dependencies
 from raftd.scheduler.rules.submission import find_cycle
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, SubmitGraph
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, Settings, TaskSpec, TaskState
-from raftd.scheduler.state.replies import Accepted, JobChanged, Refused
+from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection
 from tests.scheduler.world import SchedulerWorld, graph
 
 NOOP = TaskSpec("noop")
@@ -27,7 +27,7 @@ DIAMOND = (after(), after(0), after(0), after(1, 2))
 
 def message_of(world: SchedulerWorld, command: SubmitGraph) -> str:
     reply = world.do(command)
-    assert isinstance(reply, Refused)
+    assert isinstance(reply, Rejection)
     return reply.message
 
 

@@ -26,7 +26,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import MembersChanged, Refused
+from raftd.scheduler.state.replies import MembersChanged, Rejection
 from tests.scheduler import invariants
 from tests.scheduler.histories import SMALL, Change, Historian, lengths, play, reread, seeds
 from tests.scheduler.world import GENESIS, SchedulerWorld
@@ -238,7 +238,7 @@ def test_histories_reach_every_case_of_a_reservation() -> None:
                         f"{task.state.name.lower()}, {'-' if ended is None else ended.name.lower()}"
                     )
             for command, reply in zip(getattr(entry, "commands", ()), outcome.replies, strict=True):
-                if isinstance(command, OccupyNew) and not isinstance(reply, Refused):
+                if isinstance(command, OccupyNew) and not isinstance(reply, Rejection):
                     missing.discard("placed with its submission")
         if not missing:
             return
@@ -255,7 +255,7 @@ def test_histories_reach_every_case_of_a_membership_change() -> None:
             entry = historian.entry(state)
             outcome = play(machine, index, entry)
             for reply in outcome.replies:
-                refused |= {reply.code} if isinstance(reply, Refused) else set()
+                refused |= {reply.code} if isinstance(reply, Rejection) else set()
             if isinstance(entry, Change):
                 seen |= {f"is {member.standing.name.lower()}" for member in state.members}
                 seen |= {"replaces" for member in state.members if member.replaces}

@@ -19,22 +19,22 @@ from raftd.scheduler.state.model import (
     TaskSpec,
 )
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Accepted, Refused
+from raftd.scheduler.state.replies import Accepted, Rejection
 from tests.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
 
 LONG = "x" * 60_000
 REF = BlobRef("ab" * 32, 50_000)
 
 
-def submit(world: SchedulerWorld, spec: TaskSpec, array: ArraySpec | None = None) -> Accepted | Refused:
+def submit(world: SchedulerWorld, spec: TaskSpec, array: ArraySpec | None = None) -> Accepted | Rejection:
     """Submit a task or an array whose payload may be a blob on n1 and n2."""
     command = submission(world.new_request_id(), spec, array)
     reply = world.do(replace(command, payload_holders=("n1", "n2")))
-    assert isinstance(reply, Accepted | Refused)
+    assert isinstance(reply, Accepted | Rejection)
     return reply
 
 
-def accepted(reply: Accepted | Refused) -> int:
+def accepted(reply: Accepted | Rejection) -> int:
     assert isinstance(reply, Accepted), reply
     return reply.first_task_id
 
@@ -73,7 +73,7 @@ def test_the_payload_of_a_failed_task_is_kept_for_a_retry() -> None:
     world.run(reply.first_task_id)
     assert world.state.blob(REF.digest) is None
     refused = world.do(resubmission("once more", reply.first_task_id))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert (refused.code, refused.try_) == ("blob_not_found", "submit the task again")
 
 
@@ -86,7 +86,7 @@ def test_an_array_shares_its_payload(max_array: int) -> None:
         world.run(task_id)
     assert world.state.blob(REF.digest) is None
     refused = world.do(job_resubmission("again", 1))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert refused.code == "blob_not_found"
 
 
@@ -117,11 +117,11 @@ def test_the_inputs_of_unfinished_tasks_are_limited() -> None:
     world = SchedulerWorld(["n1", "n2"], settings=Settings(max_queue_bytes=101_000))
     first, second = (accepted(submit(world, with_payload(number))) for number in (1, 2))
     refused = submit(world, with_payload(3))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert (refused.code, refused.retryable) == ("queue_full", True)
     assert "the limit is 101000 (max_queue_bytes)" in refused.message
     world.occupy(first)
-    assert isinstance(submit(world, with_payload(3)), Refused), "a running task needs its input, too"
+    assert isinstance(submit(world, with_payload(3)), Rejection), "a running task needs its input, too"
     world.end(first, AttemptOutcome.SUCCEEDED)
     accepted(submit(world, with_payload(3)))
     world.cancel(second)
@@ -145,14 +145,14 @@ def test_inputs_in_memory_have_a_lower_limit(large: dict[str, Any]) -> None:
     accepted(submit(world, TaskSpec("shell", **large)))
     accepted(submit(world, with_payload(1, 200_000)))
     refused = submit(world, TaskSpec("shell", **large))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert "max_queue_memory_bytes" in refused.message
 
 
 def test_an_array_that_exceeds_the_limit_by_itself_is_refused_for_good() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
     refused = submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(100)}))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert (refused.code, refused.retryable) == ("payload_too_large", False)
 
 
@@ -178,9 +178,9 @@ def test_the_shared_inputs_of_an_array_count_once() -> None:
     spec = TaskSpec("noop", args=("x" * 60_000,))
     first = accepted(submit(world, spec, ArraySpec(0, 9)))
     world.do(SetPriority(3, job_id=1))
-    assert isinstance(submit(world, spec), Refused)
+    assert isinstance(submit(world, spec), Rejection)
     for task_id in range(first, first + 10):
-        assert isinstance(submit(world, spec), Refused)
+        assert isinstance(submit(world, spec), Rejection)
         world.run(task_id)
     accepted(submit(world, spec))
 
@@ -188,7 +188,7 @@ def test_the_shared_inputs_of_an_array_count_once() -> None:
 def test_a_large_input_is_accepted_if_there_is_no_other() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_bytes=10))
     accepted(submit(world, with_payload(1)))
-    assert isinstance(submit(world, with_payload(2)), Refused)
+    assert isinstance(submit(world, with_payload(2)), Rejection)
 
 
 def test_the_leader_refuses_payloads_before_it_stores_them() -> None:

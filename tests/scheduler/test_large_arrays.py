@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.reads.queries import Counts, counts
+from raftd.scheduler.reads.queries import TaskCounts, counts
 from raftd.scheduler.state.commands import Expire, SetPriority
 from raftd.scheduler.state.model import (
     ArraySpec,
@@ -16,7 +16,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.placeholders import task_args
-from raftd.scheduler.state.replies import Affected, Refused
+from raftd.scheduler.state.replies import Affected, Rejection
 from tests.scheduler.world import SchedulerWorld, job_resubmission, submission
 
 SMALL = Settings(max_array=3, max_queue=50)
@@ -64,7 +64,7 @@ def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
     assert reply == Affected(10, None)
     assert job_of(world) == (0, 0, 0, 0, 10)
     assert len(world.state.tasks) == 3
-    assert counts(world.state) == Counts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
+    assert counts(world.state) == TaskCounts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
 
 
 def test_a_retry_of_a_large_array_includes_tasks_without_records() -> None:
@@ -86,7 +86,7 @@ def test_a_retry_does_not_leave_out_tasks_whose_records_were_deleted(max_array: 
         world.run(task_id, AttemptOutcome.FAILED if task_id < 4 else AttemptOutcome.SUCCEEDED)
     assert [task.id for task in world.state.tasks.values()] == [3, 4, 5, 6]
     reply = world.do(job_resubmission("failed", 1, failed_only=True))
-    assert isinstance(reply, Refused)
+    assert isinstance(reply, Rejection)
     assert reply.message == "the records of 2 tasks that j1 would run again were deleted"
     if max_array == 10:
         assert world.refused(job_resubmission("all", 1)) == "rejected"

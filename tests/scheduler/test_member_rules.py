@@ -16,8 +16,8 @@ from raftd.scheduler.state.replies import (
     NodeChange,
     NodeChanged,
     Recorded,
-    Refused,
     Registered,
+    Rejection,
 )
 from tests.scheduler import invariants
 from tests.scheduler.world import GENESIS, SchedulerWorld, registration
@@ -216,7 +216,7 @@ def test_a_member_can_take_its_name_from_a_lost_worker() -> None:
     record(world, ("n6",))
     members.change(learner(), learners=frozenset({6}))
     refusal = world.do(registration("n6"))
-    assert isinstance(refusal, Refused)
+    assert isinstance(refusal, Rejection)
     assert (refusal.code, refusal.retryable) == ("name_taken", True)
     world.lose("n6")
     assert isinstance(world.do(registration("n6")), Registered)

@@ -12,7 +12,7 @@ from raftd.scheduler.rules.submission import accepts_all
 from raftd.scheduler.rules.submit_batching import merge, split, split_replies
 from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
 from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Needs, Settings, TaskSpec, TaskState
-from raftd.scheduler.state.replies import Accepted, Refused
+from raftd.scheduler.state.replies import Accepted, Rejection
 from tests.scheduler import invariants
 from tests.scheduler.world import SchedulerWorld, submission
 from tests.support import EFFORT
@@ -50,14 +50,14 @@ def test_a_full_queue_refuses_exactly_the_submissions_that_do_not_fit() -> None:
     world.accept(wanted[4])
     replies = split_replies(world.apply(*merge(wanted)).replies)
     assert replies[:2] == [Accepted(2, 1), Accepted(3, 1)]
-    assert [reply.code for reply in replies if isinstance(reply, Refused)] == ["queue_full"] * 2
+    assert [reply.code for reply in replies if isinstance(reply, Rejection)] == ["queue_full"] * 2
     assert replies[4] == Accepted(1, 1, duplicate=True)
 
 
 def test_an_empty_queue_accepts_any_inputs_only_of_the_first_submission() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000))
     replies = split_replies(world.apply(*merge(numbered(2, replace(NOOP, payload=bytes(2_000))))).replies)
-    assert [type(reply) for reply in replies] == [Accepted, Refused]
+    assert [type(reply) for reply in replies] == [Accepted, Rejection]
 
 
 def test_merged_tasks_start_in_their_own_entry_and_are_cancelled_one_by_one() -> None:

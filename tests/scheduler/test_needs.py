@@ -8,7 +8,7 @@ from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.rules import limits
 from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
 from raftd.scheduler.state.model import ArraySpec, Needs, Settings, TaskSpec, TaskState
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.resources import rounded_up
 from tests.scheduler.test_explain import explained, reasons
 from tests.scheduler.test_planner import apply_unchecked, calls_of
@@ -267,8 +267,8 @@ def test_a_refusal_because_of_a_limit_names_a_task_and_its_owner(monkeypatch: py
         world.accept(submission(owner, limited(owner, owner)))
     too_many = world.do(submission("r", limited("anna", "new")))
     other_number = world.do(submission("r", TaskSpec("noop", owner="anna", needs=needs(sam=2))))
-    assert isinstance(too_many, Refused)
-    assert isinstance(other_number, Refused)
+    assert isinstance(too_many, Rejection)
+    assert isinstance(other_number, Rejection)
     assert ("t4 of ada" in too_many.message, "t1 of sam" in other_number.message) == (True, True)
     world.accept(submission("r", limited("anna", "sam")))
 

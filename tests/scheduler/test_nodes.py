@@ -14,8 +14,8 @@ from raftd.scheduler.state.replies import (
     NodeChanged,
     NodeForgotten,
     NodeSet,
-    Refused,
     Registered,
+    Rejection,
     SlotFreed,
     TaskChange,
     TaskChanged,
@@ -199,7 +199,7 @@ def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
     old = world.occupy(task_id, "w77")
     new = replace(registration("w77"), store_id=78)
     refused = world.apply(ForgetNode("w77"), new).replies
-    assert [reply.code for reply in refused if isinstance(reply, Refused)] == ["rejected", "name_taken"]
+    assert [reply.code for reply in refused if isinstance(reply, Rejection)] == ["rejected", "name_taken"]
 
     world.lose("w77")
     forgotten, registered = world.apply(ForgetNode("w77"), new).replies
@@ -210,7 +210,7 @@ def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
     # The new worker has the incarnation of the old one, but attempts have their own tokens.
     world.occupy(task_id, "w77")
     late = Vacate(task_id, 1, old.token, AttemptOutcome.SUCCEEDED, "", None, ())
-    assert isinstance(world.do(late), Refused)
+    assert isinstance(world.do(late), Rejection)
     assert world.task(task_id).state is TaskState.RUNNING
 
 

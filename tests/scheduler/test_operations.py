@@ -13,7 +13,7 @@ from raftd.scheduler.state.commands import (
     SetLabels,
 )
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, StopReason, TaskState
-from raftd.scheduler.state.replies import Marked, NodeChange, NodeChanged, NodeForgotten, NodeSet, Refused
+from raftd.scheduler.state.replies import Marked, NodeChange, NodeChanged, NodeForgotten, NodeSet, Rejection
 from tests.scheduler.world import SchedulerWorld
 
 READY, CORDONED, DRAINING = Eligibility.READY, Eligibility.CORDONED, Eligibility.DRAINING
@@ -114,7 +114,7 @@ def test_a_node_that_was_removed_from_the_cluster_is_not_made_ready_again() -> N
     world.state.members = world.state.members[1:]
     world.state.removed_stores |= {1}
     reply = world.machine.apply(world.state.applied_index + 1, batch).replies[0]
-    assert isinstance(reply, Refused)
+    assert isinstance(reply, Rejection)
     assert reply.code == "store_removed"
 
 

@@ -32,7 +32,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Accepted, Affected, Refused
+from raftd.scheduler.state.replies import Accepted, Affected, Rejection
 from tests.scheduler import invariants
 from tests.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 from tests.support import EFFORT
@@ -83,7 +83,7 @@ class Pipeline(SchedulerWorld):
 
     def why(self, command: Command) -> str:
         reply = self.do(command)
-        assert isinstance(reply, Refused), reply
+        assert isinstance(reply, Rejection), reply
         return reply.message
 
     def cancelled(self) -> list[int]:
@@ -335,7 +335,7 @@ def test_a_retry_checks_the_input_files_of_the_tasks_that_a_job_reuses(world: Pi
     world.now_ms += 24 * 3_600_000
     world.do(ForgetBlobs((ref.digest,)))
     refused = world.do(job_resubmission("late", 2, failed_only=True))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert (refused.code, refused.try_) == ("blob_not_found", "submit the task again")
     assert "'data'" in refused.message
 

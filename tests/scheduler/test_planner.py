@@ -41,7 +41,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 from tests.scheduler.world import SchedulerWorld, registration, submission
 from tests.support import EFFORT
 
@@ -286,7 +286,9 @@ def test_plans_are_accepted_keep_the_order_and_leave_no_slot_idle(
     on_the_way = world.plan(max_commands=3)
     commands = world.plan(in_flight, max_commands=limit)
     waiting = world.queue()
-    assert not [reply for reply in world.apply(*on_the_way, *commands).replies if isinstance(reply, Refused)]
+    assert not [
+        reply for reply in world.apply(*on_the_way, *commands).replies if isinstance(reply, Rejection)
+    ]
     placed = [task_id for task_id, _, _ in placements(commands)]
     assert placed == [task_id for task_id in waiting if task_id in placed]
     if len(commands) < limit:

@@ -7,7 +7,7 @@ from raftd.scheduler.rules import retention
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.placeholders import task_args
-from raftd.scheduler.state.replies import Accepted, Purged, Refused, TaskChange, TaskChanged
+from raftd.scheduler.state.replies import Accepted, Purged, Rejection, TaskChange, TaskChanged
 from tests.scheduler.world import SchedulerWorld, resubmission, submission
 
 S, F, C = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
@@ -171,5 +171,5 @@ def test_dependents_do_not_wait_for_a_retry() -> None:
     first = world.submit()
     world.run(first, AttemptOutcome.FAILED)
     reply = world.do(resubmission("a", first))
-    assert not isinstance(reply, Refused)
+    assert not isinstance(reply, Rejection)
     assert world.task(2).after == ()

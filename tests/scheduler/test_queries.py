@@ -29,7 +29,7 @@ def test_counts_follow_the_states() -> None:
     world.run(a)
     world.run(b, AttemptOutcome.FAILED)
     world.cancel(c)
-    assert queries.counts(world.state) == queries.Counts(
+    assert queries.counts(world.state) == queries.TaskCounts(
         pending=1, running=0, succeeded=1, failed=1, cancelled=1
     )
     world.occupy(d)

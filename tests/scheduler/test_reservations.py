@@ -17,7 +17,7 @@ from raftd.scheduler.state.replies import (
     Assigned,
     JobChanged,
     Occupied,
-    Refused,
+    Rejection,
     SlotFreed,
     StopRequested,
     TaskChange,
@@ -304,7 +304,7 @@ def test_occupy_new_is_refused_without_a_matching_new_task(command: OccupyNew) -
         submission("new", TaskSpec("noop")),
         command,
     ).replies
-    assert isinstance(replies[4], Refused)
+    assert isinstance(replies[4], Rejection)
     assert world.executing() == {}
     assert world.queue() == [1, 2]
 

@@ -23,7 +23,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Effect, Refused
+from raftd.scheduler.state.replies import Effect, Rejection
 from tests.scheduler.world import SchedulerWorld, submission
 
 
@@ -44,7 +44,7 @@ class Leader:
 
     def applied(self, *commands: Command) -> None:
         outcome = self.world.apply(*commands)
-        assert not [reply for reply in outcome.replies if isinstance(reply, Refused)]
+        assert not [reply for reply in outcome.replies if isinstance(reply, Rejection)]
         self.in_flight.settled(commands)
         self.learn(self.world.effects)
 

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import Needs, TaskSpec
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.resources import MAX_MEMORY_MIB, format_memory, parse_memory_mib, rounded_up
 from tests.scheduler.world import SchedulerWorld, submission
 
@@ -38,7 +38,7 @@ def test_rounding_leaves_few_sizes() -> None:
     ],
 )  # fmt: skip
 def test_the_state_machine_refuses_wrong_needs(needs: Needs) -> None:
-    assert isinstance(SchedulerWorld(["n1"]).do(submission("r", TaskSpec("noop", needs=needs))), Refused)
+    assert isinstance(SchedulerWorld(["n1"]).do(submission("r", TaskSpec("noop", needs=needs))), Rejection)
 
 
 @pytest.mark.parametrize(
@@ -46,4 +46,4 @@ def test_the_state_machine_refuses_wrong_needs(needs: Needs) -> None:
 )
 def test_the_state_machine_refuses_wrong_labels(label: tuple[str, str]) -> None:
     world = SchedulerWorld(["n1"])
-    assert isinstance(world.do(SetLabels("n1", (label,))), Refused)
+    assert isinstance(world.do(SetLabels("n1", (label,))), Rejection)

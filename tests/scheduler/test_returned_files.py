@@ -23,7 +23,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Accepted, Refused, Vacated
+from raftd.scheduler.state.replies import Accepted, Rejection, Vacated
 from tests.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 from tests.support import EFFORT
 
@@ -303,7 +303,7 @@ def test_a_task_with_inputs_can_be_retried() -> None:
     assert files(world, again) == {"a": first}
     world.do(Purge((first,)))
     reply = world.do(resubmission("too-late", second))
-    assert isinstance(reply, Refused)
+    assert isinstance(reply, Rejection)
     assert reply.message == f"there are no files of t{first}: it does not exist, or its record was deleted"
 
 
@@ -340,7 +340,7 @@ def test_a_graph_is_refused_if_one_of_its_files_will_never_exist() -> None:
     world.register("n1", kinds=("shell",))
     later = GraphTask(TaskSpec("shell", inputs=("#0:a",)))
     reply = world.do(graph("g", GraphTask(TaskSpec("shell")), later))
-    assert isinstance(reply, Refused)
+    assert isinstance(reply, Rejection)
     assert (
         reply.message == "task 1 of the graph: its input '#0:a' will not exist, because task 0 has no outputs"
     )
@@ -429,7 +429,7 @@ def test_files_of_earlier_tasks_count_as_inputs_in_memory() -> None:
     later = submit(world, f"t{first}:*").first_task_id
     returning(world, first, *"abcdefgh")
     refused = world.do(submission("r", TaskSpec("noop", ("x",))))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejection)
     assert "max_queue_memory_bytes" in refused.message
     world.cancel(later)
     submit(world)

@@ -6,7 +6,7 @@ from msgspec.structs import fields
 from raftd.scheduler.rules.settings import LIMITS
 from raftd.scheduler.state.commands import SetSettings
 from raftd.scheduler.state.model import Placement, Settings, TaskSpec
-from raftd.scheduler.state.replies import Refused, SettingsSet
+from raftd.scheduler.state.replies import Rejection, SettingsSet
 from tests.scheduler.world import SchedulerWorld, submission
 
 
@@ -37,7 +37,7 @@ def test_a_value_outside_of_the_limits_is_refused(name: str) -> None:
     limits = LIMITS[name]
     for value in (limits.least - 1, limits.most + 1, 2**64 - 1):
         reply = world.do(SetSettings(((name, value),)))
-        assert isinstance(reply, Refused)
+        assert isinstance(reply, Rejection)
         assert f"{limits.least} to {limits.most}" in reply.message
     assert world.state.settings == Settings()
 

@@ -10,7 +10,7 @@ from raftd.scheduler.state.commands import GraphTask, Purge, Submit
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import ArraySpec, Backoff, Settings, TaskSpec, TaskState, encode
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Accepted, JobChanged, Refused, TaskChange, TaskChanged
+from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection, TaskChange, TaskChanged
 from tests.scheduler import invariants
 from tests.scheduler.invariants import request_records
 from tests.scheduler.world import START_MS, SchedulerWorld, submission
@@ -72,7 +72,7 @@ def test_an_id_with_an_age_above_the_retention_is_refused() -> None:
     world.apply()
     # The record of the request may have been deleted. In that case the request must be refused, not accepted as new.
     reply = world.do(submit)
-    assert isinstance(reply, Refused) or reply == Accepted(1, 1, duplicate=True)
+    assert isinstance(reply, Rejection) or reply == Accepted(1, 1, duplicate=True)
     world.later(10_000)
     world.apply()
     assert not len(world.state.requests)
@@ -90,7 +90,7 @@ def test_a_request_with_a_long_transit_is_accepted_once(transit_ms: int) -> None
         age_ms = max(0, elapsed_ms - transit_ms)
         again = replace(submit, created_ms=created_ms(age_ms, world.now_ms, settings))
         reply = world.do(again)
-        assert reply == Accepted(1, 1, duplicate=True) or isinstance(reply, Refused), elapsed_ms
+        assert reply == Accepted(1, 1, duplicate=True) or isinstance(reply, Rejection), elapsed_ms
         world.later(50)
         world.apply()
 
@@ -174,7 +174,7 @@ def test_an_array_that_does_not_fit_into_the_queue_can_be_retried() -> None:
         world.submit()
     submit = submission("job", TaskSpec("noop"), ArraySpec(0, 2))
     reply = world.do(submit)
-    assert isinstance(reply, Refused)
+    assert isinstance(reply, Rejection)
     assert (reply.code, reply.retryable) == ("queue_full", True)
     assert "5" in reply.message
     world.run(1)
@@ -260,7 +260,7 @@ def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
     replies = world.apply(
         submission("a", TaskSpec("noop")), submission("b", TaskSpec("bad")), submission("c", TaskSpec("noop"))
     ).replies
-    assert [type(reply) for reply in replies] == [Accepted, Refused, Accepted]
+    assert [type(reply) for reply in replies] == [Accepted, Rejection, Accepted]
     assert world.queue() == [1, 2]
 
 

@@ -15,7 +15,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 from tests.scheduler.world import SchedulerWorld, submission
 
 P, R, S, F, C, W = (
@@ -74,7 +74,7 @@ def test_every_event_in_every_state_is_allowed_by_the_table(state: TaskState, ev
         }
         reply = world.do(commands[event])
         wanted = {"occupy": (P,), "vacate": (R, W), "mark_stopping": (R,)}[event]
-        assert isinstance(reply, Refused) == (state not in wanted)
+        assert isinstance(reply, Rejection) == (state not in wanted)
     after = world.task(task_id)
     if after.state is not before.state:
         assert after.state in MOVES[before.state]

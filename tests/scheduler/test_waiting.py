@@ -6,7 +6,7 @@ from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.reads.queries import explain
 from raftd.scheduler.state.commands import Occupy, OccupyNew, SetWaiting, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskSpec, TaskState
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 from tests.scheduler.world import SchedulerWorld, submission
 
 
@@ -160,7 +160,7 @@ def test_an_entry_that_ends_a_waiting_task_does_not_start_two_others() -> None:
         OccupyNew(1, 0, "n1", 1, 0),
         OccupyNew(2, 0, "n1", 1, 1),
     )
-    assert [isinstance(reply, Refused) for reply in outcome.replies] == [False, False, False, False, True]
+    assert [isinstance(reply, Rejection) for reply in outcome.replies] == [False, False, False, False, True]
 
 
 def test_attempts_on_an_added_slot_never_overlap_although_it_was_removed_between_them() -> None:

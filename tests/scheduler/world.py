@@ -55,7 +55,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replicated import State, reserved_on
-from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Refused, Registered, Reply
+from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
 from tests.scheduler import invariants
 
 T = TypeVar("T")
@@ -173,7 +173,7 @@ class SchedulerWorld:
         """Apply a command that must be refused without changing the state, and return the code."""
         before = self.state.freeze()
         reply = self.do(command)
-        assert isinstance(reply, Refused), reply
+        assert isinstance(reply, Rejection), reply
         after = self.state.freeze()
         now = {"applied_index": after.head.applied_index, "cluster_time_ms": after.head.cluster_time_ms}
         assert replace(before, head=structs.replace(before.head, **now)) == after
@@ -357,4 +357,4 @@ class SchedulerWorld:
         """Plan and apply, as a leader does."""
         commands = self.plan()
         outcome = self.apply(*commands)
-        assert not [reply for reply in outcome.replies if isinstance(reply, Refused)]
+        assert not [reply for reply in outcome.replies if isinstance(reply, Rejection)]

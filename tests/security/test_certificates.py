@@ -25,13 +25,13 @@ from raftd.security.certificates import (
     valid_keys,
     validity_of,
 )
-from raftd.security.tls import Owner, cluster_name, key_id, owner_of, store_name
+from raftd.security.tls import CertificateSubject, cluster_name, key_id, owner_of, store_name
 from raftd.storage.key_files import CERTIFICATE_FILE, TRUSTED_FILE, write_certificate
 
 CLUSTER = 0xC1
 NOW = datetime.now(UTC)
-MEMBER = Owner(0x1A, CLUSTER)
-WORKER = Owner(0x2B)
+MEMBER = CertificateSubject(0x1A, CLUSTER)
+WORKER = CertificateSubject(0x2B)
 
 
 class Node:
@@ -41,7 +41,7 @@ class Node:
         self,
         path: Path,
         signer: Signer,
-        owner: Owner,
+        owner: CertificateSubject,
         trusted: bytes = b"",
         now: datetime = NOW,
         lifetime: timedelta | None = None,
@@ -61,7 +61,7 @@ class Node:
         return context
 
 
-def connect(client: Node, server: Node, name: str) -> tuple[Owner, Owner]:
+def connect(client: Node, server: Node, name: str) -> tuple[CertificateSubject, CertificateSubject]:
     """Connect two nodes in memory, and return whom the server and the client see."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
@@ -194,7 +194,9 @@ async def test_grpc_accepts_the_certificates_and_names_the_caller(tmp_path: Path
     ("owner", "length"),
     [(MEMBER, timedelta(days=365)), (WORKER, timedelta(days=1)), (WORKER, timedelta(seconds=20))],
 )
-def test_a_certificate_is_renewed_after_a_twelfth_of_its_time(owner: Owner, length: timedelta) -> None:
+def test_a_certificate_is_renewed_after_a_twelfth_of_its_time(
+    owner: CertificateSubject, length: timedelta
+) -> None:
     now = NOW.replace(microsecond=0)
     given = length if length < timedelta(days=1) else None
     found = validity_of(issue(create_signer(CLUSTER), public_key(create_key()), owner, now, given))

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.config import Config, load
+from raftd.base.config import NodeConfig, load
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.errors import ConfigError, UnknownFormat
 from raftd.security.certificates import Signer, create_key, issue, public_key
 from raftd.security.join_file import JoinFile, prepare, read, write
-from raftd.security.tls import Owner
+from raftd.security.tls import CertificateSubject
 from tests.security.test_certificates import NOW
 
 HOSTS = ("m1:7411", "m2.example.org:7411", "m3:7411")
@@ -25,7 +25,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "m1.join"
 
 
-def settings(path: Path) -> Config:
+def settings(path: Path) -> NodeConfig:
     joined = read(path)
     return load({}, {}, None, joined.node_settings(path), joined.nodes_dir)
 
@@ -45,7 +45,7 @@ def test_each_member_gets_its_own_identity_and_the_same_cluster() -> None:
     assert len({member.partition("@")[0] for member in first.members}) == 3
     assert prepare("farm", HOSTS)[0].token != first.token
     signer = Signer(first.signing_key.encode(), first.signing_certificates.encode())
-    assert issue(signer, public_key(create_key()), Owner(1, int(first.cluster_id, 16)), NOW)
+    assert issue(signer, public_key(create_key()), CertificateSubject(1, int(first.cluster_id, 16)), NOW)
 
 
 def test_a_file_is_read_as_it_was_written(file: Path, tmp_path: Path) -> None:

@@ -19,8 +19,8 @@ from google.protobuf.message_factory import GetMessageClass
 from msgspec.structs import replace
 
 from raftd.errors import RaftdError
-from raftd.node.member_directory import Members
-from raftd.node.raft_node import Node
+from raftd.node.member_directory import MemberDirectory
+from raftd.node.raft_node import RaftNode
 from raftd.pb import blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
@@ -34,7 +34,7 @@ from raftd.security.tls import cluster_name
 from raftd.services.forwarding import Forwarder
 from raftd.storage.start_history import Starts
 from raftd.transport.channels import LocalNode, RemoteNode, open_channel
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 from tests.certificates import TOKEN, member_node, signer_of
 from tests.sim.disk import SimulatedDisk
 from tests.support import free_port
@@ -54,7 +54,7 @@ def no_starts(disk: SimulatedDisk | None = None) -> Starts:
 class FakeStores:
     """The store ids of members and of removed nodes, as the test sets them.
 
-    It has what the services use of ``Members`` and of the state.
+    It has what the services use of ``MemberDirectory`` and of the state.
     """
 
     def __init__(self, members: Mapping[str, int] | None = None, removed: Collection[int] = ()) -> None:
@@ -217,7 +217,7 @@ class Host:
     local: LocalNode
     node: FakeNode
     faults: OwnFaults
-    caller: Caller
+    caller: PeerClient
     forwarder: Forwarder
     scheduler: FakeScheduler
     blobs: FakeBlobs
@@ -245,7 +245,7 @@ def make_host(
     consensus: ConsensusServicer | None = None,
     admin: AdminServicer | None = None,
     scheduler: type[FakeScheduler] = FakeScheduler,
-    blobs: Callable[[LocalNode, Forwarder, Caller, dict[int, RemoteNode]], BlobsServicer] | None = None,
+    blobs: Callable[[LocalNode, Forwarder, PeerClient, dict[int, RemoteNode]], BlobsServicer] | None = None,
     callers: Callers | None = None,
 ) -> Host:
     """Create ``local``, or node ``n<number>`` with that store id. Its ports are bound, but it is not started."""
@@ -254,11 +254,11 @@ def make_host(
     )
     path.mkdir(exist_ok=True)
     faults = OwnFaults(local.name, path / f"faults-{local.name}.json")
-    caller = Caller(local, faults)
+    caller = PeerClient(local, faults)
     node = FakeNode()
     stores = FakeStores()
     others = stores.others
-    forwarder = Forwarder(cast("Node", node), cast("Members", stores), caller)
+    forwarder = Forwarder(cast("RaftNode", node), cast("MemberDirectory", stores), caller)
     served_scheduler = scheduler(local.name, forwarder)
     node.confirm_read = lambda: served_scheduler._answer(own_call())
     fake_blobs = FakeBlobs()

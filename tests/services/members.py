@@ -19,7 +19,7 @@ from raftd.backup.create import Backups
 from raftd.errors import BlobNotFound, InvalidArguments
 from raftd.executor.executor import Executor
 from raftd.monitoring.raft_events import RaftEvents
-from raftd.node.consistency_check import Comparison
+from raftd.node.consistency_check import ConsistencyChecker
 from raftd.output.replicas import CopyStore
 from raftd.output.store import OutputStore
 from raftd.pb.admin_pb2_grpc import AdminStub
@@ -39,7 +39,7 @@ from raftd.tasks.registry import Registry
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_client import PeerCalls
 from raftd.transport.network import Network
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 from tests.certificates import member_file, member_node, worker_node
 from tests.node.cluster import CLUSTER_ID, Member, MemberCluster
 from tests.services.hosts import FakeBlobs, FakeStores, channel_of, channel_to, no_starts
@@ -110,7 +110,7 @@ class ServedMember:
 
     member: Member
     server: ServerHost
-    caller: Caller
+    caller: PeerClient
     faults: OwnFaults
     stub: SchedulerStub
     admin: AdminStub
@@ -156,7 +156,7 @@ class ServedCluster:
         local, address = member_node(CLUSTER_ID, member.store_id, member.name), f"127.0.0.1:{free_port()}"
         joined = member_file(CLUSTER_ID, member.name, ())
         faults = OwnFaults(member.name, self._path / f"faults-{member.name}.json")
-        caller = Caller(local, faults)
+        caller = PeerClient(local, faults)
         copies = CopyStore(self._path / f"copies-{member.name}")
         copies.load()
         attempts, backups = RecordedAttempts(self._path / f"output-{member.name}"), ScriptedBackups()
@@ -176,7 +176,7 @@ class ServedCluster:
             forwarder=Forwarder(member.node, members, caller),
             leadership=member.leadership,
             membership=member.membership,
-            comparison=Comparison(member.parts),
+            comparison=ConsistencyChecker(member.parts),
             snapshots=member.snapshots,
             backups=cast("Backups", backups),
             raft_events=RaftEvents(members.name_of, is_first_start=False),

@@ -11,9 +11,9 @@ import pytest
 
 from raftd.errors import NoLeader, Unavailable
 from raftd.scheduler.state.attach import AttachDown, AttachUp, Heartbeat, Hello
-from raftd.transport.attach_client import AttachStream, AttachTransport
+from raftd.transport.attach_client import GrpcAttachStream, GrpcAttachTransport
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 from tests.certificates import worker_node
 from tests.node.cluster import CLUSTER_ID
 from tests.scheduler.world import INVITE_WORKERS
@@ -27,11 +27,11 @@ HELLO = Hello(
 
 
 @asynccontextmanager
-async def attached(leader: ServedMember, path: Path) -> AsyncIterator[AttachStream]:
+async def attached(leader: ServedMember, path: Path) -> AsyncIterator[GrpcAttachStream]:
     """Attach an executor and wait for its Welcome."""
     await leader.member.node.propose((INVITE_WORKERS,), timeout=10)
-    caller = Caller(worker_node(CLUSTER_ID, 9, "w9"), FaultTable("w9", None))
-    stream = await AttachTransport(caller).connect(leader.member.name, leader.address)
+    caller = PeerClient(worker_node(CLUSTER_ID, 9, "w9"), FaultTable("w9", None))
+    stream = await GrpcAttachTransport(caller).connect(leader.member.name, leader.address)
     try:
         await stream.send(AttachUp(hello=HELLO))
         assert (await stream.receive()).welcome is not None
@@ -41,7 +41,7 @@ async def attached(leader: ServedMember, path: Path) -> AsyncIterator[AttachStre
         await caller.close()
 
 
-async def renewal(stream: AttachStream) -> AttachDown:
+async def renewal(stream: GrpcAttachStream) -> AttachDown:
     """Receive messages until one renews the lease."""
     while (message := await stream.receive()).renewal is None:
         pass

@@ -18,9 +18,9 @@ import pytest
 from raftd import errors
 from raftd.base.digests import digest_of
 from raftd.base.frame_size import MAX_FRAME_BYTES
-from raftd.blobs.cluster import Blobs
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.local import Blob, LocalBlobs, Piece
-from raftd.blobs.quorum_write import Limits
+from raftd.blobs.quorum_write import TransferTimeouts
 from raftd.blobs.ref import FRAME_BYTES, ref_of
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
@@ -34,7 +34,7 @@ from raftd.services.forwarding import Forwarder
 from raftd.services.member_service import ServingMember
 from raftd.transport.channels import LocalNode, RemoteNode, call_metadata
 from raftd.transport.peer_blobs import GrpcPeerBlobs
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 from raftd.wire.stream import Stream
 from tests.blobs.fakes import hold, local_blobs
 from tests.services.hosts import Host, channel_of, channel_to, failure_of, make_host, serving
@@ -108,7 +108,7 @@ class BlobNode:
     host: Host
     path: Path
     log: Log
-    cluster: Blobs
+    cluster: ClusterBlobs
     peers: GrpcPeerBlobs
 
     @property
@@ -131,18 +131,24 @@ class BlobNode:
 def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> BlobNode:
     log = Log(committed)
     store = path / f"blobs-{number}"
-    parts: list[tuple[Blobs, GrpcPeerBlobs]] = []
+    parts: list[tuple[ClusterBlobs, GrpcPeerBlobs]] = []
 
     def service(
-        local: LocalNode, forwarder: Forwarder, caller: Caller, others: dict[int, RemoteNode]
+        local: LocalNode, forwarder: Forwarder, caller: PeerClient, others: dict[int, RemoteNode]
     ) -> BlobsService:
         peers = GrpcPeerBlobs(
             caller, lambda name: next((node for node in others.values() if node.name == name), None)
         )
         member = SimpleNamespace(local=local, node=log, state=State(), forwarder=forwarder)
         service = BlobsService(cast("ServingMember", member))
-        member.blobs = Blobs(
-            local.name, local_blobs(store), peers, log, service.enter, service.drop, Limits(60, 60, 60, 60)
+        member.blobs = ClusterBlobs(
+            local.name,
+            local_blobs(store),
+            peers,
+            log,
+            service.enter,
+            service.drop,
+            TransferTimeouts(60, 60, 60, 60),
         )
         parts.append((member.blobs, peers))
         return service

@@ -19,12 +19,12 @@ from raftd.errors import PeerUnreachable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.security.certificates import Signer, create_signer
-from raftd.security.tls import Encryption, Owner, open_channel
+from raftd.security.tls import CertificateSubject, TlsConfig, open_channel
 from raftd.services.context import old_certificate_ends_ms
 from raftd.transport.channels import LocalNode, Metadata, RemoteNode, call_metadata
 from raftd.transport.member_client import NODE_INFO
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import FORWARDED_KEY, Caller, Purpose
+from raftd.transport.peer_client import FORWARDED_KEY, PeerClient, Purpose
 from tests.certificates import TOKEN, certified, client_encryption, member_node, signer_of
 from tests.services.hosts import CLUSTER, make_host, serving
 from tests.services.test_attempt_tokens import refusal
@@ -34,14 +34,14 @@ SIGNER = signer_of(CLUSTER)
 CLIENT = client_encryption(CLUSTER)
 
 
-def node(owner: Owner, signer: Signer = SIGNER, now: datetime | None = None) -> Encryption:
+def node(owner: CertificateSubject, signer: Signer = SIGNER, now: datetime | None = None) -> TlsConfig:
     return certified(owner, signer, now)
 
 
-MEMBER, WORKER = node(Owner(2, CLUSTER)), node(Owner(9))
+MEMBER, WORKER = node(CertificateSubject(2, CLUSTER)), node(CertificateSubject(9))
 
 
-def n1(encryption: Encryption) -> LocalNode:
+def n1(encryption: TlsConfig) -> LocalNode:
     return replace(member_node(CLUSTER, 1, "n1"), encryption=encryption)
 
 
@@ -73,7 +73,7 @@ def all_methods() -> list[tuple[str, str]]:
     ],
 )
 async def test_calls_are_accepted_only_from_the_owner_of_the_certificate(
-    tmp_path: Path, caller: Encryption, metadata: Metadata
+    tmp_path: Path, caller: TlsConfig, metadata: Metadata
 ) -> None:
     host = make_host(tmp_path)
     async with serving(host), open_channel(host.address, (), caller) as channel:
@@ -94,17 +94,19 @@ async def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tm
     """gRPC would connect again with the certificate with which the channel was opened, which may have expired."""
     new = create_signer(CLUSTER)
     listen = f"127.0.0.1:{free_port()}"
-    own = Encryption(SIGNER.certificate + new.certificate, MEMBER.own)
+    own = TlsConfig(SIGNER.certificate + new.certificate, MEMBER.own)
     local = replace(member_node(CLUSTER, 2, "n2"), encryption=own)
-    caller = Caller(local, FaultTable("n2", None))
+    caller = PeerClient(local, FaultTable("n2", None))
     remote = RemoteNode("n1", 1, listen)
-    async with serving(make_host(tmp_path, local=n1(node(Owner(1, CLUSTER))), listen=listen)):
+    async with serving(make_host(tmp_path, local=n1(node(CertificateSubject(1, CLUSTER))), listen=listen)):
         await caller.unary(remote, NODE_INFO, b"", 10)
     # This node accepts only certificates of the new signing key.
-    async with serving(make_host(tmp_path, local=n1(node(Owner(1, CLUSTER), new)), listen=listen)):
+    async with serving(
+        make_host(tmp_path, local=n1(node(CertificateSubject(1, CLUSTER), new)), listen=listen)
+    ):
         with pytest.raises(PeerUnreachable, match="n1 refuses the certificate of this node"):
             await caller.unary(remote, NODE_INFO, b"", 10)
-        own.renew(node(Owner(2, CLUSTER), new).own)
+        own.renew(node(CertificateSubject(2, CLUSTER), new).own)
         await caller.unary(remote, NODE_INFO, b"", 10)
     await caller.close()
 
@@ -115,7 +117,7 @@ async def test_channels_to_nodes_that_are_gone_are_closed(
     monkeypatch.setattr("raftd.transport.peer_client.UNUSED_S", -1)
     listen = f"127.0.0.1:{free_port()}"
     caller, remote = (
-        Caller(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None)),
+        PeerClient(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None)),
         RemoteNode("n1", 1, listen),
     )
     async with serving(make_host(tmp_path, listen=listen)):
@@ -135,7 +137,7 @@ async def test_a_node_that_stops_during_the_handshake_has_not_refused_a_certific
         writer.close()
 
     port = free_port()
-    caller = Caller(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None))
+    caller = PeerClient(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None))
     async with await asyncio.start_server(stop, "127.0.0.1", node_port(port)):
         with pytest.raises(PeerUnreachable, match="cannot reach") as caught:
             await caller.unary_on_new_connection(RemoteNode("n1", 1, f"127.0.0.1:{port}"), NODE_INFO, b"", 10)
@@ -148,13 +150,13 @@ OLD = datetime(2020, 1, 1, tzinfo=UTC)
 @pytest.mark.parametrize(
     ("server", "client", "reason"),
     [
-        (node(Owner(1, CLUSTER), now=OLD), CLIENT, "has a certificate that has expired"),
-        (node(Owner(1, CLUSTER), create_signer(7)), CLIENT, "belongs to another cluster"),
-        (node(Owner(1)), CLIENT, "is a worker"),
+        (node(CertificateSubject(1, CLUSTER), now=OLD), CLIENT, "has a certificate that has expired"),
+        (node(CertificateSubject(1, CLUSTER), create_signer(7)), CLIENT, "belongs to another cluster"),
+        (node(CertificateSubject(1)), CLIENT, "is a worker"),
     ],
 )
 async def test_an_error_says_why_a_connection_was_refused(
-    tmp_path: Path, server: Encryption, client: Encryption, reason: str
+    tmp_path: Path, server: TlsConfig, client: TlsConfig, reason: str
 ) -> None:
     host = make_host(tmp_path, local=n1(server), listen=f"127.0.0.1:{free_port()}")
     certificates = client.trusted.decode()
@@ -168,6 +170,6 @@ async def test_an_error_says_why_a_connection_was_refused(
 @pytest.mark.parametrize(("days", "is_old"), [(170, False), (190, True)])
 def test_a_certificate_is_old_after_half_of_its_time(days: int, is_old: bool) -> None:
     began = datetime.now(UTC) - timedelta(days=days)
-    local = n1(node(Owner(1, CLUSTER), now=began))
+    local = n1(node(CertificateSubject(1, CLUSTER), now=began))
     ends_ms = int((began + timedelta(days=365)).timestamp()) * 1000
     assert old_certificate_ends_ms(local) == (ends_ms if is_old else 0)

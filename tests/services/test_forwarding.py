@@ -17,11 +17,11 @@ from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc.grpc_status import Context, OwnCall
-from raftd.rpc.permissions import Role
-from raftd.rpc.principal import ProvedCaller, set_proved_caller
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal, set_proved_caller
 from raftd.services.forwarding import Forwarder
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import FORWARDED_KEY, Caller
+from raftd.transport.peer_client import FORWARDED_KEY, PeerClient
 from tests.certificates import member_node
 from tests.services.hosts import (
     FakeNode,
@@ -103,9 +103,9 @@ async def test_a_node_that_becomes_the_leader_asks_again_whether_the_caller_is_a
     async def submit() -> pb.SubmitResponse:
         return pb.SubmitResponse()
 
-    caller = Caller(member_node(1, 1, "n1"), FaultTable("n1", None))
+    caller = PeerClient(member_node(1, 1, "n1"), FaultTable("n1", None))
     forwarder = Forwarder(cast("Any", node), cast("Any", FakeStores()), caller)
-    set_proved_caller(ProvedCaller(Role.SUBMITTER), check)
+    set_proved_caller(Principal(AccessRole.SUBMITTER), check)
     asyncio.get_running_loop().call_soon(lambda: node.follow(1, leads=True))
     with pytest.raises(errors.Unauthenticated):
         await forwarder.leader_or_forward(pb.SubmitRequest(), cast("Context", OwnCall(30)), submit)
@@ -131,7 +131,7 @@ async def test_a_removed_node_tells_callers_to_ask_another_node(tmp_path: Path) 
     async def never() -> pb.SubmitResponse:
         raise AssertionError("it does not lead")
 
-    caller = Caller(member_node(1, 1, "n1"), FaultTable("n1", None))
+    caller = PeerClient(member_node(1, 1, "n1"), FaultTable("n1", None))
     forwarder = Forwarder(cast("Any", Waits()), cast("Any", FakeStores(removed=[1])), caller)
     context = cast("Context", OwnCall(30))
     with pytest.raises(errors.NoLeader, match="n1 was removed"):

@@ -17,7 +17,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, MAX_TEXT, status_code
 from raftd.storage.errors import StorageFull
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import Caller, CallFailed, Purpose, call_failed
+from raftd.transport.peer_client import CallFailed, PeerClient, Purpose, call_failed
 from tests.services.hosts import CLUSTER, Host, channel_to, failure_of, make_host, serving
 
 Code = grpc.StatusCode
@@ -237,7 +237,7 @@ def test_errors_of_grpc_itself_become_typed_errors(code: Code, kind: type[errors
 
 async def test_calls_between_nodes_contain_sender_and_receiver(tmp_path: Path) -> None:
     host = make_host(tmp_path)
-    assert isinstance(host.caller, Caller)
+    assert isinstance(host.caller, PeerClient)
     pairs = dict(host.caller.metadata(RemoteNode("n2", 2, "h:1"), ("more", "x")))
     assert pairs == {
         "raftd-cluster": f"{CLUSTER:016x}",

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
-from raftd.node.member_directory import Members, MemberView
+from raftd.node.member_directory import MemberDirectory, MemberView
 from raftd.output.replicas import CopyStore, Outbox
 from raftd.output.replicator import STORE_LOGS, OutputCopier, choose_holders
 from raftd.output.store import OutputStore
@@ -25,7 +25,7 @@ from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler import logs as logs_module
 from raftd.services.scheduler.logs import OutputCalls
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import Caller, CallFailed
+from raftd.transport.peer_client import CallFailed, PeerClient
 from tests.scheduler.world import SchedulerWorld
 from tests.support import eventually, no_free_descriptor
 
@@ -78,7 +78,7 @@ class Net:
         return self.nodes[node].control
 
 
-class NetMembers(Members):
+class NetMembers(MemberDirectory):
     """The members of a ``Net``."""
 
     def __init__(self, net: Net) -> None:
@@ -124,7 +124,7 @@ class OneNode:
         self.own.load()
         self.copies = CopyStore(path / "copies", kept_count=3)
         self.copies.load()
-        members, caller = NetMembers(net), cast("Caller", NetCaller(net, name))
+        members, caller = NetMembers(net), cast("PeerClient", NetCaller(net, name))
         member = SimpleNamespace(
             local=caller.local,
             node=net,

@@ -11,8 +11,8 @@ from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer, AdminStub
 from raftd.rpc.authentication.token_auth import MAX_USER_CHARS
 from raftd.rpc.grpc_status import Context
-from raftd.rpc.permissions import Role
-from raftd.rpc.principal import ProvedCaller, proved_caller
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal, proved_caller
 from raftd.transport.channels import USER_KEY, call_metadata
 from raftd.transport.peer_client import CALLER_KEY
 from tests.certificates import worker_node
@@ -24,7 +24,7 @@ from tests.services.test_server import N2
 class Recorder(empty_answers("Admin", AdminServicer)):  # type: ignore[misc]  # made at runtime
     """Remembers the caller of the latest call."""
 
-    caller: ProvedCaller | None = None
+    caller: Principal | None = None
 
     async def NodeInfo(self, request: pb.NodeInfoRequest, context: Context) -> pb.NodeInfoResponse:
         self.caller = proved_caller()
@@ -34,20 +34,20 @@ class Recorder(empty_answers("Admin", AdminServicer)):  # type: ignore[misc]  # 
 async def test_with_the_token_of_the_cluster_the_client_says_its_name(tmp_path: Path) -> None:
     admin = Recorder()
     host = make_host(tmp_path, admin=admin)
-    metadata = ((USER_KEY, quote("ä" * 1000)), (CALLER_KEY, ProvedCaller(Role.MEMBER).to_header()))
+    metadata = ((USER_KEY, quote("ä" * 1000)), (CALLER_KEY, Principal(AccessRole.MEMBER).to_header()))
     async with serving(host), channel_to(host.address) as channel:
         await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
     assert admin.caller is not None
-    assert replace(admin.caller, key="") == ProvedCaller(Role.OPERATOR, "ä" * MAX_USER_CHARS)
+    assert replace(admin.caller, key="") == Principal(AccessRole.OPERATOR, "ä" * MAX_USER_CHARS)
 
 
 async def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
-    passed_on = ProvedCaller(Role.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
+    passed_on = Principal(AccessRole.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
     nodes = (
         (N2, passed_on),
         (
             worker_node(CLUSTER, 9, "w9"),
-            ProvedCaller(Role.WORKER, invitation="0" * 32, node="w9", store_id=9),
+            Principal(AccessRole.WORKER, invitation="0" * 32, node="w9", store_id=9),
         ),
     )
     admin = Recorder()

@@ -13,18 +13,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from raftd.base.digests import digest_of
-from raftd.blobs.cluster import Blobs
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs, Place
-from raftd.blobs.quorum_write import Limits
+from raftd.blobs.quorum_write import TransferTimeouts
 from raftd.blobs.ref import SMALL_BYTES
 from raftd.errors import NoLeader, Unavailable
-from raftd.leader.blob_repair import Upkeep
-from raftd.leader.decommission import Departures
+from raftd.leader.blob_repair import BlobRepairer
+from raftd.leader.decommission import Decommissioner
 from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
-from raftd.node.blob_gc import Cleanup
-from raftd.node.member_context import Member
+from raftd.node.blob_gc import BlobGarbageCollector
+from raftd.node.member_context import MemberContext
 from raftd.scheduler.state.commands import Command, DropCopies, ForgetBlobs, RecordBlob
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replies import Recorded, Reply
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LIMITS = Limits(hedge_s=0.2, stall_s=0.4, timeout_s=1.0, renew_s=0.4)
+LIMITS = TransferTimeouts(hedge_s=0.2, stall_s=0.4, timeout_s=1.0, renew_s=0.4)
 GRACE_S = 3.0
 INTERVAL_S = 30 / 16  # its parts are exact floats; with rounding errors, simulated time would stand still
 
@@ -118,14 +118,14 @@ class NodeBlobs:
         self._host = host
         self.local = host.machine.blob_disk.open()
         directory = AppliedDirectory(host.state_machine, host.members, host.node)
-        self.cluster = Blobs(host.name, self.local, self, directory, self._enter, self._drop, LIMITS)
+        self.cluster = ClusterBlobs(host.name, self.local, self, directory, self._enter, self._drop, LIMITS)
 
-    def duties(self, member: Member) -> tuple[Upkeep, Departures, Cleanup]:
+    def duties(self, member: MemberContext) -> tuple[BlobRepairer, Decommissioner, BlobGarbageCollector]:
         idle_ms = round(1000 * GRACE_S)
         return (
-            Upkeep(member, again_s=6.0, lost_after_ms=10_000),
-            Departures(member, abandoned_s=3.0),
-            Cleanup(
+            BlobRepairer(member, again_s=6.0, lost_after_ms=10_000),
+            Decommissioner(member, abandoned_s=3.0),
+            BlobGarbageCollector(
                 member,
                 self._write_barrier,
                 interval_s=INTERVAL_S,

@@ -53,8 +53,8 @@ from raftd.scheduler.state.replies import (
     NodeSet,
     Occupied,
     Purged,
-    Refused,
     Registered,
+    Rejection,
     Reply,
     SettingsSet,
     SlotFreed,
@@ -186,7 +186,7 @@ class Books:
         vacated = {
             command.token: command
             for command, reply in answered
-            if isinstance(command, Vacate) and not isinstance(reply, Refused)
+            if isinstance(command, Vacate) and not isinstance(reply, Rejection)
         }
         expired = {reply.task_id for _, reply in answered if isinstance(reply, Expired)}
         for effect in effects:
@@ -318,7 +318,7 @@ class Books:
                 for name in command.remove:
                     labels.pop(name, None)
                 self._trace.count("labels set")
-            case SetPaused() if not isinstance(reply, Refused):
+            case SetPaused() if not isinstance(reply, Rejection):
                 for task_id in self._reached_by(command):
                     self._tasks[task_id].paused = command.paused
                     self._trace.count("tasks paused", command.paused and not self._tasks[task_id].ended_ms)
@@ -420,7 +420,7 @@ class Books:
             cyclic = True
         if cyclic and isinstance(reply, Accepted):
             raise Broken("DependenciesHold", f"{command.request_id} contains a cycle, but was accepted")
-        if isinstance(reply, Refused) and "cycle" in reply.message:
+        if isinstance(reply, Rejection) and "cycle" in reply.message:
             self._trace.count("cycle refused")
             if not cyclic:
                 raise Broken(

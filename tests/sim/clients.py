@@ -41,7 +41,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Accepted, Refused, Reply
+from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from tests.sim.books import Broken
 from tests.sim.clock import EPOCH_MS
 from tests.sim.loop import sleep
@@ -371,7 +371,7 @@ class Client:
         longest_s = 0.6
         while (replies := await self._ask(partial(self._propose_on, [command]))) is not None:
             (reply,) = replies
-            if not isinstance(reply, Refused) or not reply.retryable or not patient:
+            if not isinstance(reply, Rejection) or not reply.retryable or not patient:
                 return reply
             await sleep(0.3 + self._random.random() * longest_s)
             longest_s = min(2 * longest_s, LONGEST_PAUSE_S)

@@ -19,8 +19,8 @@ from raftd.slot.frames import (
     EndReport,
     Frame,
     Outcome,
-    Ready,
     RunRequest,
+    SlotReady,
     StopRequest,
     StoreBlob,
 )
@@ -134,7 +134,7 @@ class SlotProcess(FakeProcess):
     def start(self) -> None:
         """Tell ``raftd`` that the process accepts attempts."""
         if not self.is_dead:
-            self.frames.append(Ready(b""))
+            self.frames.append(SlotReady(b""))
             self.on_sent()
 
     def terminate(self) -> None:

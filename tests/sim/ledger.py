@@ -24,7 +24,7 @@ from raftd.scheduler.state.replies import (
     NodeChange,
     NodeChanged,
     Occupied,
-    Refused,
+    Rejection,
     Reply,
     SlotFreed,
     TaskChange,
@@ -211,7 +211,7 @@ class Ledger:
                     pass
 
     def _vacated(self, command: Vacate, reply: Reply, freed: set[FencingToken]) -> None:
-        if isinstance(reply, Refused):
+        if isinstance(reply, Rejection):
             if reply.code == "stale_token":
                 self._trace.count("stale token refused")
             return
@@ -235,7 +235,7 @@ class Ledger:
     def _submitted(self, entry: Entry, command: Submission, reply: Reply) -> None:
         booked, content = self._requests.get(command.request_id), _content(command)
         same = booked is not None and booked.content == content
-        if isinstance(reply, Refused):
+        if isinstance(reply, Rejection):
             if reply.code == "queue_full":
                 self._trace.count("queue full")
             elif reply.code == "request_id_conflict":

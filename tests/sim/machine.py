@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.executor.attach_loop import AttachLoop
@@ -22,13 +22,13 @@ from raftd.executor.config import ExecutorConfig
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MemberChanges
 from raftd.node.applier import Applier
-from raftd.node.change_feed import History
+from raftd.node.change_feed import ChangeFeed
 from raftd.node.clock import ClusterClock
-from raftd.node.consistency_check import Comparison
-from raftd.node.member_context import Member, MemberLeaderWatch
-from raftd.node.member_directory import Members
-from raftd.node.membership_monitor import OwnMembership
-from raftd.node.raft_node import Node
+from raftd.node.consistency_check import ConsistencyChecker
+from raftd.node.member_context import MemberContext, MemberLeaderWatch
+from raftd.node.member_directory import MemberDirectory
+from raftd.node.membership_monitor import MembershipMonitor
+from raftd.node.raft_node import RaftNode
 from raftd.node.snapshots import IncomingSnapshot, Snapshots, load_initial_state
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
@@ -249,7 +249,7 @@ class SimulatedNode:
         if begin.snapshot is None:
             begin = replace(begin, state=State(plan.settings))
         self.state_machine: StateMachine = StateMachine(begin.state)
-        self.members: Members = Members(self.state_machine, machine.store_id)
+        self.members: MemberDirectory = MemberDirectory(self.state_machine, machine.store_id)
         self.applier = WatchedApplier(self, self.state_machine, cluster_clock, begin.applied)
         view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
         log = WatchedLog(directory.log, machine.disk, machine.durable)
@@ -271,7 +271,7 @@ class SimulatedNode:
             on_transition=self._transition,
             snapshot=begin.snapshot,
         )
-        self.node: Node = Node(
+        self.node: RaftNode = RaftNode(
             raw=self.raw,
             storage=self.storage,
             view=view,
@@ -285,8 +285,8 @@ class SimulatedNode:
             leader_reads=Calls(self),
         )
         self.blobs = NodeBlobs(self)
-        self.member = Member(
-            config=Config(
+        self.member = MemberContext(
+            config=NodeConfig(
                 Path(DATA),
                 snapshot_entries=plan.snapshot_entries,
                 snapshot_log_bytes=1 << 40,
@@ -315,19 +315,19 @@ class SimulatedNode:
             self._elsewhere,
             chunk_bytes=plan.chunk_bytes,
         )
-        self.comparison = Comparison(self.member)
+        self.comparison = ConsistencyChecker(self.member)
         self.upkeep, self.departures, self.cleanup = self.blobs.duties(self.member)
         self.membership = MemberChanges(self.member, self.departures)
-        self.own_membership = OwnMembership(self.member, self.directory, self._set_peers)
+        self.own_membership = MembershipMonitor(self.member, self.directory, self._set_peers)
         self.leadership = Leadership(self.member)
         self.sessions = self.leadership.sessions
-        self.history = History(plan.changes_kept)
+        self.history = ChangeFeed(plan.changes_kept)
         self.history.listen_to(self.applier)
 
     def _make_executor(self, plan: Plan) -> None:
         machine = self.machine
         config = ExecutorConfig(
-            node=Config(
+            node=NodeConfig(
                 Path(DATA),
                 listen=f"{machine.name}:1",
                 slots=plan.slots,
@@ -433,7 +433,7 @@ class SimulatedNode:
         except RaftdError as error:
             stream.refuse(error)
 
-    # Methods of ``raftd.executor.config.AttachTransport``.
+    # Methods of ``raftd.executor.config.GrpcAttachTransport``.
 
     async def connect(self, _leader_name: str, address: str, /) -> AttachPipe:
         network, server_id = self.world.network, self.world.by_name(address.partition(":")[0]).store_id

@@ -17,7 +17,7 @@ from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.slot_pool import SlotPool
-from raftd.executor.slot_states import Attempt
+from raftd.executor.slot_states import AttemptState
 from raftd.output.store import OutputStore
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken
@@ -237,7 +237,7 @@ class SimulatedPool(SlotPool):
         if not was_busy:
             self._check()
 
-    def end_attempt(self, attempt: Attempt, ended: AttemptEnded | None, can_wait: bool) -> None:
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
         if ended is not None:
             self._check_end(ended)
         super().end_attempt(attempt, ended, can_wait)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import ArraySpec, TaskSpec, TaskState
@@ -71,7 +71,7 @@ class IdleWorld(SimulatedWorld):
 
 
 def test_an_idle_node_wakes_up_for_little_more_than_heartbeats() -> None:
-    config = Config(Path("unused"))
+    config = NodeConfig(Path("unused"))
     plan = Plan(
         seed=1,
         faults=(),

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.interpreter import MAX_CHILDREN
-from raftd.slot.resource_limits import Limits
+from raftd.slot.resource_limits import ResourceLimits
 from raftd.slot.syscalls import process_table
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
@@ -91,7 +91,7 @@ async def test_nothing_stays_if_a_call_may_run_again_because_of_its_output(tmp_p
 
 
 async def test_threads_and_children_do_not_stay_on_a_node_with_limits(tmp_path: Path) -> None:
-    async with rig(tmp_path, limits=Limits(cpu_ms=60_000)) as one:
+    async with rig(tmp_path, limits=ResourceLimits(cpu_ms=60_000)) as one:
         pid = await result(one, call(1, os.getpid))
         pids = await result(one, call(2, leaves))
         assert pid in pids

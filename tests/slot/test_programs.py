@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.file_names import SHELL_VARIABLE
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.resource_limits import Limits
+from raftd.slot.resource_limits import ResourceLimits
 from raftd.slot.syscalls import process_table
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import Surroundings
@@ -46,7 +46,7 @@ async def test_output_and_files_are_collected_when_all_processes_have_ended(tmp_
 
 
 async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_short(tmp_path: Path) -> None:
-    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS, limits=Limits(processes=5)) as rig:
+    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS, limits=ResourceLimits(processes=5)) as rig:
 
         async def outcome_after(counter: int, cut: Callable[[], object]) -> AttemptOutcome:
             rig.leader.start(leaving(counter, "exec sh -c 'echo $$; exec sleep 600'"))

@@ -14,7 +14,7 @@ from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.file_names import STDIN
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
-from raftd.slot.resource_limits import Limits
+from raftd.slot.resource_limits import ResourceLimits
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError
 from raftd.tasks.context import current_context
@@ -184,7 +184,7 @@ async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
         while True:
             sum(range(1000))
 
-    async with rig(tmp_path, limits=Limits(memory_bytes=200 * 1024 * 1024, cpu_ms=500)) as one:
+    async with rig(tmp_path, limits=ResourceLimits(memory_bytes=200 * 1024 * 1024, cpu_ms=500)) as one:
         end = await one.run(call(1, grow))
         assert end.reason.endswith("bytes of memory (task_memory_bytes)")
         end = await one.run(call(2, burn))

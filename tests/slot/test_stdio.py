@@ -13,7 +13,7 @@ import pytest
 
 from raftd.executor.slot_pool import BECAME_DAEMON
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.frames import Decoder, FetchBlob, Ready, StopRequest, encode
+from raftd.slot.frames import Decoder, FetchBlob, SlotReady, StopRequest, encode
 from raftd.tasks.context import current_context
 from tests.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.executor.test_slot_pool import interpreters, running_on_slot, slot_pid, with_test_kinds
@@ -158,7 +158,7 @@ async def test_raftd_removes_only_directories_of_slots(tmp_path: Path, other: st
     """A task can write to the socket of its slot, and so name another directory."""
     files = tmp_path / "mine" / "files"
     files.mkdir(parents=True)
-    frame = encode(Ready(bytes(tmp_path / other)))
+    frame = encode(SlotReady(bytes(tmp_path / other)))
 
     def names_another_directory() -> None:
         for number in map(int, os.listdir("/proc/self/fd")):

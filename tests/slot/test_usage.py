@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
-from raftd.slot.resource_limits import NONE, Limits, ProcessLimits, describe_status
+from raftd.slot.resource_limits import NONE, ProcessLimits, ResourceLimits, describe_status
 from tests.executor.fakes import Rig, assignment, token
 from tests.executor.test_slot_pool import (
     interpreters,
@@ -23,7 +23,7 @@ KINDS = ("noop", "shell", "sleep", "python", "test-greedy", "test-greedy-isolate
 MIB = 1024 * 1024
 
 
-def rig(directory: Path, limits: Limits = NONE, **more: Any) -> Rig:
+def rig(directory: Path, limits: ResourceLimits = NONE, **more: Any) -> Rig:
     made = Rig(directory, kinds=KINDS, task_env=with_test_kinds(), limits=limits, **more)
     made.leader.patience_s = 80  # reaching a CPU limit takes long on a busy machine
     return made
@@ -34,21 +34,25 @@ def rig(directory: Path, limits: Limits = NONE, **more: Any) -> Rig:
 @pytest.mark.parametrize(
     ("limits", "what", "words"),
     [
-        (Limits(cpu_ms=300), ("cpu", "0"), "over this node's limit of 300 ms of CPU time (task_cpu_ms)"),
         (
-            Limits(memory_bytes=100 * MIB),
+            ResourceLimits(cpu_ms=300),
+            ("cpu", "0"),
+            "over this node's limit of 300 ms of CPU time (task_cpu_ms)",
+        ),
+        (
+            ResourceLimits(memory_bytes=100 * MIB),
             ("held", str(110 * MIB)),
             "over this node's limit of 104857600 bytes of memory (task_memory_bytes)",
         ),
         (
-            Limits(file_bytes=10_000),
+            ResourceLimits(file_bytes=10_000),
             ("file", "20000"),
             "over this node's limit of 10000 bytes in one file (task_file_bytes)",
         ),
     ],
 )
 async def test_python_kind_over_a_limit_fails(
-    tmp_path: Path, kind: str, limits: Limits, what: tuple[str, str], words: str
+    tmp_path: Path, kind: str, limits: ResourceLimits, what: tuple[str, str], words: str
 ) -> None:
     async with rig(tmp_path, limits) as one:
         end = await one.run(assignment(1, kind, *what))
@@ -59,7 +63,7 @@ async def test_python_kind_over_a_limit_fails(
 
 @pytest.mark.ci
 async def test_task_that_ignores_the_cpu_limit_is_killed_by_the_kernel(tmp_path: Path) -> None:
-    async with rig(tmp_path, Limits(cpu_ms=200)) as one:
+    async with rig(tmp_path, ResourceLimits(cpu_ms=200)) as one:
         end = await one.run(assignment(1, "test-greedy", "deaf", "0"))
         assert end.outcome is AttemptOutcome.CRASHED
         assert end.reason == (
@@ -70,7 +74,7 @@ async def test_task_that_ignores_the_cpu_limit_is_killed_by_the_kernel(tmp_path:
 
 
 async def test_limits_apply_to_one_attempt_and_not_to_its_interpreter(tmp_path: Path) -> None:
-    limits = Limits(cpu_ms=60_000, memory_bytes=200 * MIB, file_bytes=30_000)
+    limits = ResourceLimits(cpu_ms=60_000, memory_bytes=200 * MIB, file_bytes=30_000)
     async with rig(tmp_path, limits) as one:
         before = resource.prlimit(slot_pid(one), resource.RLIMIT_CPU)
         for counter in range(1, 4):
@@ -83,7 +87,7 @@ async def test_limits_apply_to_one_attempt_and_not_to_its_interpreter(tmp_path: 
 
 
 async def test_file_limit_does_not_apply_to_results_and_blobs(tmp_path: Path) -> None:
-    async with rig(tmp_path, Limits(file_bytes=1_000)) as one:
+    async with rig(tmp_path, ResourceLimits(file_bytes=1_000)) as one:
         end = await one.run(assignment(1, "test-greedy", "result", "50000"))
         assert isinstance(end.result, BlobRef)
         assert end.result.size_bytes == 50_000
@@ -110,17 +114,21 @@ open("large", "wb", buffering=0).write(b"x" * 10_000); open("large", "ab", buffe
 @pytest.mark.parametrize(
     ("limits", "code", "words"),
     [
-        (Limits(cpu_ms=400), BURN, "over this node's limit of 400 ms of CPU time (task_cpu_ms)"),
+        (ResourceLimits(cpu_ms=400), BURN, "over this node's limit of 400 ms of CPU time (task_cpu_ms)"),
         (
-            Limits(memory_bytes=100 * MIB),
+            ResourceLimits(memory_bytes=100 * MIB),
             GROW,
             "over this node's limit of 104857600 bytes of memory (task_memory_bytes)",
         ),
-        (Limits(processes=4), FAMILY, "over this node's limit of 4 processes at once (task_processes)"),
+        (
+            ResourceLimits(processes=4),
+            FAMILY,
+            "over this node's limit of 4 processes at once (task_processes)",
+        ),
     ],
 )
 async def test_limits_apply_to_the_sum_of_a_process_tree(
-    tmp_path: Path, limits: Limits, code: str, words: str
+    tmp_path: Path, limits: ResourceLimits, code: str, words: str
 ) -> None:
     async with rig(tmp_path, limits) as one:
         pid = slot_pid(one)
@@ -132,7 +140,7 @@ async def test_limits_apply_to_the_sum_of_a_process_tree(
 
 
 async def test_program_over_the_file_limit_is_killed(tmp_path: Path) -> None:
-    async with rig(tmp_path, Limits(file_bytes=10_000)) as one:
+    async with rig(tmp_path, ResourceLimits(file_bytes=10_000)) as one:
         end = await one.run(shell(1, WRITE))
         assert end.outcome is AttemptOutcome.FAILED
         assert end.reason.startswith(f"killed by signal {int(signal.SIGXFSZ)} (SIGXFSZ)")
@@ -159,7 +167,7 @@ async def test_too_much_output_fails_also_if_the_task_has_ended(tmp_path: Path) 
 
 
 async def test_stop_decides_the_outcome_also_over_a_limit(tmp_path: Path) -> None:
-    async with rig(tmp_path, Limits(cpu_ms=100), stop_grace_ms=100) as one:
+    async with rig(tmp_path, ResourceLimits(cpu_ms=100), stop_grace_ms=100) as one:
         one.leader.start(assignment(1, "test-greedy", "deaf", "0"))
         await running_on_slot(one, 1)
         one.leader.stop(token(1))
@@ -167,7 +175,7 @@ async def test_stop_decides_the_outcome_also_over_a_limit(tmp_path: Path) -> Non
 
 
 def test_limit_is_named_for_the_exit_status_of_a_shell() -> None:
-    limits = Limits(file_bytes=5)
+    limits = ResourceLimits(file_bytes=5)
     status = (128 + signal.SIGXFSZ) << 8
     assert describe_status(status, limits).endswith("bytes in one file (task_file_bytes)")
     assert describe_status(status) == f"exit status {128 + signal.SIGXFSZ}"
@@ -180,7 +188,7 @@ def test_process_limits_never_raise_a_limit_and_are_removed() -> None:
     was = signal.getsignal(signal.SIGPROF)
     resource.setrlimit(resource.RLIMIT_FSIZE, (5_000_000, before[2][1]))
     process_limits = ProcessLimits(
-        Limits(cpu_ms=10_000, memory_bytes=1 << 40, file_bytes=1 << 40), lambda *_: None
+        ResourceLimits(cpu_ms=10_000, memory_bytes=1 << 40, file_bytes=1 << 40), lambda *_: None
     )
     try:
         process_limits.apply()

@@ -17,7 +17,7 @@ from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import DamagedLog, StorageFailed, StorageFull
 from raftd.storage.identity import Identity
 from raftd.storage.replay import Replay
-from raftd.storage.segment import Record, RecordKind
+from raftd.storage.segment import RecordKind, WalRecord
 from raftd.storage.snapshot_files import SnapshotStore, open_snapshots
 from raftd.storage.wal import Wal, open_log
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
@@ -466,8 +466,8 @@ def test_installing_a_snapshot_of_a_later_term_at_startup_clears_the_vote() -> N
     assert opened_again(disk).recovered.hard_state == HardState(4, 0, 9)
 
 
-def record(hard_state: HardState | None, *entries: Entry) -> Record:
-    return Record(RecordKind.ITEMS, hard_state, list(entries), None, 0, 0)
+def record(hard_state: HardState | None, *entries: Entry) -> WalRecord:
+    return WalRecord(RecordKind.ITEMS, hard_state, list(entries), None, 0, 0)
 
 
 def test_entries_that_replace_removed_ones_must_reach_the_base() -> None:

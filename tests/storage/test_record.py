@@ -14,9 +14,9 @@ from raftd.storage.segment import (
     Base,
     Damage,
     EndOfLog,
-    Record,
     RecordKind,
     Torn,
+    WalRecord,
     decode_items,
     encode_items,
     encode_record,
@@ -40,7 +40,7 @@ def record_of(*entries: Entry) -> bytes:
     )[0]
 
 
-def scan(record: bytes, after: bytes = bytes(2048)) -> Record | EndOfLog | Torn | Damage:
+def scan(record: bytes, after: bytes = bytes(2048)) -> WalRecord | EndOfLog | Torn | Damage:
     return scan_record(bytes(OFFSET) + record + after, OFFSET, number=1, chain=CHAIN)
 
 
@@ -54,7 +54,7 @@ def test_a_record_can_be_read_back(
         RecordKind.ITEMS, body, count, number=sector + 1, offset=offset, chain=chain
     )
     found = scan_record(bytes(offset) + record + bytes(512), offset, number=sector + 1, chain=chain)
-    assert found == Record(RecordKind.ITEMS, hard_state, entries, base, offset + len(record), new_chain)
+    assert found == WalRecord(RecordKind.ITEMS, hard_state, entries, base, offset + len(record), new_chain)
 
 
 @given(st.binary(max_size=200), st.integers(0, 10))
@@ -83,7 +83,7 @@ def test_a_record_of_zeros_is_torn_only_if_a_sector_is_missing() -> None:
         )
         found = scan(raw)
         if all(written):
-            assert isinstance(found, Record)
+            assert isinstance(found, WalRecord)
         elif any(written):
             last = max(number for number, kept in enumerate(written, 1) if kept)
             assert found == Torn(OFFSET + last * SECTOR_BYTES)

@@ -25,7 +25,7 @@ from raftd.raft.types import Entry, EntryType
 from raftd.rpc.authentication.certificate_auth import NodeInterceptor
 from raftd.rpc.authorization import Callers
 from raftd.rpc.server import server_options
-from raftd.security.tls import Encryption
+from raftd.security.tls import TlsConfig
 from raftd.services.consensus import ConsensusService
 from raftd.transport.channels import RemoteNode, call_metadata, open_channel
 from raftd.transport.network import Network
@@ -287,7 +287,7 @@ class Sender:
         start: int = 11,
         earlier_starts: Collection[int] = (),
         linger_s: float = 60.0,
-        encryption: Encryption | None = None,
+        encryption: TlsConfig | None = None,
     ) -> None:
         path.mkdir(exist_ok=True)
         self.faults = OwnFaults(name, path / f"cuts-{name}.json")

@@ -14,7 +14,7 @@ from raftd.errors import IncarnationLost, PeerUnreachable, RaftdError
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import served
 from raftd.scheduler.state.attach import AttachUp, Heartbeat, Renewal
-from raftd.transport.attach_client import AttachStream, AttachTransport
+from raftd.transport.attach_client import GrpcAttachStream, GrpcAttachTransport
 from tests.services.hosts import FakeScheduler, Host, make_host, serving
 from tests.support import eventually, free_port
 
@@ -54,11 +54,11 @@ def hosts(path: Path) -> tuple[Host, Host, Leader]:
     return executor, leader, leader.scheduler
 
 
-async def attach(executor: Host, leader: Host) -> AttachStream:
-    return await AttachTransport(executor.caller).connect("n2", leader.address)
+async def attach(executor: Host, leader: Host) -> GrpcAttachStream:
+    return await GrpcAttachTransport(executor.caller).connect("n2", leader.address)
 
 
-async def renewed(stream: AttachStream, sequence: int) -> None:
+async def renewed(stream: GrpcAttachStream, sequence: int) -> None:
     await stream.send(beat(sequence))
     assert (await stream.receive()).renewal == Renewal(sequence)
 
@@ -107,13 +107,13 @@ async def test_a_leader_that_does_not_answer_raises_an_error(tmp_path: Path) -> 
     executor, _, _ = hosts(tmp_path)
     async with serving(executor):
         with pytest.raises(PeerUnreachable):
-            await AttachTransport(executor.caller).connect("n2", f"127.0.0.1:{free_port()}")
+            await GrpcAttachTransport(executor.caller).connect("n2", f"127.0.0.1:{free_port()}")
 
 
 async def test_a_failed_write_does_not_hide_the_leaders_reason(tmp_path: Path) -> None:
     """Whether a write or the status comes first is random, so the test tries it often."""
 
-    async def write_until_refused(stream: AttachStream) -> None:
+    async def write_until_refused(stream: GrpcAttachStream) -> None:
         while True:
             await stream.send(beat(1))
 

@@ -18,7 +18,7 @@ from raftd.errors import RaftdError, StoreRemoved, WrongIdentity
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import AppendEntriesReply
-from raftd.security.tls import Owner
+from raftd.security.tls import CertificateSubject
 from raftd.transport.channels import RemoteNode, call_metadata
 from raftd.transport.network import LEARNED_KEPT
 from raftd.transport.raft_sender import BATCH_BYTES, BATCHES_PER_RECEIPT, QUEUE_BYTES, peer_header
@@ -524,11 +524,11 @@ async def test_a_wrong_message_ends_the_stream(tmp_path: Path, message: pb.RaftM
 
 async def test_the_next_stream_has_the_renewed_certificate(tmp_path: Path) -> None:
     long_ago = datetime.now(UTC) - timedelta(days=3_000)
-    encryption = certified(Owner(1, CLUSTER), signer_of(CLUSTER), long_ago)
+    encryption = certified(CertificateSubject(1, CLUSTER), signer_of(CLUSTER), long_ago)
     sender, receiver = Sender(tmp_path, encryption=encryption), Receiver(tmp_path)
     async with connected(sender, receiver):
         await eventually(lambda: sender.unreachable, 10, "the expired certificate is refused")
-        encryption.renew(certified(Owner(1, CLUSTER), signer_of(CLUSTER)).own)
+        encryption.renew(certified(CertificateSubject(1, CLUSTER), signer_of(CLUSTER)).own)
 
         def arrives() -> bool:
             sender.network.send([vote(1)])

@@ -31,7 +31,7 @@ from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Snapshot
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_client import PeerCalls
-from raftd.transport.peer_client import Caller
+from raftd.transport.peer_client import PeerClient
 from raftd.transport.raft_sender import peer_header
 from raftd.transport.snapshot_sender import CHUNK_BYTES, SnapshotSender
 from raftd.wire.stream import StreamEnd
@@ -69,7 +69,7 @@ class Ends:
     ) -> None:
         self.sender = Sender(path, **sender)
         self.receiver = Receiver(path, **receiver)
-        self.caller = Caller(self.sender.local, self.sender.faults)
+        self.caller = PeerClient(self.sender.local, self.sender.faults)
         self.snapshots = SnapshotSender(self.caller, lambda: 1, self.remote, **patience)
         self.calls = PeerCalls(self.caller, self.remote)
 

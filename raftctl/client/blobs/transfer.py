@@ -19,7 +19,7 @@ from raftctl.client.models import BlobRef
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
 from raftd.base.digests import Hash
-from raftd.base.frame_size import MIN_FRAME_BYTES, Pace
+from raftd.base.frame_size import MIN_FRAME_BYTES, AdaptiveFrameSize
 from raftd.pb import blobs_pb2 as pb
 from raftd.wire.stream import upload
 
@@ -42,7 +42,7 @@ class Transfers:
     def __init__(self, router: Router, on_moved: Callable[[], None]) -> None:
         self._router = router
         self._on_moved = on_moved
-        self._paces: defaultdict[str, Pace] = defaultdict(Pace)
+        self._paces: defaultdict[str, AdaptiveFrameSize] = defaultdict(AdaptiveFrameSize)
 
     async def get(
         self, digest: str, file: BinaryIO, timeout_s: float, size_bytes: int = 0, most_bytes: float = inf

@@ -26,7 +26,7 @@ from raftctl.client.models import Accepted, BlobRef, Task, TaskState
 from raftctl.client.program.surroundings import SentSurroundings
 from raftctl.client.reads.watching import Watcher, WatchFilter
 from raftctl.client.sender import Sender
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import MAP_INPUT
 from raftd.tasks.files import KEPT
@@ -325,7 +325,7 @@ class NamedMap:
 
     async def _until_answered(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request without a time limit, as long as it can succeed later."""
-        pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        pause = ExponentialBackoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         while True:
             try:
                 return await ask()

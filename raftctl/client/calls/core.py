@@ -32,7 +32,7 @@ from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import Room, new_request_id, note_age
 from raftctl.client.models import Accepted
 from raftctl.client.parts import NO_CALL, PickledCall
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import KEPT
 
@@ -239,7 +239,7 @@ class CallCore:
         self._window = math.inf
         self._is_connected = False
         self._to_await: list[str] = []  # accepted tasks whose ends this connection does not report yet
-        self._pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        self._pause = ExponentialBackoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         self._send_calls_at_s = 0.0  # the queue was full: send no calls before this time
         self._send_at_s = 0.0  # the leader was overloaded: send nothing before this time
         self._linger_from_s = -math.inf  # when the last calls were sent, if all fitted into the message

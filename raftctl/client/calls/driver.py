@@ -33,7 +33,7 @@ from raftctl.client.home_process import HomeProcess
 from raftctl.client.models import Accepted
 from raftctl.client.routing.failures import more_useful
 from raftctl.client.sender import Sender
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import WAITS_FOR_PYTHON
 from raftd.tasks import call_warnings
@@ -324,7 +324,7 @@ class Calls:
             RaftdError: a node has refused the request, and would refuse a repetition too.
         """
         since_s = self._now_s()
-        pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        pause = ExponentialBackoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         while True:
             try:
                 answer = await ask()

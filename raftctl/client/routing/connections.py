@@ -23,7 +23,7 @@ from raftd.pb.admin_pb2 import NodeInfoRequest, NodeInfoResponse
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.security.tls import Encryption, explain_refusal, open_channel
+from raftd.security.tls import TlsConfig, explain_refusal, open_channel
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")
@@ -82,7 +82,7 @@ class Stubs:
         blobs, output, backups: for blobs, complete outputs and backups. These have a connection of their own, `bulk`.
     """
 
-    def __init__(self, address: str, encryption: Encryption, store_id: int) -> None:
+    def __init__(self, address: str, encryption: TlsConfig, store_id: int) -> None:
         self._small = open_channel(address, (*_OPTIONS, *_DETECT_PAUSED), encryption, store_id)
         self.scheduler = SchedulerStub(self._small)
         self.admin = AdminStub(self._small)
@@ -135,7 +135,7 @@ class Connections:
         self._uses_attempts = bool(endpoints.token) and endpoints.token == attempt_token()
         self._outlives_attempts = self._uses_attempts and _runs_function()
         self._sender = (("raftd-version", __version__), ("raftd-user", quote(user_name())))
-        self._encryption = Encryption(endpoints.certificates.encode())
+        self._encryption = TlsConfig(endpoints.certificates.encode())
         self._stubs: dict[str, Stubs] = {}
         self._replaced: list[Stubs] = []  # of earlier signing keys; calls may still use them
         self._closed = False
@@ -212,7 +212,7 @@ class Connections:
             old = self.endpoints
             new = old if old.find_again is None else old.find_again()
             if new.certificates != old.certificates:
-                encryption = Encryption(new.certificates.encode())
+                encryption = TlsConfig(new.certificates.encode())
                 if encryption.cluster_id != self._encryption.cluster_id:
                     return
                 self._replaced += self._stubs.values()

@@ -14,7 +14,7 @@ from raftctl.client import errors
 from raftctl.client.routing import limits
 from raftctl.client.routing.connections import Connections
 from raftctl.client.routing.tries import Tries
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.pb.admin_pb2 import WatchMembersRequest, WatchMembersResponse
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ async def until_replaced(
     """
     await asyncio.sleep(limits.ASK_OTHER_S)
     nodes = connections.nodes
-    tries = Tries(connections, prefer="follower", avoid={address: 1}, pause=GrowingPause(*_PAUSES_S))
+    tries = Tries(connections, prefer="follower", avoid={address: 1}, pause=ExponentialBackoff(*_PAUSES_S))
     while True:
         try:
             asked = await tries.next()

@@ -23,7 +23,7 @@ from raftctl.client import errors
 from raftctl.client.routing import limits
 from raftctl.client.routing.connections import Connections
 from raftctl.client.routing.failures import more_useful
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 
 
 class Tries:
@@ -55,14 +55,14 @@ class Tries:
         rounds: float = math.inf,
         prefer: Literal["any", "leader", "follower"] = "any",
         avoid: Mapping[str, int] | None = None,
-        pause: GrowingPause[float] | None = None,
+        pause: ExponentialBackoff[float] | None = None,
     ) -> None:
         self._connections = connections
         self._timeout_s = timeout_s
         self._rounds = rounds
         self._prefer = prefer
         self._avoid = {} if avoid is None else avoid
-        self._pause = pause or GrowingPause(limits.FIRST_PAUSE_S, limits.LONGEST_PAUSE_S)
+        self._pause = pause or ExponentialBackoff(limits.FIRST_PAUSE_S, limits.LONGEST_PAUSE_S)
         self.address = ""
         self._furthest = 0
         self.restart()

@@ -20,7 +20,7 @@ from raftctl.client.wire import refuse_hidden
 from raftctl.commands.waiting.messages import say_why_waiting
 from raftctl.commands.waiting.printing import LogWriter, last_lines
 from raftctl.commands.waiting.transcript import Transcript, streams_in_files
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.5
 """The pauses before the output of an attempt is requested again. The first is short: most attempts begin soon."""
@@ -266,7 +266,7 @@ async def _print_attempt(
                 await printer.write(chunk)
     # A client that consumes the output waits long for a node that restarts. A lost attempt is not worth that.
     consume = transcript is not None and watch.outcome(number) is not AttemptOutcome.LOST
-    pause, lost_at_s = GrowingPause(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), None
+    pause, lost_at_s = ExponentialBackoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), None
 
     def on_interruption(_: str) -> None:
         nonlocal lost_at_s

@@ -48,7 +48,7 @@ from raftd.leader.attach.session import (
     vacate,
 )
 from raftd.leader.leases import NodeLeases
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.scheduler.planning.missing_modules import MissingModules
 from raftd.scheduler.reads.queries import assignments
 from raftd.scheduler.rules.nodes import still_leaving
@@ -75,7 +75,7 @@ from raftd.scheduler.state.replies import (
     MembersChanged,
     NodeChange,
     NodeChanged,
-    Refused,
+    Rejection,
     StopRequested,
 )
 from raftd.scheduler.state.resources import MIB
@@ -93,7 +93,7 @@ TIME_LIMIT_DRIFT_MS = 1_000
 still while there is no leader, and the worker's own time goes on."""
 
 
-class Sessions:
+class SessionManager:
     """The sessions of all executors that are attached to this leader.
 
     Args:
@@ -103,7 +103,7 @@ class Sessions:
         attached: the names of the nodes whose executors are connected and can start tasks.
     """
 
-    def __init__(self, member: Member, leases: NodeLeases, plan_soon: Callable[[], None]) -> None:
+    def __init__(self, member: MemberContext, leases: NodeLeases, plan_soon: Callable[[], None]) -> None:
         self._member = member
         self._leases = leases
         self._plan_soon = plan_soon
@@ -510,7 +510,7 @@ class Sessions:
             # The name belonged to a node that is lost now. If it has come back meanwhile, both commands are refused.
             commands = (ForgetNode(before.name), *commands)
         *_, reply = await self._member.node.propose(commands, timeout=COMMIT_TIMEOUT_S)
-        if isinstance(reply, Refused):
+        if isinstance(reply, Rejection):
             raise from_code(reply.code, reply.message, reply.try_)
 
     def _note_memory(self, session: Session, now_ms: int) -> None:
@@ -540,7 +540,7 @@ class Sessions:
             )
             for end, reply in zip(part, replies, strict=True):
                 session.progress.pop(end.token, None)
-                if isinstance(reply, Refused):
+                if isinstance(reply, Rejection):
                     log.info(
                         "t%d: the end of attempt %d (token %s) was refused: %s",
                         end.task_id,

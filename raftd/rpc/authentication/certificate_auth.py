@@ -12,11 +12,11 @@ import grpc
 from msgspec.structs import replace
 
 from raftd.errors import PeerUnreachable, RaftdError, StoreRemoved, WrongIdentity
-from raftd.rpc.authorization import Callers, Gate
+from raftd.rpc.authorization import Authorizer, Callers
 from raftd.rpc.grpc_status import Context, abort_with
 from raftd.rpc.handlers import Continuation, MethodHandler, refusing, refusing_unknown, with_behaviour
-from raftd.rpc.permissions import Role
-from raftd.rpc.principal import ProvedCaller
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal
 from raftd.security.certificates import signing_key_of
 from raftd.security.tls import owner_of
 from raftd.transport.admission import Admission, Stores
@@ -88,12 +88,12 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
 
         return with_behaviour(handler, answer)
 
-    def _gate(self, method: str, node: ProvedCaller, passed_on: str) -> Gate:
+    def _gate(self, method: str, node: Principal, passed_on: str) -> Authorizer:
         """Return the gate for a call of a node. If a member passes a caller on, both must be allowed."""
         # What a worker says about callers counts for nothing.
         caller = node
-        if passed_on and node.role is Role.MEMBER:
-            caller = replace(ProvedCaller.from_header(passed_on), key=node.key)
+        if passed_on and node.role is AccessRole.MEMBER:
+            caller = replace(Principal.from_header(passed_on), key=node.key)
 
         def check() -> None:
             if method != RAFT_STREAM:  # its handler first takes the last messages of a leader that leaves
@@ -103,13 +103,13 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
             if caller is not node:
                 self._callers.check(caller)
 
-        return Gate(method, caller, check)
+        return Authorizer(method, caller, check)
 
     def _cut(self, peer: str) -> PeerUnreachable:
         return PeerUnreachable(f"{self._local.name} cannot reach {peer}: the network between them is cut")
 
 
-def _prove(context: Context, sender: CallerIdentity, local: LocalNode) -> ProvedCaller:
+def _prove(context: Context, sender: CallerIdentity, local: LocalNode) -> Principal:
     """Return the node that makes a call. Refuse it if its certificate belongs to another store."""
     shown = context.auth_context()
     owner = owner_of(shown.get("x509_subject_alternative_name", ()))
@@ -121,8 +121,8 @@ def _prove(context: Context, sender: CallerIdentity, local: LocalNode) -> Proved
         )
     (certificate,) = shown["x509_pem_cert"]
     key = signing_key_of(certificate, local.encryption.trusted)
-    return ProvedCaller(
-        Role.MEMBER if owner.is_member else Role.WORKER,
+    return Principal(
+        AccessRole.MEMBER if owner.is_member else AccessRole.WORKER,
         node=sender.name,
         store_id=owner.store_id,
         key=key,

@@ -13,13 +13,13 @@ import grpc
 
 from raftd.errors import RaftdError, Refused, Unauthenticated
 from raftd.rpc import permissions
-from raftd.rpc.anonymous_limits import StrangerLimits
+from raftd.rpc.anonymous_limits import AnonymousLimits
 from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
-from raftd.rpc.authorization import Callers, Gate
+from raftd.rpc.authorization import Authorizer, Callers
 from raftd.rpc.grpc_status import Context, abort_with
 from raftd.rpc.handlers import Continuation, MethodHandler, refusing, refusing_unknown, with_behaviour
-from raftd.rpc.permissions import Role
-from raftd.rpc.principal import ProvedCaller
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal
 from raftd.rpc.stream_limits import CountedStream
 from raftd.transport.channels import FROM_NAME, USER_KEY, LocalNode
 from raftd.transport.peer_client import FORWARDED_KEY
@@ -37,7 +37,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
 
     def __init__(self, local: LocalNode, callers: Callers) -> None:
         self._local = local
-        self._strangers = StrangerLimits()
+        self._strangers = AnonymousLimits()
         self._callers = callers
         self._unread: Counter[tuple[str, bool]] = Counter()
 
@@ -53,7 +53,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
             caller = await self._prove(metadata)
             if handler is None:
                 return refusing_unknown(handler_call_details)
-            gate = Gate(method, caller, partial(self._check, caller))
+            gate = Authorizer(method, caller, partial(self._check, caller))
         except RaftdError as error:
             return refusing(error)
 
@@ -67,7 +67,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
 
         return with_behaviour(handler, answer)
 
-    def _check(self, caller: ProvedCaller) -> None:
+    def _check(self, caller: Principal) -> None:
         if caller.key:
             self._local.encryption.check_keys(caller.key)
         self._callers.check(caller)
@@ -80,7 +80,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
                 return key
         return ""
 
-    async def _prove(self, metadata: Mapping[str, str | bytes]) -> ProvedCaller:
+    async def _prove(self, metadata: Mapping[str, str | bytes]) -> Principal:
         """Return the owner of the token in a call.
 
         Raises:
@@ -97,7 +97,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         if key := self._key_of(token):
             # This token has no name, so the word of the client counts.
             user = unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS]
-            return ProvedCaller(Role.OPERATOR, user, key=key)
+            return Principal(AccessRole.OPERATOR, user, key=key)
         if (attempt := AttemptId.read(token)) is not None:
             return await self._callers.of_attempt(attempt, token.decode())
         if (invitation := InvitationToken.read(token)) is not None:

@@ -139,7 +139,7 @@ class _Owners:
         self.last_turns[owner] = self._turn
 
 
-class Turns:
+class FairShareQueue:
     """The pending tasks in the order of their turns.
 
     Call ``placed`` for each task that gets a slot. Otherwise there is no room for its class, and the other tasks of

@@ -19,7 +19,7 @@ from heapq import heappop, heappush, merge
 
 from msgspec.structs import replace
 
-from raftd.scheduler.state.capacity import Room, can_run, room_of, waiting_among
+from raftd.scheduler.state.capacity import FreeCapacity, can_run, room_of, waiting_among
 from raftd.scheduler.state.indexes import TaskClass, load_of
 from raftd.scheduler.state.model import Needs, Node, Placement, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
@@ -164,7 +164,7 @@ class Ranking:
         self.held: dict[str, Held] = {}
         self.looks = 0
         self._kept_slots: dict[str, int] = {}
-        self._rooms: dict[str, Room] = {}
+        self._rooms: dict[str, FreeCapacity] = {}
         self._more_limited: Counter[str] = Counter()
         self._without_room, self._without_hold = _Failures(), _Failures()
         for task, name in placing:
@@ -282,7 +282,7 @@ class Ranking:
         needs = wanted.needs
         return self._fits(node, wanted) and (needs is None or self._room(node.name).pick(needs) is not None)
 
-    def _room(self, name: str) -> Room:
+    def _room(self, name: str) -> FreeCapacity:
         if name not in self._rooms:
             self._rooms[name] = room_of(self._state, self._state.nodes[name])
         return self._rooms[name]

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from heapq import merge
 from itertools import islice, takewhile
 
-from raftd.scheduler.planning.fair_share import MAX_LOOKS, Blocked, LastPlan, Turns, queues_to_plan
+from raftd.scheduler.planning.fair_share import MAX_LOOKS, Blocked, FairShareQueue, LastPlan, queues_to_plan
 from raftd.scheduler.planning.placement import Held, Ranking
 from raftd.scheduler.planning.prefetch import ReservableSlots
 from raftd.scheduler.state.attach import NodeKey
@@ -372,7 +372,7 @@ def _placements(
     queues = queues_to_plan(state, last)
     queues.update({wanted: merge(queues.get(wanted, ()), keys) for wanted, keys in due.items()})
     skipped = in_flight.tasks | in_flight.expiring | expiring
-    turns = Turns(state, queues, skipped, _pending(state, in_flight.nodes), last)
+    turns = FairShareQueue(state, queues, skipped, _pending(state, in_flight.nodes), last)
     reserving: set[TaskClass] = set()
     without_room: list[TaskClass] = []
     blocked = Blocked(state, ranking)

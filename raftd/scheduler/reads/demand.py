@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.planning.planner import due_tasks
-from raftd.scheduler.state.capacity import Room, why_unfit
+from raftd.scheduler.state.capacity import FreeCapacity, why_unfit
 from raftd.scheduler.state.indexes import TaskClass, task_of
 from raftd.scheduler.state.model import (
     MAX_LABELS,
@@ -116,7 +116,7 @@ def _fill(node: Node, waiting: dict[TaskClass, int], allowed: dict[str, int]) ->
     Args:
         allowed: how many more tasks may start, for each name of a limit.
     """
-    room, free = Room(node), node.slots
+    room, free = FreeCapacity(node), node.slots
     for wanted in tuple(waiting):
         needs = wanted.needs or Needs()
         while (

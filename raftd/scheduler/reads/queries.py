@@ -59,7 +59,7 @@ class ExecutingRow:
 
 
 @dataclass(frozen=True, slots=True)
-class Counts:
+class TaskCounts:
     """The number of tasks in each state."""
 
     pending: int
@@ -127,11 +127,11 @@ def free_nodes(state: State) -> list[Node]:
     return [node for _, node in sorted(state.nodes.items()) if node.takes_work]
 
 
-def counts(state: State) -> Counts:
+def counts(state: State) -> TaskCounts:
     """Return the number of tasks in each state, also of those without records. Reserved tasks count as pending."""
     count = state.indexes.count
     never_created = sum(job.uncreated for job_id in state.arrays if (job := state.jobs[job_id]).stopping)
-    return Counts(
+    return TaskCounts(
         pending=state.pending_count,
         running=count(TaskState.RUNNING),
         succeeded=count(TaskState.SUCCEEDED),

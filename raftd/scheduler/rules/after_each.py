@@ -18,17 +18,17 @@ from raftd.scheduler.rules.upstream_files import ReturnedFiles, with_sources
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.model import ArraySpec, Condition, Dependency, Needs, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Refused, no_job
+from raftd.scheduler.state.replies import Rejection, no_job
 
 _SAME_TASKS = "give both arrays the same values in the same order, or use --after"
 
 
 def pair_up(
     state: State, spec: TaskSpec, array: ArraySpec, after: Sequence[Dependency]
-) -> list[ResolvedTask] | Refused:
+) -> list[ResolvedTask] | Rejection:
     """Return the tasks of a new array with their dependencies, or why it is refused."""
     if array.size > state.settings.max_array:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"the array has {array.size} tasks; with --after-each, the limit is {state.settings.max_array}",
             "submit both arrays in parts",
@@ -37,7 +37,7 @@ def pair_up(
     for one in after:
         if one.condition is Condition.EACH and one.job:
             partners = _partners(state, one.target, array, spec.owner)
-            if isinstance(partners, Refused):
+            if isinstance(partners, Rejection):
                 return partners
             columns[Dependency(one.target, True)] = partners
     common = [one for one in after if one.condition is not Condition.EACH or not one.job]
@@ -48,7 +48,7 @@ def pair_up(
         own = {job: column[position] for job, column in columns.items()}
         task = with_sources(spec, own), index, array.values_at(index)
         resolution = resolve_task(state, [*common, *map(Dependency, own.values())], *task, returned)
-        if isinstance(resolution, Refused):
+        if isinstance(resolution, Rejection):
             return resolution
         tasks.append((task, resolution))
     specs = list(
@@ -71,37 +71,39 @@ def with_at_once(spec: TaskSpec, job_id: int, most: int) -> TaskSpec:
     return replace(spec, needs=replace(needs, limits=tuple(sorted(limits.items()))))
 
 
-def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[int] | Refused:
+def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[int] | Rejection:
     """Return the id of the partner in a job for each task of an array, or why there are none."""
     job = state.jobs.get(job_id)
     if job is None:
         return no_job(job_id)
     if not job.kind:
-        return Refused(
+        return Rejection(
             "invalid_request", f"--after-each needs an array, and j{job_id} is a graph", "--after instead"
         )
     theirs, ours = job.total + len(job.reused), array.size + len(array.reused)
     if theirs != ours or job.id in state.arrays:
         rule = "the same length" if theirs != ours else f"at most {state.settings.max_array} tasks"
         message = f"--after-each needs {rule}: j{job_id} has {theirs} tasks, this one {ours}"
-        return Refused("invalid_request", message, _SAME_TASKS)
+        return Rejection("invalid_request", message, _SAME_TASKS)
     task_ids = {one.index: one.task_id for one in whole_of(state, job)}
     found = []
     for index in array.indexes:
         if index not in task_ids and None not in task_ids:
-            return Refused("invalid_request", f"j{job_id} has no task with the index {index}", _SAME_TASKS)
+            return Rejection("invalid_request", f"j{job_id} has no task with the index {index}", _SAME_TASKS)
         partner = state.in_place_of(task_ids.get(index, 0))
         if partner is None:
             message = (
                 f"--after-each needs the task of j{job_id} with the index {index}, whose record was deleted"
             )
-            return Refused("task_not_found", message, f"--after j{job_id}")
+            return Rejection("task_not_found", message, f"--after j{job_id}")
         # Comparing the values would tell whether a guess at those of another owner is right.
         if array.parameters and partner.spec.owner != owner:
             message = f"--after-each cannot compare your values with those of {with_owner(state, partner.id)}"
-            return Refused("refused", message, f"--array with the indexes of j{job_id}, or --after j{job_id}")
+            return Rejection(
+                "refused", message, f"--array with the indexes of j{job_id}, or --after j{job_id}"
+            )
         if difference := _difference(partner, array, index):
-            return Refused(
+            return Rejection(
                 "invalid_request", f"the tasks do not match those of j{job_id}: {difference}", _SAME_TASKS
             )
         found.append(partner.id)

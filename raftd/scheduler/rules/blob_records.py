@@ -17,7 +17,7 @@ from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.members import FIRST_EPOCH
 from raftd.scheduler.state.model import MAX_FILES, BlobName, BlobRecord, BlobRef
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Affected, Named, Recorded, Refused, Reply
+from raftd.scheduler.state.replies import Affected, Named, Recorded, Rejection, Reply
 
 MAX_BLOB_BYTES = 1 << 50
 MAX_NAME_CHARS = 255
@@ -48,10 +48,10 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
     """Record that nodes have stored a blob, or that an attempt will store it."""
     state, ref = ctx.state, command.ref
     if not is_valid_ref(ref):
-        return Refused("invalid_request", f"{ref.digest[:80]!r} is not a valid reference to a blob")
+        return Rejection("invalid_request", f"{ref.digest[:80]!r} is not a valid reference to a blob")
     known = state.blob(ref.digest)
     if known is not None and known.ref != ref:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"blob {ref.digest[:12]} is recorded with {known.ref.size_bytes} bytes, not {ref.size_bytes}",
         )
@@ -164,7 +164,7 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
     """
     state, name = ctx.state, command.name
     if not 0 < len(name) <= MAX_NAME_CHARS:
-        return Refused("invalid_request", f"the name of a blob has 1 to {MAX_NAME_CHARS} characters")
+        return Rejection("invalid_request", f"the name of a blob has 1 to {MAX_NAME_CHARS} characters")
     record = find_blob(state, command.digest)
     if record is None:
         return _unknown(command.digest)
@@ -172,13 +172,15 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
         return _lost(command.digest)
     known = state.blob_names.get(name)
     if known is not None and known.digest != command.digest:
-        return Refused(
+        return Rejection(
             "name_taken",
             f"the name {name!r} refers to blob {known.digest[:12]}, and can never refer to other bytes",
             "choose another name, for example with a version",
         )
     if known is None and len(state.blob_names) >= MAX_NAMES:
-        return Refused("invalid_request", f"there are {MAX_NAMES} names of blobs already, which is the limit")
+        return Rejection(
+            "invalid_request", f"there are {MAX_NAMES} names of blobs already, which is the limit"
+        )
     state.put_blob_name(BlobName(name, command.digest))
     return Named(name, record.ref)
 
@@ -187,15 +189,15 @@ def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
     """Remove a name. Its blob is deleted when nothing else refers to it."""
     known = ctx.state.blob_names.get(command.name)
     if known is None or known.removed:
-        return Refused("blob_not_found", f"no blob has the name {command.name[:MAX_NAME_CHARS]!r}")
+        return Rejection("blob_not_found", f"no blob has the name {command.name[:MAX_NAME_CHARS]!r}")
     ctx.state.put_blob_name(replace(known, removed=True))
     return Affected(1, None)
 
 
-def refuse_files(state: State, files: Sequence[tuple[str, str]]) -> Refused | None:
+def refuse_files(state: State, files: Sequence[tuple[str, str]]) -> Rejection | None:
     """Return why a task cannot read these files, or None."""
     if len(files) > MAX_FILES:
-        return Refused("invalid_request", f"the task has {len(files)} files, the limit is {MAX_FILES}")
+        return Rejection("invalid_request", f"the task has {len(files)} files, the limit is {MAX_FILES}")
     for name, digest in files:
         if (record := find_blob(state, digest)) is None or not record.holders:
             return (_lost if record else _unknown)(
@@ -204,16 +206,16 @@ def refuse_files(state: State, files: Sequence[tuple[str, str]]) -> Refused | No
     return None
 
 
-def _unknown(digest: str, purpose: str = "") -> Refused:
-    return Refused(
+def _unknown(digest: str, purpose: str = "") -> Rejection:
+    return Rejection(
         "blob_not_found",
         f"there is no blob {digest[:12]!r}{purpose}",
         "store it first; unused blobs are deleted after a while",
     )
 
 
-def _lost(digest: str, purpose: str = "") -> Refused:
-    return Refused(
+def _lost(digest: str, purpose: str = "") -> Rejection:
+    return Rejection(
         "blob_not_found", f"blob {digest[:12]}{purpose} is lost: no member has a copy", STORE_AGAIN
     )
 

@@ -21,7 +21,7 @@ from raftd.scheduler.state.replies import (
     Expired,
     JobChange,
     Marked,
-    Refused,
+    Rejection,
     Reply,
     StopRequested,
     TaskChange,
@@ -50,7 +50,7 @@ def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
     """Cancel a task, or a job with its retries. Tasks that have ended do not change, and the command still succeeds."""
     reason = command.reason[:MAX_REASON_CHARS] or stored_strings.cancelled_by(command.by)
     task = find_task_or_job(ctx.state, command.task_id, command.job_id)
-    if isinstance(task, Refused):
+    if isinstance(task, Rejection):
         return task
     for dependent in revivable_tasks(ctx.state, task):  # no retry requeues what the user has cancelled
         ctx.state.amend_task(dependent, replace(dependent, revivable=False))
@@ -70,13 +70,13 @@ def revivable_tasks(state: State, named: Task | Job) -> Iterator[Task]:
             yield task
 
 
-def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> Task | Job | Refused:
+def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> Task | Job | Rejection:
     """Return the task or the job that a command names, or why there is none. One of the two ids must be None."""
     if task_id is not None and job_id is None:
         return state.tasks.get(task_id) or no_task(task_id)
     if job_id is not None and task_id is None:
         return state.jobs.get(job_id) or no_job(job_id)
-    return Refused("invalid_request", "the command must name either a task or a job")
+    return Rejection("invalid_request", "the command must name either a task or a job")
 
 
 def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
@@ -86,11 +86,11 @@ def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
         return no_task(command.task_id)
     attempt = task.current
     if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
-        return Refused("stale_token", f"attempt {command.attempt} of t{task.id} is not the current one")
+        return Rejection("stale_token", f"attempt {command.attempt} of t{task.id} is not the current one")
     if command.reason is StopReason.WITHDRAWN and task.state is not TaskState.RESERVED:
-        return Refused("rejected", f"t{task.id} does not wait for its slot any more", retryable=True)
+        return Rejection("rejected", f"t{task.id} does not wait for its slot any more", retryable=True)
     if command.reason is StopReason.TIMED_OUT and task.state is TaskState.RESERVED:
-        return Refused(
+        return Rejection(
             "rejected",
             f"t{task.id} still waits for its slot, so its run timeout has not begun",
             retryable=True,
@@ -107,7 +107,7 @@ def expire(ctx: ApplyContext, command: Expire) -> Reply:
     waits = task.state is TaskState.PENDING and not task.after
     deadline_ms = queue_deadline_ms(task) if waits else None
     if deadline_ms is None or deadline_ms > ctx.now_ms:
-        return Refused("rejected", f"the queue timeout of task t{task.id} has not passed", retryable=True)
+        return Rejection("rejected", f"the queue timeout of task t{task.id} has not passed", retryable=True)
     reason = stored_strings.QUEUE_TIMEOUT.format(timeout_ms=task.spec.queue_timeout_ms)
     end_pending(ctx, task, TaskState.FAILED, reason)
     return Expired(task.id)

@@ -29,7 +29,7 @@ from raftd.scheduler.state.model import (
     encoded_bytes,
 )
 from raftd.scheduler.state.replicated import ApplyContext
-from raftd.scheduler.state.replies import JobChange, Refused, TaskChange, TaskChanged
+from raftd.scheduler.state.replies import JobChange, Rejection, TaskChange, TaskChanged
 from raftd.scheduler.state.sizes import values_bytes
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
@@ -250,7 +250,7 @@ def create_next(ctx: ApplyContext, job: Job) -> Job:
     if any(state.indexes.dependents_of(one.target, one.job) for one in {*large.after} - {*known}):
         return job
     resolution = resolve_dependencies(state, known)
-    assert not isinstance(resolution, Refused)  # it refuses only dependencies without a record
+    assert not isinstance(resolution, Rejection)  # it refuses only dependencies without a record
     if resolution.cancel_reason:
         stop_job(ctx, job, resolution.cancel_reason)
         return state.jobs[job.id]

@@ -25,7 +25,7 @@ from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.indexes import dependency_key, task_of
 from raftd.scheduler.state.model import Condition, Dependency, Job, Task, TaskSpec, TaskState, Value
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import JobChange, Refused, TaskChange
+from raftd.scheduler.state.replies import JobChange, Rejection, TaskChange
 
 MAX_EDGES = 100_000
 """The maximum number of dependencies of one submission: the sum over all of its tasks."""
@@ -63,17 +63,17 @@ def merge_duplicates(after: Sequence[Dependency]) -> tuple[Dependency, ...]:
     return tuple(found.values())
 
 
-def refuse_conditions(after: Sequence[Dependency]) -> Refused | None:
+def refuse_conditions(after: Sequence[Dependency]) -> Rejection | None:
     """Return why one task cannot have dependencies with these conditions, or None."""
     if any(one.condition is Condition.EACH for one in after):
-        return Refused(
+        return Rejection(
             "invalid_request",
             "--after-each needs two arrays: the earlier job, and this one",
             "--after instead",
         )
     to_fail = {(one.job, one.target) for one in after if one.condition is Condition.FAILED}
     if any(one.condition is Condition.OK and (one.job, one.target) in to_fail for one in after):
-        return Refused(
+        return Rejection(
             "invalid_request",
             "the task could never start: the same task or job must both fail and succeed",
             "leave out one of the two; --in requires success, too",
@@ -81,10 +81,10 @@ def refuse_conditions(after: Sequence[Dependency]) -> Refused | None:
     return None
 
 
-def refuse_edges(state: State, count: int) -> Refused | None:
+def refuse_edges(state: State, count: int) -> Rejection | None:
     """Return why a submission with this many dependencies in total is refused, or None."""
     if count > MAX_EDGES:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"the tasks have {count} dependencies in total, the limit is {MAX_EDGES}",
             "submit one task that has these dependencies, and let the other tasks depend only on it",
@@ -94,7 +94,7 @@ def refuse_edges(state: State, count: int) -> Refused | None:
         _MAX_UNMET * state.settings.max_queue,
     )
     if count and unmet + count > limit:
-        return Refused(
+        return Rejection(
             "queue_full",
             f"the pending tasks have {unmet} dependencies in total, the limit is {limit}",
             "try again when tasks have ended",
@@ -105,7 +105,7 @@ def refuse_edges(state: State, count: int) -> Refused | None:
 
 def resolve_dependencies(
     state: State, after: Sequence[Dependency], inputs: Sequence[str] = ()
-) -> Resolution | Refused:
+) -> Resolution | Rejection:
     """Compare the dependencies of a new task with the state.
 
     Refuse dependencies on tasks and jobs that do not exist (any more).
@@ -126,18 +126,18 @@ def resolve_dependencies(
                 (f"j{one.target}", "job_not_found") if one.job else (f"t{one.target}", "task_not_found")
             )
             if one in sources:
-                return Refused(
+                return Rejection(
                     code,
                     f"there are no files of {name}: it does not exist, or its record was deleted",
                     "raftctl task list",
                 )
-            return Refused(
+            return Rejection(
                 code,
                 f"the task depends on {name}, which does not exist",
                 "leave out dependencies that have ended",
             )
         if isinstance(target, Task) and target.spec.cron:
-            return Refused(
+            return Rejection(
                 "invalid_request",
                 f"a task cannot depend on t{target.id}, which is a schedule",
                 f"name its last run (raftctl task info t{target.id}), or schedule both: --cron ... 'FIRST && SECOND'",
@@ -163,7 +163,7 @@ def resolve_task(
     index: int | None = None,
     values: Sequence[Value] = (),
     returned: dict[tuple[bool, int], ReturnedFiles] | None = None,
-) -> Resolution | Refused:
+) -> Resolution | Rejection:
     """Return the dependencies of new tasks, or why they or the files that they get now are refused.
 
     Args:
@@ -181,8 +181,8 @@ def resolve_task(
             given = files.given_to(spec, index, values)
             if isinstance(given, str):
                 if isinstance(source, Task):
-                    return Refused("blob_not_found", given, f"raftctl task info t{source.id}")
-                return Refused("blob_not_found", given, f"raftctl task list --job j{source.id}")
+                    return Rejection("blob_not_found", given, f"raftctl task info t{source.id}")
+                return Rejection("blob_not_found", given, f"raftctl task list --job j{source.id}")
     return resolution
 
 

@@ -10,7 +10,7 @@ from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Invite, Uninvite
 from raftd.scheduler.state.model import MAX_DURATION_MS, SUBMITTING_ROLES, Dismissal, Invitation, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Affected, ClusterChange, NodeSet, Refused, Reply, Uninvited
+from raftd.scheduler.state.replies import Affected, ClusterChange, NodeSet, Rejection, Reply, Uninvited
 
 MAX_INVITATIONS = 1_000
 MAX_NAME_CHARS = 64
@@ -26,21 +26,21 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
     """Add an invitation, and delete those that are not current."""
     current = current_invitations(ctx.state, ctx.now_ms)
     if not 0 < len(command.name) <= MAX_NAME_CHARS or command.duration_ms > MAX_DURATION_MS:
-        return Refused("invalid_request", "the name or the duration of the invitation is too long")
+        return Rejection("invalid_request", "the name or the duration of the invitation is too long")
     if any(one.name == command.name and one.is_valid(ctx.now_ms) for one in current):
-        return Refused(
+        return Rejection(
             "name_taken",
             f"there is an invitation {command.name!r} already",
             f"another name, or first: raftctl cluster uninvite {command.name}",
         )
     if len(current) >= MAX_INVITATIONS:
-        return Refused(
+        return Rejection(
             "rejected",
             f"there are {MAX_INVITATIONS} invitations, which is the limit",
             "raftctl cluster uninvite NAME",
         )
     if Invitation.id_of(command.token_digest) in [one.id for one in current]:
-        return Refused("name_taken", "another invitation has the same token", "run the command again")
+        return Rejection("name_taken", "another invitation has the same token", "run the command again")
     ends_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
     new = Invitation(command.name, command.role, command.token_digest, ends_ms)
     ctx.state.invitations = (*current, new)
@@ -55,7 +55,7 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
     state = ctx.state
     ids = {one.id for one in current_invitations(state, ctx.now_ms) if one.name == command.name}
     if not ids:
-        return Refused(
+        return Rejection(
             "not_found",
             f"there is no invitation {command.name[:MAX_NAME_CHARS]!r}",
             "raftctl cluster invitations",

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftd.scheduler.state.commands import ChangeKeys
 from raftd.scheduler.state.model import Keys
 from raftd.scheduler.state.replicated import ApplyContext
-from raftd.scheduler.state.replies import Affected, ClusterChange, Refused, Reply
+from raftd.scheduler.state.replies import Affected, ClusterChange, Rejection, Reply
 
 
 def next_step(keys: Keys, removed_count: int) -> Keys | None:
@@ -35,7 +35,9 @@ def next_step(keys: Keys, removed_count: int) -> Keys | None:
 def change_keys(ctx: ApplyContext, command: ChangeKeys) -> Reply:
     """Take one step. If two commands run at the same time, only one of them takes it."""
     if ctx.state.keys != command.before:
-        return Refused("change_pending", "another command is replacing the key", "raftctl cluster renew-key")
+        return Rejection(
+            "change_pending", "another command is replacing the key", "raftctl cluster renew-key"
+        )
     keys = ctx.state.keys = command.after
     valid = ", ".join(one[:8] for one in keys.trusted)
     ctx.cluster_changed(

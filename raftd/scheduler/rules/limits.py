@@ -23,7 +23,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.placeholders import has_placeholder, placeholders
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.resources import check_needs
 from raftd.scheduler.state.sizes import input_sizes, values_bytes
 
@@ -46,68 +46,70 @@ OWNER_SHARES = 4
 """One owner may have a quarter of ``MAX_LIMIT_NAMES`` and of ``MAX_SCHEDULES``, so that some are left for others."""
 
 
-def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
+def refuse_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Check a spec against the limits, not against the state. Return why it is refused, or None."""
     if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
-        return Refused("invalid_request", f"the name of a task kind has 1 to {MAX_KIND_CHARS} characters")
+        return Rejection("invalid_request", f"the name of a task kind has 1 to {MAX_KIND_CHARS} characters")
     refusal = refuse_sizes((spec,), settings) or refuse_priority(spec.priority)
     if refusal is not None:
         return refusal
     if spec.received or spec.schedule_id is not None or spec.scheduled_date_ms or spec.paused:
-        return Refused(
+        return Rejection(
             "invalid_request",
             "only the cluster can set the schedule of a task, its pause, or its received files",
         )
     if not 0 <= spec.retries <= MAX_RETRIES:
-        return Refused("invalid_request", f"retries {spec.retries} is not within 0 to {MAX_RETRIES}")
+        return Rejection("invalid_request", f"retries {spec.retries} is not within 0 to {MAX_RETRIES}")
     durations_ms = [spec.run_timeout_ms, spec.queue_timeout_ms, spec.delay_ms]
     if spec.backoff is not None:
         durations_ms += spec.backoff.first_ms, spec.backoff.max_ms
     if min(durations_ms) < 0 or max(durations_ms) > MAX_DURATION_MS:
-        return Refused("invalid_request", "a timeout, delay or backoff is negative or longer than ten years")
+        return Rejection(
+            "invalid_request", "a timeout, delay or backoff is negative or longer than ten years"
+        )
     if not 1 <= spec.slots <= MAX_SLOTS:
-        return Refused("invalid_request", f"a task needs 1 to {MAX_SLOTS} slots, not {spec.slots}")
+        return Rejection("invalid_request", f"a task needs 1 to {MAX_SLOTS} slots, not {spec.slots}")
     if len(spec.require) > MAX_LABELS or not all(name for name, _ in spec.require):
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"a task can require at most {MAX_LABELS} labels, and no label name may be empty",
         )
     if encoded_bytes(spec.name, spec.owner, spec.require) > MAX_LISTED_BYTES:
-        return Refused(
+        return Rejection(
             "payload_too_large",
             f"the name, the owner and the required labels of a task may have {MAX_LISTED_BYTES} bytes together",
             "a shorter --name",
         )
     if (spec.stdout or spec.stderr) and spec.kind != "shell":
-        return Refused(
+        return Rejection(
             "invalid_request", f"--stdout and --stderr are for programs, not for {spec.kind} tasks"
         )
     if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
-        return Refused("invalid_request", "the grace of a task is at most 10 minutes", "--grace 2m")
+        return Rejection("invalid_request", "the grace of a task is at most 10 minutes", "--grace 2m")
     if spec.needs is None:
         return None
     prefix = stored_strings.MAX_RUNNING_LIMIT_PREFIX
     if any(name.startswith(prefix) for name, _ in spec.needs.limits):  # it could block another owner's job
-        return Refused(
+        return Rejection(
             "invalid_request", f"limits named {prefix}... are reserved for --at-once", "choose another name"
         )
     return refusal_of(check_needs, spec.needs)
 
 
-def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Refused | None:
+def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection | None:
     """Return why the payload of one of these specs is invalid, or why the spec is too large, or None."""
     for spec in specs:
         if spec.payload_ref is not None and not is_valid_ref(spec.payload_ref):
-            return Refused("invalid_request", "the payload is not a valid reference to a blob")
+            return Rejection("invalid_request", "the payload is not a valid reference to a blob")
         if len(spec.payload) > settings.max_payload_bytes:
-            return Refused(
+            return Rejection(
                 "payload_too_large",
                 f"the payload has {len(spec.payload)} bytes, the limit is {settings.max_payload_bytes}",
                 "store large inputs as blobs and pass the reference",
             )
         text_bytes = encoded_bytes(spec) - len(spec.payload)
         if text_bytes > settings.max_args_bytes:
-            return Refused(
+            return Rejection(
                 "payload_too_large",
                 f"the task has {text_bytes} bytes without its payload, the limit is {settings.max_args_bytes}",
                 "pass large inputs in a file, or allow up to 1 MiB: raftctl settings max_args_bytes=1048576",
@@ -115,33 +117,35 @@ def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Refused | Non
     return None
 
 
-def refusal_of(check: Callable[[T], None], value: T) -> Refused | None:
+def refusal_of(check: Callable[[T], None], value: T) -> Rejection | None:
     """Return the error of a check that clients also use as a refusal; None if the value is valid."""
     try:
         check(value)
     except InvalidRequest as error:
-        return Refused("invalid_request", error.message, error.try_)
+        return Rejection("invalid_request", error.message, error.try_)
     return None
 
 
-def refuse_priority(priority: int) -> Refused | None:
+def refuse_priority(priority: int) -> Rejection | None:
     """Return why this priority is invalid, or None."""
     if -MAX_PRIORITY <= priority <= MAX_PRIORITY:
         return None
-    return Refused("invalid_request", f"priority {priority} is not within -{MAX_PRIORITY} to {MAX_PRIORITY}")
+    return Rejection(
+        "invalid_request", f"priority {priority} is not within -{MAX_PRIORITY} to {MAX_PRIORITY}"
+    )
 
 
-def refuse_kind(state: State, kind: str) -> Refused | None:
+def refuse_kind(state: State, kind: str) -> Rejection | None:
     """Refuse a kind of task that no node has ever offered; return None if the kind is known."""
     if kind in state.kinds:
         return None
     offered = ", ".join(sorted(state.kinds)) or "none yet"
-    return Refused(
+    return Rejection(
         "unknown_kind", f"no node has ever offered tasks of kind {kind!r}", f"the kinds are: {offered}"
     )
 
 
-def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: int = 0) -> Refused | None:
+def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: int = 0) -> Rejection | None:
     """Return why the named limits of new tasks are too many, or do not agree with those of other tasks; or None.
 
     They need not agree with those of the schedule ``replaced_id``, which ends in the same step.
@@ -158,7 +162,7 @@ def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: in
                     _first_user(state, name, replaced_id) if name in known else "another task of this request"
                 )
             if user:
-                return Refused(
+                return Rejection(
                     "invalid_request",
                     f"the limit {name} cannot be {most}: {user} has {name}={other} and has not ended",
                     f"--limit {name}={other}, or another name, or wait until no task has this limit",
@@ -168,7 +172,7 @@ def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: in
     share = MAX_LIMIT_NAMES // OWNER_SHARES
     for owner, names in new_of.items():
         if (count := len(limits_of.get(owner, ())) + len(names)) > share:
-            return Refused(
+            return Rejection(
                 "invalid_request",
                 f"the tasks of {owner or 'this owner'} that have not ended would have {count} different limits; "
                 f"one owner may have {share}",
@@ -177,7 +181,7 @@ def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: in
     if len(known) + len(new) <= MAX_LIMIT_NAMES:
         return None
     example = f", such as {_first_user(state, min(largest_share(limits_of)))}," if known else ""
-    return Refused(
+    return Rejection(
         "invalid_request",
         f"the tasks that have not ended{example} would have {len(known) + len(new)} different limits; "
         f"at most {MAX_LIMIT_NAMES} are allowed",
@@ -201,23 +205,23 @@ def largest_share(shares: Mapping[str, Collection[T]]) -> Collection[T]:
     return shares[min(shares, key=lambda owner: (-len(shares[owner]), owner))]
 
 
-def refuse_dependencies(count: int, settings: Settings) -> Refused | None:
+def refuse_dependencies(count: int, settings: Settings) -> Rejection | None:
     """Return why a task with this many dependencies is refused, or None."""
     if count <= settings.max_dependencies:
         return None
-    return Refused(
+    return Rejection(
         "invalid_request",
         f"the task has {count} dependencies, the limit is {settings.max_dependencies}",
         "submit the dependencies as one job, and let the task depend on the job",
     )
 
 
-def refuse_queue(state: State, count: int) -> Refused | None:
+def refuse_queue(state: State, count: int) -> Rejection | None:
     """Return why the queue has no room for this many new tasks, or None. Tasks with unmet dependencies count too."""
     pending, limit = state.pending_count, state.settings.max_queue
     if pending + count <= limit:
         return None
-    return Refused(
+    return Rejection(
         "queue_full",
         f"the queue holds {pending} pending tasks, the limit is {limit}",
         "try again when tasks have ended",
@@ -234,7 +238,7 @@ def array_bytes(array: ArraySpec, spec: TaskSpec, settings: Settings) -> int:
     return size_bytes
 
 
-def refuse_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Refused | None:
+def refuse_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Rejection | None:
     """Return why there is no room for the inputs of new tasks, or None.
 
     Accept a single spec if no other task is waiting or running. Otherwise, a low limit could refuse all tasks.
@@ -261,15 +265,15 @@ def refuse_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) 
     return None
 
 
-def _refuse_bytes(settings: Settings, name: str, new_bytes: int, used_bytes: int) -> Refused:
+def _refuse_bytes(settings: Settings, name: str, new_bytes: int, used_bytes: int) -> Rejection:
     limit = f"the limit is {getattr(settings, name)} ({name})"
     if not used_bytes:
-        return Refused(
+        return Rejection(
             "payload_too_large",
             f"the inputs of these tasks have {new_bytes} bytes, {limit}",
             "submit them in parts, or raise the limit: raftctl settings --help",
         )
-    return Refused(
+    return Rejection(
         "queue_full",
         f"the inputs of all tasks that have not ended would have {used_bytes + new_bytes} bytes, {limit}",
         "try again when tasks have ended, or raise the limit: raftctl settings --help",
@@ -277,23 +281,23 @@ def _refuse_bytes(settings: Settings, name: str, new_bytes: int, used_bytes: int
     )
 
 
-def refuse_max_failures(max_failures: int) -> Refused | None:
+def refuse_max_failures(max_failures: int) -> Rejection | None:
     """Return why this value of ``max_failures`` is invalid, or None."""
     if 0 <= max_failures <= MAX_ARRAY_INDEX:
         return None
-    return Refused("invalid_request", f"max_failures must be 0 to {MAX_ARRAY_INDEX}, not {max_failures}")
+    return Rejection("invalid_request", f"max_failures must be 0 to {MAX_ARRAY_INDEX}, not {max_failures}")
 
 
-def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
+def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Return why these array indexes, values or limits are invalid, or None."""
     if array.size > settings.tasks_kept and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"the map has {array.size} tasks, and the cluster keeps only {settings.tasks_kept} results (tasks_kept)",
             "run several calls in each task: RaftExecutor(name=...).map(..., chunksize=N)",
         )
     if array.size > settings.max_queue:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"the array has {array.size} tasks, and the queue has room for {settings.max_queue}",
             "submit it in parts, or raise max_queue: raftctl settings --help",
@@ -301,13 +305,13 @@ def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refuse
     ends = (array.last_index, *array.further_indexes)
     ascending = all(before < after for before, after in pairwise(ends))
     if not 0 <= array.first_index <= array.last_index <= ends[-1] <= MAX_ARRAY_INDEX or not ascending:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"the array indexes must be within 0 to {MAX_ARRAY_INDEX}, in ascending order",
             "write them as FIRST-LAST, for example 0-63",
         )
     if not 0 <= array.max_running <= MAX_ARRAY_INDEX:
-        return Refused(
+        return Rejection(
             "invalid_request", f"max_running must be 0 to {MAX_ARRAY_INDEX}, not {array.max_running}"
         )
     refusal = refuse_max_failures(array.max_failures) or _refuse_parameters(array)
@@ -315,12 +319,12 @@ def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refuse
     return refusal or _refuse_items(min(array.size, settings.max_array), spec)
 
 
-def _refuse_items(count: int, spec: TaskSpec) -> Refused | None:
+def _refuse_items(count: int, spec: TaskSpec) -> Rejection | None:
     files_count = len(spec.files) + len(spec.inputs)
     items = len(spec.args) + len(spec.env) + len(spec.outputs) + 10 * files_count
     if count * items <= MAX_ITEMS:
         return None
-    return Refused(
+    return Rejection(
         "invalid_request",
         f"with {len(spec.args)} arguments, {len(spec.env)} variables and {files_count} input files, "
         f"an array can have {MAX_ITEMS // items} tasks",
@@ -328,11 +332,11 @@ def _refuse_items(count: int, spec: TaskSpec) -> Refused | None:
     )
 
 
-def _refuse_parameters(array: ArraySpec) -> Refused | None:
+def _refuse_parameters(array: ArraySpec) -> Rejection | None:
     if not array.parameters:
         return None
     if len(array.parameters) > MAX_PARAMETERS or any(len(name) > MAX_KIND_CHARS for name in array.names):
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"an array can have {MAX_PARAMETERS} parameters, with names of up to {MAX_KIND_CHARS} characters",
         )
@@ -340,7 +344,7 @@ def _refuse_parameters(array: ArraySpec) -> Refused | None:
     is_whole = (array.first_index, array.size) == (0, count)
     fits = array.index_at(array.size - 1) < count if array.partial else is_whole
     if len(set(array.names)) < len(array.parameters) or not fits:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"the array has {array.size} indexes for {count} combinations of values, or a name twice",
             "ArrayRange.each makes such an array",
@@ -348,7 +352,7 @@ def _refuse_parameters(array: ArraySpec) -> Refused | None:
     return None
 
 
-def _refuse_filled(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
+def _refuse_filled(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Return why the indexes or values of an array would make its tasks too large, or None."""
     for texts in (
         (*spec.args, *spec.outputs, spec.stdout, spec.stderr),
@@ -356,7 +360,7 @@ def _refuse_filled(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refu
         [f"{{{name}}}" for name in array.names],  # each task also keeps its values
     ):
         if (size_bytes := filled_bytes(texts, array, spec)) > settings.max_args_bytes:
-            return Refused(
+            return Rejection(
                 "payload_too_large",
                 f"with its values, a task could have {size_bytes} bytes of arguments, the limit is "
                 f"{settings.max_args_bytes}",

@@ -20,7 +20,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.members import Genesis, MemberRecord, Standing
 from raftd.scheduler.state.model import Eligibility, Health, NodeRole
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Affected, MembersChanged, NodeChange, Refused, Reply
+from raftd.scheduler.state.replies import Affected, MembersChanged, NodeChange, Rejection, Reply
 
 
 def add_founding_members(ctx: ApplyContext, genesis: Genesis) -> None:
@@ -145,7 +145,7 @@ def _forget_hand_overs(state: State) -> None:
             state.lacking_output.pop(member.name, None)
 
 
-def check_change(state: State, changes: Sequence[MembershipChange]) -> Refused | None:
+def check_change(state: State, changes: Sequence[MembershipChange]) -> Rejection | None:
     """Return why a leader must not propose these changes, or None if it may.
 
     This checks names, stores and addresses. All earlier changes must have been applied; the consensus core does not
@@ -153,7 +153,7 @@ def check_change(state: State, changes: Sequence[MembershipChange]) -> Refused |
     """
     stores = {change.store_id for change in changes}
     if not changes or len(stores) < len(changes):
-        return Refused(
+        return Rejection(
             "invalid_change", "a membership change must change at least one store, and each store only once"
         )
     refusals = (_refuse(state, change) for change in changes)
@@ -164,13 +164,13 @@ def check_change(state: State, changes: Sequence[MembershipChange]) -> Refused |
     for change in changes:
         after[change.store_id] = change.kind is MembershipChangeKind.ADD_VOTER
     if not any(after.values()):
-        return Refused(
+        return Rejection(
             "invalid_change", "no voter would be left", "to stop the whole cluster: raftctl cluster down"
         )
     return _refuse_shared(state, changes)
 
 
-def _refuse_shared(state: State, changes: Sequence[MembershipChange]) -> Refused | None:
+def _refuse_shared(state: State, changes: Sequence[MembershipChange]) -> Rejection | None:
     """Return why these changes, which are valid one by one, cannot be made together; None if they can."""
     added = [change for change in changes if state.member(change.store_id) is None]
     for what, values in (
@@ -178,21 +178,23 @@ def _refuse_shared(state: State, changes: Sequence[MembershipChange]) -> Refused
         ("address", [change.address for change in added]),
     ):
         if len(set(values)) < len(values):
-            return Refused("name_taken", f"two new members cannot have the same {what}: {', '.join(values)}")
+            return Rejection(
+                "name_taken", f"two new members cannot have the same {what}: {', '.join(values)}"
+            )
     replaced = [change.replaces for change in changes if change.replaces]
     if len(set(replaced)) < len(replaced):
-        return Refused("invalid_change", "two new members cannot replace the same member")
+        return Rejection("invalid_change", "two new members cannot replace the same member")
     return None
 
 
-def _refuse(state: State, change: MembershipChange) -> Refused | None:
+def _refuse(state: State, change: MembershipChange) -> Rejection | None:
     own = state.member(change.store_id)
     if change.kind is MembershipChangeKind.REMOVE:
         if own is None:
-            return Refused("node_not_found", f"store {change.store_id:016x} is not a member")
+            return Rejection("node_not_found", f"store {change.store_id:016x} is not a member")
         return None
     if change.store_id in state.removed_stores:
-        return Refused(
+        return Rejection(
             "store_removed",
             f"store {change.store_id:016x} was removed from this cluster and cannot be added again",
             "add the node with a new data directory: raftctl node add",
@@ -201,43 +203,43 @@ def _refuse(state: State, change: MembershipChange) -> Refused | None:
     return refusal or _refuse_replacement(state, change)
 
 
-def _refuse_member(state: State, change: MembershipChange, own: MemberRecord) -> Refused | None:
+def _refuse_member(state: State, change: MembershipChange, own: MemberRecord) -> Rejection | None:
     """Return why an existing member cannot be added again, or None.
 
     It can be added again to promote or demote it, but only with the same name and address.
     """
     if change.name in ("", own.name) and change.address in ("", *_addresses(state, own)):
         return None
-    return Refused(
+    return Rejection(
         "name_taken",
         f"store {own.store_id:016x} is already a member: {own.name} at {own.address}",
         "every new node needs a data directory of its own",
     )
 
 
-def _refuse_new_member(state: State, change: MembershipChange) -> Refused | None:
+def _refuse_new_member(state: State, change: MembershipChange) -> Rejection | None:
     if not 0 < change.store_id <= MAX_U64:
-        return Refused("invalid_request", "a member needs a store id")
+        return Rejection("invalid_request", "a member needs a store id")
     if not 0 < len(change.name) <= MAX_NAME_CHARS or not 0 < len(change.address) <= MAX_TEXT_CHARS:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"a member needs a name of at most {MAX_NAME_CHARS} and an address of at most {MAX_TEXT_CHARS} characters",
         )
     for member in state.members:
         if member.name == change.name:
-            return Refused("name_taken", f"there is already a member {change.name}", "choose another name")
+            return Rejection("name_taken", f"there is already a member {change.name}", "choose another name")
         if change.address in _addresses(state, member):
-            return Refused("name_taken", f"{member.name} already has the address {change.address}")
+            return Rejection("name_taken", f"{member.name} already has the address {change.address}")
     for node in state.nodes.values():
         if node.health is Health.LOST or (node.name == change.name) == (node.store_id == change.store_id):
             continue
         if node.store_id == change.store_id:
-            return Refused(
+            return Rejection(
                 "name_taken",
                 f"store {node.store_id:016x} runs as {node.name}, not as {change.name}",
                 f"add it as {node.name}",
             )
-        return Refused(
+        return Rejection(
             "name_taken",
             f"the name {change.name} is taken: the node with this name is still up (store {node.store_id:016x})",
             "choose another name, or wait until its lease has expired",
@@ -246,20 +248,20 @@ def _refuse_new_member(state: State, change: MembershipChange) -> Refused | None
     return None
 
 
-def _refuse_replacement(state: State, change: MembershipChange) -> Refused | None:
+def _refuse_replacement(state: State, change: MembershipChange) -> Rejection | None:
     if not change.replaces:
         return None
     replaced = state.member(change.replaces)
     if replaced is None:
-        return Refused(
+        return Rejection(
             "node_not_found",
             f"store {change.store_id:016x} cannot replace store {change.replaces:016x}, which is not a member",
         )
     if replaced.store_id == change.store_id:
-        return Refused("invalid_change", f"{replaced.name} cannot replace itself")
+        return Rejection("invalid_change", f"{replaced.name} cannot replace itself")
     for member in state.members:
         if member.replaces == change.replaces and member.store_id != change.store_id:
-            return Refused(
+            return Rejection(
                 "invalid_change",
                 f"{replaced.name} is already being replaced by {member.name}",
                 f"remove {member.name} first, or replace another node",

@@ -44,8 +44,8 @@ from raftd.scheduler.state.replies import (
     NodeChange,
     NodeForgotten,
     NodeSet,
-    Refused,
     Registered,
+    Rejection,
     Reply,
     WaitingChanged,
 )
@@ -123,7 +123,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     """End attempts of a node, so that their tasks return to the queue. If none is left, the incarnation is lost."""
     state = ctx.state
     node = _running_node(state, command)
-    if isinstance(node, Refused):
+    if isinstance(node, Rejection):
         return node
     if command.stopped:
         return _node_stopped(ctx, node)
@@ -166,7 +166,7 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
     if node is None:
         return _unknown(ctx.state, command.name)
     if node.health is Health.UP:
-        return Refused(
+        return Rejection(
             "rejected",
             f"the lease of node {node.name} has not expired",
             "if the node is down, wait a few seconds and repeat the command",
@@ -199,7 +199,7 @@ def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
     if node is None:
         return _unknown(ctx.state, command.name)
     if ctx.state.is_removed(node):
-        return Refused(
+        return Rejection(
             "store_removed",
             f"node {node.name} was removed from the cluster; its record is deleted when its lease ends",
         )
@@ -218,10 +218,10 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
         return _unknown(ctx.state, command.name)
     names = [name for name, _ in command.set]
     if len({*names, *command.remove}) < len(names) + len(command.remove):
-        return Refused("invalid_request", "a label is given twice", "set or remove each label only once")
+        return Rejection("invalid_request", "a label is given twice", "set or remove each label only once")
     texts = [text for label in command.set for text in label]
     if not all(names) or any(len(text) > MAX_TEXT_CHARS for text in texts):
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"a label needs a name; name and value have at most {MAX_TEXT_CHARS} characters each",
         )
@@ -231,7 +231,7 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
     for name in command.remove:
         labels.pop(name, None)
     if len(labels) > MAX_LABELS:
-        return Refused(
+        return Rejection(
             "invalid_request", f"node {node.name} would have {len(labels)} labels, the limit is {MAX_LABELS}"
         )
     return _put(ctx, node, replace(node, operator_labels=tuple(sorted(labels.items()))))
@@ -241,7 +241,7 @@ def set_waiting(ctx: ApplyContext, command: SetWaiting) -> Reply:
     """Set which attempts of a node wait for other tasks. Attempts that are not on the node any more are ignored."""
     state = ctx.state
     node = _running_node(state, command)
-    if isinstance(node, Refused):
+    if isinstance(node, Rejection):
         return node
     waiting = [
         task_id for task_id in node.task_ids if state.tasks[task_id].attempts[-1].token in command.attempts
@@ -257,7 +257,7 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
     if node is None:
         return _unknown(ctx.state, command.name)
     if ctx.state.member(node.store_id) is not None:
-        return Refused(
+        return Rejection(
             "rejected",
             f"node {node.name} is a member of the cluster",
             f"raftctl node remove {node.name}",
@@ -265,7 +265,7 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
     if command.force:
         ctx.state.removed_stores |= {node.store_id}
     elif node.health is not Health.LOST:
-        return Refused(
+        return Rejection(
             "rejected",
             f"node {node.name} is {node.health.name.lower()}",
             f"raftctl node declare-dead {node.name}"
@@ -277,13 +277,13 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
     return NodeForgotten(node.name)
 
 
-def _running_node(state: State, command: NodeLost | SetWaiting) -> Node | Refused:
+def _running_node(state: State, command: NodeLost | SetWaiting) -> Node | Rejection:
     """Return the node with the incarnation that a command names, or a refusal if this incarnation has ended."""
     node = state.nodes.get(command.name)
     if node is None:
         return _unknown(state, command.name)
     if node.incarnation != command.incarnation or node.health is Health.LOST:
-        return Refused(
+        return Rejection(
             "incarnation_lost", f"incarnation {command.incarnation} of node {command.name!r} is not up"
         )
     return node
@@ -295,9 +295,9 @@ def _put(ctx: ApplyContext, old: Node, new: Node) -> NodeSet:
     return NodeSet(new.name, len(new.occupants))
 
 
-def _unknown(state: State, name: str) -> Refused:
+def _unknown(state: State, name: str) -> Rejection:
     known = ", ".join(sorted(state.nodes)) or "none yet"
-    return Refused(
+    return Rejection(
         "node_not_found",
         f"no node {name[:MAX_TEXT_CHARS]!r} has registered",
         f"the nodes are: {known[:1_000]}",
@@ -351,7 +351,7 @@ def _end_attempts(
     return len(task_ids)
 
 
-def refuse_values(command: RegisterNode) -> Refused | None:
+def refuse_values(command: RegisterNode) -> Rejection | None:
     """Return why the values of a registration are refused, or None."""
     texts = (command.address, *(text for label in command.labels for text in label))
     well_formed = (
@@ -366,16 +366,16 @@ def refuse_values(command: RegisterNode) -> Refused | None:
     )
     if well_formed:
         return None
-    return Refused(
+    return Rejection(
         "invalid_request",
         f"node {command.name[:MAX_NAME_CHARS]!r} has sent a registration with a value that is empty or over its limit",
         f"at most {MAX_SLOTS} slots, {MAX_KINDS} kinds, {MAX_LABELS} labels",
     )
 
 
-def _refuse_identity(state: State, command: RegisterNode) -> Refused | None:
+def _refuse_identity(state: State, command: RegisterNode) -> Rejection | None:
     if command.store_id in state.removed_stores:
-        return Refused(
+        return Rejection(
             "store_removed",
             f"store {command.store_id:016x} was removed from this cluster and cannot be added again",
             "add the node with a new data directory: raftctl node add",
@@ -396,7 +396,7 @@ def _refuse_identity(state: State, command: RegisterNode) -> Refused | None:
             or (command.incarnation == old.incarnation and old.health is Health.LOST)
         )
     ):
-        return Refused(
+        return Rejection(
             "incarnation_lost",
             f"incarnation {command.incarnation} of node {command.name!r} has ended "
             f"(the latest is {old.incarnation}, {old.health.name.lower()})",
@@ -405,7 +405,7 @@ def _refuse_identity(state: State, command: RegisterNode) -> Refused | None:
     return None
 
 
-def _refuse_worker(ctx: ApplyContext, command: RegisterNode) -> Refused | None:
+def _refuse_worker(ctx: ApplyContext, command: RegisterNode) -> Rejection | None:
     """Return why a worker cannot register with its invitation, or None if it can."""
     old = ctx.state.node_of(command.store_id)
     if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
@@ -416,18 +416,18 @@ def _refuse_worker(ctx: ApplyContext, command: RegisterNode) -> Refused | None:
     return None
 
 
-def invitation_ended(name: str) -> Refused:
+def invitation_ended(name: str) -> Rejection:
     """Return the refusal for a worker that its invitation does not admit."""
-    return Refused(
+    return Rejection(
         "store_removed",
         f"the worker {name} must leave the cluster: its invitation has ended or was withdrawn",
         "start it with a new join file. An operator makes one with: raftctl cluster invite NAME --role worker",
     )
 
 
-def still_leaving(node: Node) -> Refused:
+def still_leaving(node: Node) -> Rejection:
     """Return the refusal for a dismissed worker that has started again. It may have a new invitation."""
-    return Refused("unavailable", f"{node.name} must wait until its old leases have ended", retryable=True)
+    return Rejection("unavailable", f"{node.name} must wait until its old leases have ended", retryable=True)
 
 
 def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:
@@ -439,7 +439,7 @@ def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:
     )
 
 
-def _refuse_conflict(state: State, command: RegisterNode, other: Node) -> Refused | None:
+def _refuse_conflict(state: State, command: RegisterNode, other: Node) -> Rejection | None:
     """Return why a node cannot take over the name or store of another node, or None if it can.
 
     Only a member of the cluster can take them over, and only when the other node is lost.
@@ -449,7 +449,7 @@ def _refuse_conflict(state: State, command: RegisterNode, other: Node) -> Refuse
         return None
     if other.store_id == command.store_id:
         return _wrong_store(command, other.name, other.store_id)
-    return Refused(
+    return Rejection(
         "name_taken",
         f"node name {command.name!r} belongs to store {other.store_id:016x}, not {command.store_id:016x}",
         "wait until its lease has expired" if is_member else "give the new node another name",
@@ -457,8 +457,8 @@ def _refuse_conflict(state: State, command: RegisterNode, other: Node) -> Refuse
     )
 
 
-def _wrong_store(command: RegisterNode, name: str, store_id: int) -> Refused:
-    return Refused(
+def _wrong_store(command: RegisterNode, name: str, store_id: int) -> Rejection:
+    return Rejection(
         "wrong_identity",
         f"node {name!r} has store {store_id:016x}; this does not match "
         f"node {command.name!r} with store {command.store_id:016x}",

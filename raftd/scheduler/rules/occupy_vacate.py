@@ -52,7 +52,7 @@ from raftd.scheduler.state.replies import (
     Assigned,
     Merged,
     Occupied,
-    Refused,
+    Rejection,
     Reply,
     SlotFreed,
     TaskChange,
@@ -265,7 +265,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         return _refuse_for_now(f"task t{task.id} must not start before cluster time {task.not_before_ms}")
     node = state.nodes.get(command.node)
     if node is None:
-        return Refused("node_not_found", f"no node {command.node!r} has registered")
+        return Rejection("node_not_found", f"no node {command.node!r} has registered")
     slots = ctx.slots_of(node)
     refusal = _refuse_node(node, command) or _refuse_slots(slots, command, task.spec)
     if refusal is not None:
@@ -280,7 +280,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     gpus = (
         () if needs is None else _pick_gpus(state, slots, needs, command.slot // task.spec.slots, waits=waits)
     )
-    if isinstance(gpus, Refused):
+    if isinstance(gpus, Rejection):
         return gpus
     state.token_counter += 1
     attempt = Attempt(
@@ -338,7 +338,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         return no_task(command.task_id)
     attempt = task.current
     if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
-        return Refused(
+        return Rejection(
             "stale_token",
             f"attempt {command.attempt} of t{task.id} with token {command.token} is not the current one",
         )
@@ -494,7 +494,7 @@ def _settled_task(
     )
 
 
-def _refuse_node(node: Node, command: Occupy) -> Refused | None:
+def _refuse_node(node: Node, command: Occupy) -> Rejection | None:
     if node.health is not Health.UP or node.incarnation != command.incarnation:
         return _refuse_for_now(f"incarnation {command.incarnation} of node {node.name!r} is not up")
     if node.eligibility is not Eligibility.READY:
@@ -502,7 +502,7 @@ def _refuse_node(node: Node, command: Occupy) -> Refused | None:
     return None
 
 
-def _refuse_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Refused | None:
+def _refuse_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Rejection | None:
     node, wanted = slots.node, (command.slot, *command.extra_slots)
     if len(wanted) != spec.slots:
         return _refuse_for_now(f"task t{command.task_id} needs {spec.slots} slots, not {len(wanted)}")
@@ -524,7 +524,7 @@ def _refuse_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Refused 
     return None
 
 
-def _refuse_reservation(state: State, slots: NodeSlots, slot: int) -> Refused | None:
+def _refuse_reservation(state: State, slots: NodeSlots, slot: int) -> Rejection | None:
     name, running_id = slots.node.name, slots.executing[slot]
     if running_id is not None and state.tasks[running_id].attempts[-1].extra_slots:
         return _refuse_for_now(
@@ -544,7 +544,7 @@ def _refuse_reservation(state: State, slots: NodeSlots, slot: int) -> Refused | 
 
 def _pick_gpus(
     state: State, slots: NodeSlots, needs: Needs, position: int, *, waits: bool
-) -> tuple[str, ...] | Refused:
+) -> tuple[str, ...] | Rejection:
     """Return the GPUs for a new attempt, or which of its needs are not met now."""
     if waits:
         # The executor starts a reserved attempt without asking, so nothing could be checked at that time.
@@ -558,8 +558,8 @@ def _pick_gpus(
     return gpus
 
 
-def _refuse_for_now(message: str) -> Refused:
-    return Refused("rejected", message, retryable=True)
+def _refuse_for_now(message: str) -> Rejection:
+    return Rejection("rejected", message, retryable=True)
 
 
 def result_error(result: bytes | BlobRef | None, settings: Settings) -> str:

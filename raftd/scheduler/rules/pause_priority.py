@@ -10,7 +10,7 @@ from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import SetPaused, SetPriority
 from raftd.scheduler.state.model import Job, Task, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Affected, JobChange, Refused, Reply, TaskChange
+from raftd.scheduler.state.replies import Affected, JobChange, Rejection, Reply, TaskChange
 
 
 def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
@@ -20,13 +20,15 @@ def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
     """
     state, priority = ctx.state, command.priority
     found = refuse_priority(priority) or find_task_or_job(state, command.task_id, command.job_id)
-    if isinstance(found, Refused):
+    if isinstance(found, Rejection):
         return found
     tasks, affected = _unfinished(state, found)
     if not affected.count:
         if isinstance(found, Task):
-            return Refused("rejected", f"the priority of t{found.id} cannot change: it has ended")
-        return Refused("rejected", f"the priority of j{found.id} cannot change: all of its tasks have ended")
+            return Rejection("rejected", f"the priority of t{found.id} cannot change: it has ended")
+        return Rejection(
+            "rejected", f"the priority of j{found.id} cannot change: all of its tasks have ended"
+        )
     for task in tasks:
         if task.spec.priority != priority:
             # To save memory, the tasks of an array share one spec object.
@@ -46,7 +48,7 @@ def set_paused(ctx: ApplyContext, command: SetPaused) -> Reply:
     """
     state, paused = ctx.state, command.paused
     found = find_task_or_job(state, command.task_id, command.job_id)
-    if isinstance(found, Refused):
+    if isinstance(found, Rejection):
         return found
     tasks, affected = _unfinished(state, found)
     changed = [task for task in tasks if task.spec.paused != paused]

@@ -31,7 +31,7 @@ from raftd.scheduler.state.model import (
     encode,
 )
 from raftd.scheduler.state.replicated import ApplyContext
-from raftd.scheduler.state.replies import Accepted, Refused
+from raftd.scheduler.state.replies import Accepted, Rejection
 
 Identified: TypeAlias = Submit | Variant | SubmitGraph | Retry
 """The records with a request id."""
@@ -111,28 +111,28 @@ def _digest(*parts: object) -> bytes:
     return hashlib.sha256(encode(plain)).digest()[:DIGEST_BYTES]
 
 
-def answer_known(ctx: ApplyContext, command: Identified) -> Accepted | Refused | None:
+def answer_known(ctx: ApplyContext, command: Identified) -> Accepted | Rejection | None:
     """Return the answer to a request whose id is known, too old or malformed; None if the request is new."""
     settings = ctx.state.settings
     chosen = as_chosen(command.request_id)
     known = ctx.state.requests.get(command.request_id)
     if known is not None:
         if known.digest != command.digest:
-            return Refused(
+            return Rejection(
                 "request_id_conflict",
                 f"request id {chosen!r} was used for another request",
                 "use a new request id, or repeat the first request unchanged",
             )
         return Accepted(known.first_task_id, known.count, known.job_id, True, known.revived_count)
     if command.created_ms and ctx.now_ms - command.created_ms > settings.request_retention_ms:
-        return Refused(
+        return Rejection(
             "request_expired",
             f"request id {chosen!r} is too old: ids are remembered for "
             f"{settings.request_retention_ms} ms, so it is unknown whether the request was accepted before",
             "check whether the task exists; if not, submit it with a new request id",
         )
     if not 0 < len(chosen) <= MAX_REQUEST_ID_CHARS:
-        return Refused("invalid_request", f"a request id has 1 to {MAX_REQUEST_ID_CHARS} characters")
+        return Rejection("invalid_request", f"a request id has 1 to {MAX_REQUEST_ID_CHARS} characters")
     return None
 
 

@@ -22,7 +22,7 @@ from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.indexes import order_of, task_of
 from raftd.scheduler.state.model import Job, RequestRecord, Task, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Purged, Refused, Reply, no_job, no_task
+from raftd.scheduler.state.replies import Purged, Rejection, Reply, no_job, no_task
 
 _SPARE = 16
 
@@ -145,23 +145,23 @@ def purge(ctx: ApplyContext, command: Purge) -> Reply:
     state = ctx.state
     names = len(command.task_ids) + len(command.job_ids)
     if names > MAX_PURGED:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"the request has {names} task and job ids, the limit is {MAX_PURGED}",
             "split it into several requests",
         )
     if bool(names) == bool(command.ended_before_ms):
-        return Refused("invalid_request", "a Purge must have either task and job ids, or a time")
+        return Rejection("invalid_request", "a Purge must have either task and job ids, or a time")
     lasting = [one for one in command.states if not one.terminal]
     if lasting:
-        return Refused("invalid_request", f"tasks that are {lasting[0].name.lower()} cannot be purged")
+        return Rejection("invalid_request", f"tasks that are {lasting[0].name.lower()} cannot be purged")
     if not names:
         return Purged(_purge_old(state, command.ended_before_ms, command.states))
     return _purge_named(state, command)
 
 
 def _purge_named(state: State, command: Purge) -> Purged:
-    refused: list[tuple[str, Refused]] = []
+    refused: list[tuple[str, Rejection]] = []
     count = 0
     for task_id in command.task_ids:
         task = state.tasks.get(task_id)
@@ -206,5 +206,5 @@ def _purge_old(state: State, ended_before_ms: int, states: tuple[TaskState, ...]
     return len(keys)
 
 
-def _not_yet(message: str) -> Refused:
-    return Refused("rejected", message, "cancel it first, or wait until it has ended", retryable=True)
+def _not_yet(message: str) -> Rejection:
+    return Rejection("rejected", message, "cancel it first, or wait until it has ended", retryable=True)

@@ -74,7 +74,7 @@ from raftd.scheduler.state.model import (
     encoded_bytes,
 )
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Accepted, Refused, Reply, no_job, no_task
+from raftd.scheduler.state.replies import Accepted, Rejection, Reply, no_job, no_task
 from raftd.scheduler.state.resources import check_needs
 
 MAX_CREATED = 10_000
@@ -96,13 +96,13 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
     if (reply := answer_known(ctx, command)) is not None:
         return reply
     plan = _plan(_Request(ctx, command))
-    return plan if isinstance(plan, Refused) else plan()
+    return plan if isinstance(plan, Rejection) else plan()
 
 
-def validate_retry(ctx: ApplyContext, command: Retry) -> Refused | None:
+def validate_retry(ctx: ApplyContext, command: Retry) -> Rejection | None:
     """Return why a retry would be rejected, without changing the state."""
     plan = _plan(_Request(ctx, command))
-    return plan if isinstance(plan, Refused) else None
+    return plan if isinstance(plan, Rejection) else None
 
 
 class _Request:
@@ -117,7 +117,7 @@ class _Request:
     def __init__(self, ctx: ApplyContext, command: Retry) -> None:
         self.ctx = ctx
         self.command = command
-        self.skipped: dict[int, Refused] = {}
+        self.skipped: dict[int, Rejection] = {}
         self.paused: set[str] = set()
         self.limited_jobs: set[int] = set()
         self._detached: dict[TaskSpec, TaskSpec] = {}
@@ -169,7 +169,7 @@ class _Request:
         newest = self.ctx.state.in_place_of(old.id) or old
         return replace(old, spec=self.with_job_rules(old.spec, _jobs_of(self.ctx.state, newest)))
 
-    def resolve(self, old: Task) -> ResolvedTask | Refused:
+    def resolve(self, old: Task) -> ResolvedTask | Rejection:
         """Return the new task for an ended one, with replacements as its dependencies and inputs, or a refusal."""
         state = self.ctx.state
         kept = [one for one in old.after if one != turn_in_job(old.job_id or 0)]
@@ -182,7 +182,7 @@ class _Request:
         # As in a submission, only the first of the tasks with the same dependencies and inputs is checked.
         key = tuple(after), task[0].inputs
         resolution = self._accepted.get(key) or resolve_task(state, after, *task, self._returned)
-        if isinstance(resolution, Refused):
+        if isinstance(resolution, Rejection):
             return replace(resolution, try_="submit it again") if kept else resolution
         if resolution.cancel_reason:
             return _dependency_error(f"t{old.id}", resolution)
@@ -206,7 +206,7 @@ def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]
 # --- planning ---------------------------------------------------------------------------------------------------------
 
 
-def _plan(request: _Request) -> _Plan | Refused:
+def _plan(request: _Request) -> _Plan | Rejection:
     state, command = request.ctx.state, request.command
     if refusal := refusal_of(check_needs, Needs(command.memory_mib)):
         return refusal
@@ -219,19 +219,19 @@ def _plan(request: _Request) -> _Plan | Refused:
     return _plan_schedule(request, task, task.schedule) if task.schedule else _plan_task(request, task)
 
 
-def _plan_schedule(request: _Request, task: Task, schedule: Schedule) -> _Plan | Refused:
+def _plan_schedule(request: _Request, task: Task, schedule: Schedule) -> _Plan | Rejection:
     ctx, command = request.ctx, request.command
     if command.memory_mib:
         message = f"t{task.id} is a schedule, and a retry cannot change its memory"
-        return Refused("invalid_request", message, "submit it again with --replace and --mem")
+        return Rejection("invalid_request", message, "submit it again with --replace and --mem")
     if refusal := refuse_run_now(ctx, task, schedule) or _validate_environment(task.spec, f"t{task.id}"):
         return refusal
     return lambda: record_request(ctx, command, run_now(ctx, task, schedule, command.request_id), 1)
 
 
-def _plan_task(request: _Request, old: Task) -> _Plan | Refused:
+def _plan_task(request: _Request, old: Task) -> _Plan | Rejection:
     if not old.state.terminal:
-        return Refused(
+        return Rejection(
             "rejected",
             f"task t{old.id} is {old.state.public_state.name.lower()}: only an ended task can be retried",
             f"raftctl wait t{old.id}, or raftctl cancel t{old.id}",
@@ -240,16 +240,16 @@ def _plan_task(request: _Request, old: Task) -> _Plan | Refused:
     return _plan_from_records(request, [old], None)
 
 
-def _plan_array(request: _Request, job: Job) -> _Plan | Refused:
+def _plan_array(request: _Request, job: Job) -> _Plan | Rejection:
     state, failed_only = request.ctx.state, request.command.failed_only
     if not job.kind:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"j{job.id} is a graph: its tasks depend on each other and cannot be retried together",
             "raftctl retry t1 t2, or submit the graph again",
         )
     if not failed_only and not job.finished_at_ms:
-        return Refused(
+        return Rejection(
             "rejected",
             f"j{job.id} has tasks that have not ended",
             f"raftctl {'cancel' if job.paused else 'wait'} j{job.id}, or raftctl retry j{job.id} --failed",
@@ -259,7 +259,7 @@ def _plan_array(request: _Request, job: Job) -> _Plan | Refused:
     if large is not None and not failed_only:
         return _plan_from_template(request, large, large.array)
     selected = _select_tasks(request, job)
-    if isinstance(selected, Refused):
+    if isinstance(selected, Rejection):
         return selected
     if failed_only and state.format >= 7 and (large is not None or job.original_id in state.arrays):
         selected = _skip_resubmitted(request, job, selected)
@@ -267,7 +267,7 @@ def _plan_array(request: _Request, job: Job) -> _Plan | Refused:
     has_records = len(selected) <= state.settings.max_array and all(one in state.tasks for one in selected)
     if large is not None and selected and not (has_records and state.format >= 7):
         for task in reused:
-            request.skipped[task.id] = Refused(
+            request.skipped[task.id] = Rejection(
                 "rejected", "it is from an earlier job", f"raftctl retry t{task.id}"
             )
         return _plan_from_template(request, large, large.array.only(selected.values()))
@@ -275,11 +275,11 @@ def _plan_array(request: _Request, job: Job) -> _Plan | Refused:
     for task in reused:
         insort(tasks, task, key=lambda task: task.array_index or 0)
     if not tasks:
-        return next(iter(request.skipped.values()), Refused("rejected", f"no task of j{job.id} has failed"))
+        return next(iter(request.skipped.values()), Rejection("rejected", f"no task of j{job.id} has failed"))
     return _plan_from_records(request, tasks, job)
 
 
-def _select_tasks(request: _Request, job: Job) -> dict[int, int] | Refused:
+def _select_tasks(request: _Request, job: Job) -> dict[int, int] | Rejection:
     """Return the array index of each task to retry, by task id. Reject the retry if some were evicted."""
     state, failed_only = request.ctx.state, request.command.failed_only
     selected = {
@@ -294,7 +294,7 @@ def _select_tasks(request: _Request, job: Job) -> dict[int, int] | Refused:
         # The template of a large array describes all of its tasks.
         all_again = f"run all of its tasks again: raftctl retry j{job.id}"
         others = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
-        return Refused(
+        return Rejection(
             "rejected",
             f"the records of {evicted_count} tasks that j{job.id} would run again were deleted",
             all_again if job.id in state.arrays else others,
@@ -345,10 +345,10 @@ def _failed_reused(request: _Request, job: Job) -> Iterator[Task]:
             yield task
         else:  # its files are stored under its own index
             message = f"j{job.id} reuses t{task.id} under another index, so it needs a retry of its own"
-            request.skipped[task.id] = Refused("rejected", message, f"raftctl retry t{task.id}")
+            request.skipped[task.id] = Rejection("rejected", message, f"raftctl retry t{task.id}")
 
 
-def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | None) -> _Plan | Refused:
+def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | None) -> _Plan | Rejection:
     """Plan one retry per task record, each with its own spec and dependencies."""
     state, failed_only = request.ctx.state, request.command.failed_only
     edge_count = sum([len(old.after) for old in finished])
@@ -359,7 +359,7 @@ def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | N
         replace(task, spec=request.with_memory(task.spec)) for task in map(request.inherit, finished)
     ]:
         new = _validate_not_replaced(state, old, failed_only=failed_only) or request.resolve(old)
-        if not isinstance(new, Refused):
+        if not isinstance(new, Rejection):
             tasks.append(new)
         elif failed_only and (old.after or old.replaced_by):  # the others can still run again
             request.skipped[old.id] = new
@@ -373,13 +373,13 @@ def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | N
     return _validate_inputs(state, specs, more_bytes) or partial(_create_tasks, request, tasks, job)
 
 
-def _plan_from_template(request: _Request, large: LargeArray, array: ArraySpec) -> _Plan | Refused:
+def _plan_from_template(request: _Request, large: LargeArray, array: ArraySpec) -> _Plan | Rejection:
     """Plan a retry of (part of) a large array from its template, which needs no task records."""
     state = request.ctx.state
     spec = request.with_job_rules(request.with_memory(large.spec), [state.jobs[large.job_id]])
     after = () if large.released_at_ms else large.after
     resolution = resolve_dependencies(state, _with_retries(state, after))
-    if isinstance(resolution, Refused):
+    if isinstance(resolution, Rejection):
         return replace(resolution, try_="submit it again")
     if resolution.cancel_reason:
         return _dependency_error(f"j{large.job_id}", resolution)
@@ -391,15 +391,15 @@ def _plan_from_template(request: _Request, large: LargeArray, array: ArraySpec) 
     )
 
 
-def _dependency_error(what: str, resolution: Resolution) -> Refused:
-    return Refused(
+def _dependency_error(what: str, resolution: Resolution) -> Rejection:
+    return Rejection(
         "rejected",
         f"{what} cannot run again: {resolution.cancel_reason}",
         "retry what has failed, or submit it again without this dependency",
     )
 
 
-def _validate_not_replaced(state: State, old: Task, *, failed_only: bool) -> Refused | None:
+def _validate_not_replaced(state: State, old: Task, *, failed_only: bool) -> Rejection | None:
     """Refuse a cancelled task that has come back already. With ``failed_only``, refuse each task that was replaced."""
     newest = state.in_place_of(old.id) if old.after or failed_only else None
     if newest is None or newest.state in _UNSUCCESSFUL or (newest.state.terminal and not failed_only):
@@ -407,23 +407,23 @@ def _validate_not_replaced(state: State, old: Task, *, failed_only: bool) -> Ref
     return _resubmitted_error(old.id, newest.id)
 
 
-def _resubmitted_error(old_id: int, new_id: int) -> Refused:
-    return Refused(
+def _resubmitted_error(old_id: int, new_id: int) -> Rejection:
+    return Rejection(
         "rejected", f"t{old_id} was already submitted again, as t{new_id}", f"raftctl wait t{new_id}"
     )
 
 
-def _validate_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Refused | None:
+def _validate_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Rejection | None:
     """Return why ended tasks cannot run again with the same inputs, or None. See ``refuse_inputs``."""
     if any(spec.payload_ref is not None and state.blob(spec.payload_ref.digest) is None for spec in specs):
-        return Refused(
+        return Rejection(
             "blob_not_found",
             f"the input of the task was deleted when it had succeeded, because it has more than "
             f"{INLINE_PAYLOAD_BYTES} bytes",
             "submit the task again",
         )
     if any(spec.payload_ref is not None and is_lost(state, spec.payload_ref.digest) for spec in specs):
-        return Refused(
+        return Rejection(
             "blob_not_found", "the input of the task is lost: no member has a copy", "submit the task again"
         )
     for files in dict.fromkeys([spec.files for spec in specs]):
@@ -434,10 +434,10 @@ def _validate_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 
     return refuse_inputs(state, specs, more_bytes) or refuse_named_limits(state, specs)
 
 
-def _validate_environment(spec: TaskSpec, what: str) -> Refused | None:
+def _validate_environment(spec: TaskSpec, what: str) -> Rejection | None:
     if (SURROUNDINGS_VARIABLE, NOT_IN_BACKUP) not in spec.env:
         return None
-    return Refused(
+    return Rejection(
         "rejected",
         f"{what} cannot run again: its environment is not in the backup from which this cluster was made",
         "submit it again",
@@ -577,13 +577,13 @@ def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
         edges += len(old.after) + len(old.spec.inputs)
         if edges > MAX_EDGES or ctx.created_count >= MAX_CREATED:
             what = f"t{old.id}" if old.job_id is None else f"j{old.job_id} --failed"
-            refusal = Refused(
+            refusal = Rejection(
                 "rejected", "one retry cannot bring back this many tasks", f"raftctl retry {what}"
             )
             request.skipped = dict.fromkeys((task_id, *waiting), refusal) | request.skipped
             return
         new = _resolve_dependent(request, old)
-        if isinstance(new, Refused):
+        if isinstance(new, Rejection):
             request.skipped[task_id] = new
             # If a retry of its dependency fails, too, the next retry must find this task.
             state.amend_task(old, replace(old, after=merge_duplicates(_with_retries(state, old.after))))
@@ -595,12 +595,12 @@ def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
             heappush(waiting, dependent)
 
 
-def _resolve_dependent(request: _Request, old: Task) -> ResolvedTask | Refused:
+def _resolve_dependent(request: _Request, old: Task) -> ResolvedTask | Rejection:
     """Return the new task for one that was cancelled because of a dependency, or why there is none."""
     state = request.ctx.state
     job = state.jobs.get(old.job_id or 0)
     if job is not None and job.stopping:
-        return Refused("rejected", f"its job j{job.id} was stopped", f"raftctl retry j{job.id} --failed")
+        return Rejection("rejected", f"its job j{job.id} was stopped", f"raftctl retry j{job.id} --failed")
     if state.format >= 7:
         old = request.inherit(old)
     elif job is not None:

@@ -14,14 +14,14 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.model import MAX_REUSED, ArraySpec, Job, ReusedTask, TaskState, encoded_bytes
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 
 
-def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
+def refuse_reused(state: State, array: ArraySpec, owner: str) -> Rejection | None:
     """Return why a new array of this owner cannot reuse the tasks that it names, or None."""
     if len(array.reused) > MAX_REUSED:
         message = f"the array would reuse {len(array.reused)} earlier tasks, the limit is {MAX_REUSED}"
-        return Refused("rejected", message, "try again when these tasks have ended")
+        return Rejection("rejected", message, "try again when these tasks have ended")
     counts = Counter(one.task_id for one in array.reused)
     taken = set(array.further_indexes) if array.reused else set()
     for one in array.reused:
@@ -38,13 +38,13 @@ def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
             message = (
                 f"t{one.task_id} cannot be reused: it was deleted or retried, is named twice, or is not yours"
             )
-            return Refused("rejected", message, "run the command again")
+            return Rejection("rejected", message, "run the command again")
         if task.spec.cron:  # the job would wait for it for ever
-            return Refused(
+            return Rejection(
                 "invalid_request", f"t{task.id} cannot be reused: it is a schedule", "another --name"
             )
         if one.index in taken or array.first_index <= one.index <= array.last_index:
-            return Refused("invalid_request", f"the array would have two tasks with the index {one.index}")
+            return Rejection("invalid_request", f"the array would have two tasks with the index {one.index}")
         taken.add(one.index)
     return None
 

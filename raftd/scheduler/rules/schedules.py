@@ -16,7 +16,7 @@ from raftd.scheduler.state.commands import Fire, Submit
 from raftd.scheduler.state.dates import utc_text
 from raftd.scheduler.state.model import MAX_REASON_CHARS, Schedule, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Affected, Refused, Reply, TaskChange
+from raftd.scheduler.state.replies import Affected, Rejection, Reply, TaskChange
 
 MAX_SCHEDULES = 1_000
 """The leader looks at each of them several times a second."""
@@ -31,13 +31,13 @@ from now. Otherwise, one leader whose clock is a year ahead would stop it for a 
 _USED_KEPT = 10
 
 
-def refuse_schedule(state: State, command: Submit) -> Refused | None:
+def refuse_schedule(state: State, command: Submit) -> Rejection | None:
     """Return why the ``cron`` or the ``zone`` of a submission is refused, or None."""
     spec = command.spec
     if bool(spec.cron) != (command.schedule is not None) or (spec.zone and not spec.cron):
-        return Refused("invalid_request", "--zone is only for schedules", "add --cron '30 2 * * *'")
+        return Rejection("invalid_request", "--zone is only for schedules", "add --cron '30 2 * * *'")
     if command.replaces and not (spec.cron and spec.name):
-        return Refused(
+        return Rejection(
             "invalid_request",
             "--replace is only for schedules with a name",
             "--name backup --cron '30 2 * * *'",
@@ -45,7 +45,7 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
     if (first := command.schedule) is None:
         return None
     if min(first.last_date_ms, first.next_date_ms, first.run_date_ms) < 0:
-        return Refused("invalid_request", "a date of the schedule is before 1970")
+        return Rejection("invalid_request", "a date of the schedule is before 1970")
     for is_given, what, instead in (
         (command.array, "an array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
         (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
@@ -53,24 +53,24 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
         (spec.client or spec.complete_output, "a client that waits", "--cron '30 2 * * *' PROGRAM"),
     ):
         if is_given:
-            return Refused(
+            return Rejection(
                 "invalid_request", f"--cron cannot be combined with {what}", f"raftctl run -d {instead}"
             )
     if same := with_same_name(state, spec):
         message = f"there is already a schedule with the name {spec.name!r}: t{same[0].id}"
         return (
-            None if command.replaces else Refused("rejected", message, "add --replace, or use another name")
+            None if command.replaces else Rejection("rejected", message, "add --replace, or use another name")
         )
     schedules_of, share = state.indexes.schedules_of, MAX_SCHEDULES // OWNER_SHARES
     if len(schedules_of.get(spec.owner, ())) >= share:
-        return Refused(
+        return Rejection(
             "rejected",
             f"{spec.owner or 'this owner'} has {share} schedules, which is the limit for one owner",
             "cancel some of them: raftctl task list --state scheduled --mine",
         )
     if len(state.indexes.schedules) >= MAX_SCHEDULES:
         example = with_owner(state, min(largest_share(schedules_of)))
-        return Refused(
+        return Rejection(
             "rejected",
             f"there are {MAX_SCHEDULES} schedules, such as {example}, which is the limit",
             "ask their owners or an operator to cancel some: raftctl task list --state scheduled",
@@ -108,14 +108,14 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedu
         end_pending(ctx, same[0], TaskState.CANCELLED, stored_strings.SCHEDULE_REPLACED.format(id=added.id))
 
 
-def refuse_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Refused | None:
+def refuse_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejection | None:
     """Return why a schedule cannot get a run outside of its times, or None."""
     if task.state.terminal or _is_uninvited(ctx, schedule):
-        return Refused("rejected", f"the schedule t{task.id} has ended", "submit it again")
+        return Rejection("rejected", f"the schedule t{task.id} has ended", "submit it again")
     if has_open_run(ctx.state, schedule):
         run = f"t{schedule.last_run}"
         message = f"the schedule t{task.id} has one run at a time, and {run} has not ended"
-        return Refused("rejected", message, f"raftctl wait {run}, or raftctl cancel {run}", retryable=True)
+        return Rejection("rejected", message, f"raftctl wait {run}, or raftctl cancel {run}", retryable=True)
     return None
 
 
@@ -155,10 +155,10 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     """
     task = ctx.state.tasks.get(command.task_id)
     if task is None or task.schedule is None or task.state is not TaskState.SCHEDULED:
-        return Refused("rejected", f"t{command.task_id} is not a schedule")
+        return Rejection("rejected", f"t{command.task_id} is not a schedule")
     old = task.schedule
     if why := _why_refused(ctx, old, command):
-        return Refused("rejected", f"t{task.id} does not fire: {why}")
+        return Rejection("rejected", f"t{task.id} does not fire: {why}")
     if command.error:
         end_pending(ctx, task, TaskState.FAILED, command.error[:MAX_REASON_CHARS])
         return Affected(1, TaskState.FAILED)

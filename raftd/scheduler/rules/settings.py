@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from raftd.scheduler.state.commands import SetSettings, UseFormat
 from raftd.scheduler.state.model import Placement, Settings
 from raftd.scheduler.state.replicated import ApplyContext
-from raftd.scheduler.state.replies import ClusterChange, Refused, Reply, SettingsSet
+from raftd.scheduler.state.replies import ClusterChange, Rejection, Reply, SettingsSet
 
 _DAY_MS = 24 * 3_600_000
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class SettingRange:
     """The range of a setting, both ends included.
 
     Attributes:
@@ -32,42 +32,42 @@ class Limits:
     only_down: str = ""
 
 
-LIMITS: Mapping[str, Limits] = MappingProxyType(
+LIMITS: Mapping[str, SettingRange] = MappingProxyType(
     {
         # A larger payload must be stored as a blob before the submission.
-        "max_payload_bytes": Limits(0, 256 * 1024),
-        "max_args_bytes": Limits(1_024, 1024 * 1024),
-        "max_queue": Limits(1, 10_000_000),
-        "max_array": Limits(1, 20_000),
+        "max_payload_bytes": SettingRange(0, 256 * 1024),
+        "max_args_bytes": SettingRange(1_024, 1024 * 1024),
+        "max_queue": SettingRange(1, 10_000_000),
+        "max_array": SettingRange(1, 20_000),
         # The lowest value is the default: some kinds of tasks rely on it, because their results must be in the record.
-        "max_inline_result_bytes": Limits(4_096, 64 * 1024),
-        "request_retention_ms": Limits(
+        "max_inline_result_bytes": SettingRange(4_096, 64 * 1024),
+        "request_retention_ms": SettingRange(
             60_000,
             30 * _DAY_MS,
             only_down="the cluster has forgotten older request ids; if such a request is repeated, it would run twice",
         ),
-        "tasks_kept": Limits(0, 10_000_000),
-        "tasks_kept_ms": Limits(1_000, 10 * 365 * _DAY_MS),
+        "tasks_kept": SettingRange(0, 10_000_000),
+        "tasks_kept_ms": SettingRange(1_000, 10 * 365 * _DAY_MS),
         # At least two: the current attempt, and the last one that has ended.
-        "max_attempts_kept": Limits(2, 1_000),
-        "crash_limit": Limits(1, 1_000),
+        "max_attempts_kept": SettingRange(2, 1_000),
+        "crash_limit": SettingRange(1, 1_000),
         # A new value takes effect when the next leader begins to lead and its executors have connected to it.
-        "lease_ms": Limits(
+        "lease_ms": SettingRange(
             300,
             600_000,
             only_up="nodes still hold leases of this length; with a lower value, their tasks could run twice",
         ),
-        "ageing_ms": Limits(0, 365 * _DAY_MS),
-        "placement": Limits(min(Placement), max(Placement)),
-        "max_dependencies": Limits(0, 10_000),
-        "max_graph": Limits(1, 20_000),
-        "reserve_depth": Limits(0, 1_024),
+        "ageing_ms": SettingRange(0, 365 * _DAY_MS),
+        "placement": SettingRange(min(Placement), max(Placement)),
+        "max_dependencies": SettingRange(0, 10_000),
+        "max_graph": SettingRange(1, 20_000),
+        "reserve_depth": SettingRange(0, 1_024),
         # A client first stores an input, and then submits the task that reads it. The input must be kept in between.
-        "blob_retention_ms": Limits(60_000, 10 * 365 * _DAY_MS),
-        "client_timeout_ms": Limits(1_000, 365 * _DAY_MS),
-        "max_queue_bytes": Limits(1, 1 << 50),
-        "max_queue_memory_bytes": Limits(1, 1 << 40),
-        "cordon_new_nodes": Limits(0, 1),
+        "blob_retention_ms": SettingRange(60_000, 10 * 365 * _DAY_MS),
+        "client_timeout_ms": SettingRange(1_000, 365 * _DAY_MS),
+        "max_queue_bytes": SettingRange(1, 1 << 50),
+        "max_queue_memory_bytes": SettingRange(1, 1 << 40),
+        "cordon_new_nodes": SettingRange(0, 1),
     }
 )
 
@@ -83,7 +83,7 @@ def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
     for name, value in command.changes:
         refusal = _refuse(old, name, value)
         if refusal is None and name in values:
-            refusal = Refused("invalid_request", f"the setting {name} is given twice")
+            refusal = Rejection("invalid_request", f"the setting {name} is given twice")
         if refusal is not None:
             return refusal
         values[name] = Placement(value) if name == "placement" else value
@@ -101,17 +101,17 @@ def use_format(ctx: ApplyContext, command: UseFormat) -> Reply:
     return SettingsSet()
 
 
-def _refuse(settings: Settings, name: str, value: int) -> Refused | None:
+def _refuse(settings: Settings, name: str, value: int) -> Rejection | None:
     limits = LIMITS.get(name)
     if limits is None:
-        return Refused(
+        return Rejection(
             "invalid_request", f"there is no setting {name[:64]!r}", f"the settings are: {', '.join(LIMITS)}"
         )
     if not limits.least <= value <= limits.most:
-        return Refused("invalid_request", f"{name} {value} is not within {limits.least} to {limits.most}")
+        return Rejection("invalid_request", f"{name} {value} is not within {limits.least} to {limits.most}")
     now: int = getattr(settings, name)
     if limits.only_up and value < now:
-        return Refused("rejected", f"{name} is {now} and can only be raised: {limits.only_up}")
+        return Rejection("rejected", f"{name} is {now} and can only be raised: {limits.only_up}")
     if limits.only_down and value > now:
-        return Refused("rejected", f"{name} is {now} and can only be lowered: {limits.only_down}")
+        return Rejection("rejected", f"{name} is {now} and can only be lowered: {limits.only_down}")
     return None

@@ -60,9 +60,9 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Accepted, Merged, Refused, Reply
+from raftd.scheduler.state.replies import Accepted, Merged, Rejection, Reply
 
-_NOT_MERGED = Refused("invalid_request", "these submissions must be checked one by one")
+_NOT_MERGED = Rejection("invalid_request", "these submissions must be checked one by one")
 
 
 def submit(ctx: ApplyContext, command: Submit) -> Reply:
@@ -75,7 +75,7 @@ def submit(ctx: ApplyContext, command: Submit) -> Reply:
     return Merged(tuple(replies)) if command.variants else replies[0]
 
 
-def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Refused]:
+def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Rejection]:
     # The leader does not check the content of a request whose id it knows. So do not look at it here, either.
     if not command.variants and (known := answer_known(ctx, command)) is not None:
         return [known]
@@ -83,12 +83,12 @@ def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Refused]:
     resolution = _check_submit(ctx, command, specs)
     if command.variants and (not isinstance(resolution, Resolution) or resolution.cancel_reason):
         return [reply for one in split(command) for reply in _submit_all(ctx, one)]  # some of them may fit
-    if isinstance(resolution, Refused):
+    if isinstance(resolution, Rejection):
         return [resolution]
     if command.array is not None:
         return [_create_array(ctx, command, command.array, resolution)]
     assert isinstance(resolution, Resolution)  # only arrays have partners
-    replies: list[Accepted | Refused] = []
+    replies: list[Accepted | Rejection] = []
     new: list[tuple[TaskSpec, str]] = []
     for request, spec in zip(command.requests, specs, strict=True):
         answer = answer_known(ctx, request) if command.variants else None
@@ -143,7 +143,7 @@ def _record_payload(state: State, spec: TaskSpec, holders: tuple[str, ...]) -> N
 
 def _check_submit(
     ctx: ApplyContext, command: Submit, specs: Sequence[TaskSpec]
-) -> Resolution | list[ResolvedTask] | Refused:
+) -> Resolution | list[ResolvedTask] | Rejection:
     """Return the dependencies of the new tasks, or why not all submissions of a command can be accepted."""
     refusal = _refuse_submit(ctx.state, command, specs)
     if refusal is not None:
@@ -156,13 +156,13 @@ def _check_submit(
     return resolve_task(ctx.state, command.after, spec, array.first_index, array.values_at(array.first_index))
 
 
-def _refuse_task(state: State, spec: TaskSpec) -> Refused | None:
+def _refuse_task(state: State, spec: TaskSpec) -> Rejection | None:
     return (
         refuse_spec(spec, state.settings) or refuse_kind(state, spec.kind) or refuse_files(state, spec.files)
     )
 
 
-def _refuse_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> Refused | None:
+def _refuse_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> Rejection | None:
     spec, settings = command.spec, state.settings
     refusal = _refuse_task(state, spec) or refuse_schedule(state, command)
     if refusal is None and command.array is not None:
@@ -200,7 +200,7 @@ def submit_graph(ctx: ApplyContext, command: SubmitGraph) -> Reply:
         return answer
     command = replace(command, tasks=tuple(map(with_edges, command.tasks)))
     resolutions = _check_graph(ctx, command)
-    if isinstance(resolutions, Refused):
+    if isinstance(resolutions, Rejection):
         return resolutions
     return _accept(ctx, command, resolutions)
 
@@ -238,25 +238,25 @@ def find_cycle(edges: Sequence[Sequence[int]]) -> tuple[int, ...]:
     return tuple(path[seen[at] :])
 
 
-def _check_graph(ctx: ApplyContext, command: SubmitGraph) -> list[Resolution] | Refused:
+def _check_graph(ctx: ApplyContext, command: SubmitGraph) -> list[Resolution] | Rejection:
     """Return the dependencies of each new task, or why the graph is refused."""
     return _refuse_graph(ctx.state, command) or _resolve_all(ctx.state, command.tasks)
 
 
-def _refuse_graph(state: State, command: SubmitGraph) -> Refused | None:
+def _refuse_graph(state: State, command: SubmitGraph) -> Rejection | None:
     settings, tasks = state.settings, command.tasks
     if not 0 < len(tasks) <= settings.max_graph:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"a graph must have 1 to {settings.max_graph} tasks, not {len(tasks)}",
             "submit it in parts: tasks can depend on those of an earlier graph",
         )
     if len(command.name.encode()) > MAX_LISTED_BYTES:
-        return Refused(
+        return Rejection(
             "payload_too_large", f"the name has more than {MAX_LISTED_BYTES} bytes", "a shorter name"
         )
     if len({task.spec.owner for task in tasks}) > 1:
-        return Refused("invalid_request", "all tasks of a graph must have the same owner")
+        return Rejection("invalid_request", "all tasks of a graph must have the same owner")
     refusal = refuse_max_failures(command.max_failures)
     if refusal is None:
         refusal = _refuse_tasks(state, tasks)
@@ -269,7 +269,7 @@ def _refuse_graph(state: State, command: SubmitGraph) -> Refused | None:
         return refusal
     cycle = find_cycle([[edge.position for edge in task.after] for task in tasks])
     if cycle:
-        return Refused("invalid_request", _cycle_words(tasks, cycle), "remove one of these dependencies")
+        return Rejection("invalid_request", _cycle_words(tasks, cycle), "remove one of these dependencies")
     return None
 
 
@@ -277,10 +277,10 @@ def _count_dependencies(task: GraphTask) -> int:
     return len(task.after) + len(task.after_others) + len(sources_of(task.spec.inputs))
 
 
-def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Refused | None:
+def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Rejection | None:
     for position, task in enumerate(tasks):
         if task.spec.cron or task.spec.zone:
-            return Refused(
+            return Rejection(
                 "invalid_request",
                 "a graph cannot contain a schedule",
                 "raftctl run -d --cron '30 2 * * *' raftctl submit --file GRAPH",
@@ -291,7 +291,7 @@ def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Refused | None:
         if refusal is None and task.after:
             last = max([edge.position for edge in task.after])
             if not 0 <= min([edge.position for edge in task.after]) <= last < len(tasks):
-                refusal = Refused(
+                refusal = Rejection(
                     "invalid_request",
                     f"it depends on a task that is not in the graph: the positions are 0 to {len(tasks) - 1}",
                 )
@@ -304,17 +304,17 @@ def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Refused | None:
     return None
 
 
-def _in_graph(position: int, refusal: Refused) -> Refused:
+def _in_graph(position: int, refusal: Rejection) -> Rejection:
     return replace(refusal, message=f"task {position} of the graph: {refusal.message}")
 
 
-def _resolve_all(state: State, tasks: Sequence[GraphTask]) -> list[Resolution] | Refused:
+def _resolve_all(state: State, tasks: Sequence[GraphTask]) -> list[Resolution] | Rejection:
     """Check the dependencies of each task on tasks and jobs outside of the graph (``resolve_dependencies``)."""
     resolutions: list[Resolution] = []
     returned: dict[tuple[bool, int], ReturnedFiles] = {}
     for position, task in enumerate(tasks):
         resolution = resolve_task(state, task.after_others, task.spec, returned=returned)
-        if isinstance(resolution, Refused):
+        if isinstance(resolution, Rejection):
             return _in_graph(position, resolution)
         resolutions.append(resolution)
     return resolutions
@@ -371,10 +371,10 @@ def accepts_all(state: State, command: Submit) -> bool:
     ctx = ApplyContext(state, state.applied_index, 0)
     answers = [answer_known(ctx, request) for request in command.requests]
     checked = _check_submit(ctx, command, specs_of(command))
-    return Refused not in map(type, (checked, *answers))
+    return Rejection not in map(type, (checked, *answers))
 
 
-def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused | None:
+def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Rejection | None:
     """Return why this request would be refused now; None if it would be accepted, or if its id is known.
 
     So the leader need not write a refused request to the log.
@@ -382,7 +382,7 @@ def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused |
     ctx = ApplyContext(state, state.applied_index, 0)
     answer = answer_known(ctx, command)
     if answer is not None:
-        return answer if isinstance(answer, Refused) else None
+        return answer if isinstance(answer, Rejection) else None
     checked: object
     if isinstance(command, Submit):
         checked = _check_submit(ctx, command, (command.spec,))
@@ -390,4 +390,4 @@ def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused |
         checked = _check_graph(ctx, replace(command, tasks=tuple(map(with_edges, command.tasks))))
     else:
         checked = validate_retry(ctx, command)
-    return checked if isinstance(checked, Refused) else None
+    return checked if isinstance(checked, Rejection) else None

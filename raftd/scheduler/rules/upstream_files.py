@@ -41,7 +41,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.placeholders import fill
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 
 MAX_RECEIVED = 10_000
 """A single task can get this many files of earlier tasks. The tasks of an array can get ``MAX_FILES`` each, because an
@@ -87,20 +87,22 @@ def split_input(text: str) -> tuple[Dependency, str] | None:
 
 def refuse_inputs_of(
     spec: TaskSpec, settings: Settings, count: int = 1, *, in_graph: bool = False
-) -> Refused | None:
+) -> Rejection | None:
     """Return why this many tasks cannot have the ``inputs`` of a spec, or None."""
     if spec.inputs and count > settings.max_array:
         # In a larger array, some tasks would get their records only after those of the earlier tasks were deleted.
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"the array has {count} tasks; with files of earlier tasks, the limit is {settings.max_array}",
             "submit it in parts",
         )
     if len(spec.inputs) > MAX_FILES:
-        return Refused("invalid_request", f"the task has {len(spec.inputs)} inputs, the limit is {MAX_FILES}")
+        return Rejection(
+            "invalid_request", f"the task has {len(spec.inputs)} inputs, the limit is {MAX_FILES}"
+        )
     for text in spec.inputs:
         if split_input(text) is None and not (in_graph and _IN_GRAPH.fullmatch(text)):
-            return Refused(
+            return Rejection(
                 "invalid_request",
                 f"{text[:80]!r} does not name a file of an earlier task",
                 "write the id of the task or job, a colon and a name or pattern: t17:model.bin or j3:*.csv",
@@ -116,12 +118,12 @@ def _can_return_files(spec: TaskSpec) -> bool:
     return spec.kind != "shell" or bool(spec.outputs)
 
 
-def refuse_source_in_graph(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Refused | None:
+def refuse_source_in_graph(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Rejection | None:
     """Return why a task cannot get files of the other tasks of its graph, or None. The positions must be valid."""
     for text in spec.inputs:
         found = _IN_GRAPH.fullmatch(text)
         if found and not _can_return_files(tasks[int(found[1])].spec):
-            return Refused(
+            return Rejection(
                 "invalid_request",
                 f"its input {text[:80]!r} will not exist, because task {found[1]} has no outputs",
                 "add the names of its files to the outputs of that task",
@@ -129,13 +131,13 @@ def refuse_source_in_graph(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Refuse
     return None
 
 
-def refuse_source(state: State, source: Task | Job) -> Refused | None:
+def refuse_source(state: State, source: Task | Job) -> Rejection | None:
     """Return why no files can be taken from this task or job, or None."""
     first = source if isinstance(source, Task) else state.tasks.get(source.first_task_id)
     is_graph = isinstance(source, Job) and not source.kind
     if first is not None and not _can_return_files(first.spec) and not is_graph:
         name = f"t{source.id}" if isinstance(source, Task) else f"j{source.id}"
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"{name} returns no files, because it was submitted without --out",
             "submit it again with --out NAME, and use the new id",
@@ -143,13 +145,13 @@ def refuse_source(state: State, source: Task | Job) -> Refused | None:
     if isinstance(source, Task):
         return None
     if (total := source.total + len(source.reused)) > MAX_TASKS:
-        return Refused(
+        return Rejection(
             "invalid_request",
             f"j{source.id} has {total} tasks; files can be taken from jobs with up to {MAX_TASKS}",
             f"name the tasks that return the files: t{source.first_task_id}:model.bin",
         )
     if source.forgotten:
-        return Refused(
+        return Rejection(
             "task_not_found",
             f"the records of {source.forgotten} tasks of j{source.id} were deleted, and with them their files",
             "submit the job again, or name the tasks that still exist: raftctl task list",

@@ -25,7 +25,7 @@ from raftd.scheduler.state.resources import (
 )
 
 
-class Room:
+class FreeCapacity:
     """The memory and the GPUs of a node that are free. In a new object, nothing is taken.
 
     The free amounts can be negative, for example if an operator lowers a label while tasks run.
@@ -93,9 +93,9 @@ def _gpu_count(needs: Needs) -> int:
     return -(-needs.milli_gpus // WHOLE_GPU)
 
 
-def room_of(state: State, node: Node, task_ids: Iterable[int | None] | None = None) -> Room:
+def room_of(state: State, node: Node, task_ids: Iterable[int | None] | None = None) -> FreeCapacity:
     """Return what is free on a node while these tasks have attempts there; None means the tasks that run there."""
-    room = Room(node)
+    room = FreeCapacity(node)
     for task_id in dict.fromkeys(node.executing if task_ids is None else task_ids):
         if task_id is not None and (task := state.tasks[task_id]).spec.needs is not None:
             room.take(task.spec.needs, task.attempts[-1].gpus)

@@ -16,7 +16,7 @@ from raftd.scheduler.state.members import MemberRecord
 from raftd.scheduler.state.model import Attempt, BlobRef, FencingToken, Job, Node, StopReason, Task, TaskState
 
 
-class Refused(Struct, frozen=True, gc=False):
+class Rejection(Struct, frozen=True, gc=False):
     """The command was refused and has changed nothing.
 
     Attributes:
@@ -32,14 +32,14 @@ class Refused(Struct, frozen=True, gc=False):
     retryable: bool = False
 
 
-def no_task(task_id: int) -> Refused:
+def no_task(task_id: int) -> Rejection:
     """Return the refusal of a command that names a task without a record."""
-    return Refused("task_not_found", f"no task t{task_id}")
+    return Rejection("task_not_found", f"no task t{task_id}")
 
 
-def no_job(job_id: int) -> Refused:
+def no_job(job_id: int) -> Rejection:
     """Return the refusal of a command that names a job without a record."""
-    return Refused("job_not_found", f"no job j{job_id}")
+    return Rejection("job_not_found", f"no job j{job_id}")
 
 
 class Registered(Struct, frozen=True, gc=False):
@@ -79,7 +79,7 @@ class Accepted(Struct, frozen=True, gc=False):
 class Merged(Struct, frozen=True, gc=False):
     """The reply to a Submit with variants: one reply for each of its submissions, in order."""
 
-    replies: tuple[Accepted | Refused, ...]
+    replies: tuple[Accepted | Rejection, ...]
 
 
 class Occupied(Struct, frozen=True, gc=False):
@@ -159,7 +159,7 @@ class Purged(Struct, frozen=True, gc=False):
     """
 
     count: int
-    refused: tuple[tuple[str, Refused], ...] = ()
+    refused: tuple[tuple[str, Rejection], ...] = ()
 
 
 class NodeSet(Struct, frozen=True, gc=False):
@@ -196,7 +196,7 @@ class ComparisonDue(Struct, frozen=True, gc=False):
 
 
 Reply: TypeAlias = (
-    Refused
+    Rejection
     | Registered
     | Accepted
     | Merged

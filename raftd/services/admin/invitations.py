@@ -9,7 +9,7 @@ from raftd.errors import InvalidRequest, NameTaken, Refused, StoreRemoved, Unaut
 from raftd.pb import admin_pb2 as pb
 from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.rpc.grpc_status import Context, served
-from raftd.rpc.principal import ProvedCaller, proved_caller
+from raftd.rpc.principal import Principal, proved_caller
 from raftd.scheduler.rules.invitations import current_invitations
 from raftd.scheduler.state.commands import Invite, Uninvite
 from raftd.scheduler.state.replies import Uninvited
@@ -102,12 +102,12 @@ class InvitationCalls(MemberService):
             trusted=self._member.local.encryption.trusted,
         )
 
-    def _admits(self, caller: ProvedCaller, store_id: int) -> bool:
+    def _admits(self, caller: Principal, store_id: int) -> bool:
         state = self._member.state
         return state.admits(caller.invitation, state.node_of(store_id), self._member.cluster_clock.now_ms())
 
 
-def _check_token(worker: ProvedCaller, text: str) -> None:
+def _check_token(worker: Principal, text: str) -> None:
     """Refuse a worker unless this is the token of its invitation, which may have ended."""
     token = InvitationToken.read(text.encode())
     if token is None or token.invitation != worker.invitation:

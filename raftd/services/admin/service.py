@@ -14,7 +14,7 @@ from contextlib import aclosing
 from msgspec.structs import fields
 
 from raftd.base.config import check_name, parse_hex_id, split_reachable_address
-from raftd.base.frame_size import Pace
+from raftd.base.frame_size import AdaptiveFrameSize
 from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound, RaftdError
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
@@ -333,7 +333,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     @served
     async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
         """Send a backup of the cluster; see admin.proto."""
-        pace, now_s = Pace(), asyncio.get_running_loop().time
+        pace, now_s = AdaptiveFrameSize(), asyncio.get_running_loop().time
         async with aclosing(self._backup(request)) as pieces, aclosing(_with_heartbeats(pieces)) as sent:
             async for data in sent:
                 if not data:

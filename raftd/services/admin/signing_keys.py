@@ -11,10 +11,10 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
-from raftd.base.config import Config
+from raftd.base.config import NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ConfigError, RaftdError
-from raftd.node.member_context import Member
+from raftd.node.member_context import MemberContext
 from raftd.scheduler.state.model import Keys
 from raftd.security import join_file
 from raftd.security.certificates import (
@@ -26,19 +26,19 @@ from raftd.security.certificates import (
     store_id_of,
     valid_keys,
 )
-from raftd.security.tls import Owner, key_id, pem_parts
+from raftd.security.tls import CertificateSubject, key_id, pem_parts
 from raftd.storage.key_files import write_trusted
 
 log = logging.getLogger(__name__)
 
 
-def sign_own(config: Config, signer: Signer, owner: Owner) -> bytes:
+def sign_own(config: NodeConfig, signer: Signer, owner: CertificateSubject) -> bytes:
     """Return a new private key for a member, and its certificate, in one PEM text."""
     key = create_key()
     return key + _issue(config, signer, public_key(key), owner)
 
 
-def _issue(config: Config, signer: Signer, public: bytes, owner: Owner) -> bytes:
+def _issue(config: NodeConfig, signer: Signer, public: bytes, owner: CertificateSubject) -> bytes:
     if config.certificate_s:
         return issue(signer, public, owner, datetime.now(UTC), timedelta(seconds=config.certificate_s))
     if config.one_machine:
@@ -60,10 +60,10 @@ class SigningKeys:
         informed: the stores that are known to use these keys, too. A node never goes back to an earlier step.
     """
 
-    def __init__(self, member: Member, joined: join_file.JoinFile) -> None:
+    def __init__(self, member: MemberContext, joined: join_file.JoinFile) -> None:
         self._member = member
         self._joined = joined
-        self._owner = Owner(member.local.store_id, member.local.cluster_id)
+        self._owner = CertificateSubject(member.local.store_id, member.local.cluster_id)
         self._followed = Keys()
         self.used, self.informed = joined.signer, {member.local.store_id}
         member.applier.on_effects(self._follow_log)
@@ -71,7 +71,7 @@ class SigningKeys:
 
     def sign_worker(self, public: bytes, invitation: str) -> bytes:
         """Return a certificate for the worker that has this public key, and the invitation with this id."""
-        owner = Owner(store_id_of(public), None, invitation, self._member.state.applied_index)
+        owner = CertificateSubject(store_id_of(public), None, invitation, self._member.state.applied_index)
         return _issue(self._member.config, self.used, public, owner)
 
     async def renew_own(self) -> None:

@@ -9,7 +9,7 @@ from raftd.errors import InvalidRequest, PeerUnreachable
 from raftd.leader.attach.session import MAX_PER_MESSAGE
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
-from raftd.rpc.permissions import Role
+from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import proved_caller
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.services.member_service import ServingMember
@@ -30,7 +30,11 @@ async def serve_executor(
         async for request in requests:
             if member.faults.drops_from(caller.node):
                 raise PeerUnreachable(cut)
-            if caller.role is Role.WORKER and request.HasField("hello") and request.hello.role != "worker":
+            if (
+                caller.role is AccessRole.WORKER
+                and request.HasField("hello")
+                and request.hello.role != "worker"
+            ):
                 raise InvalidRequest(
                     f"{caller.node} has the certificate of a worker, but claims another role"
                 )

@@ -14,7 +14,7 @@ from contextlib import aclosing, suppress
 import grpc
 from google.protobuf.message import DecodeError
 
-from raftd.base.backoff import GrowingPause
+from raftd.base.backoff import ExponentialBackoff
 from raftd.codec.api import task_name
 from raftd.errors import (
     DiskFull,
@@ -161,7 +161,7 @@ class OutputCalls(MemberService):
                 del response  # see ``raftd.rpc.stream_limits``
             return
         attempt = await self._find(task_id, request.attempt, context)
-        pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        pause = ExponentialBackoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         while True:
             try:
                 async for response in self._pieces(task_id, attempt, request, context):

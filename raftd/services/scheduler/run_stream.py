@@ -11,7 +11,7 @@ from contextvars import copy_context
 from itertools import islice
 from typing import Any, TypeAlias
 
-from raftd.blobs.cluster import Blobs
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import SMALL_BYTES
 from raftd.codec.api import encode_end, encode_refusal
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
@@ -24,7 +24,7 @@ from raftd.rpc.grpc_status import (
     refuse,
     version_of_caller,
 )
-from raftd.rpc.principal import ProvedCaller, proved_caller
+from raftd.rpc.principal import Principal, proved_caller
 from raftd.scheduler.rules.request_ids import as_chosen
 from raftd.scheduler.state.model import Task
 from raftd.services import ownership
@@ -59,7 +59,7 @@ class RunStream:
     ``raftd.node.change_feed`` calls it when a task starts or ends.
     """
 
-    def __init__(self, awaited: AwaitedTasks, blobs: Blobs) -> None:
+    def __init__(self, awaited: AwaitedTasks, blobs: ClusterBlobs) -> None:
         self._awaited = awaited
         self._blobs = blobs
         self._unanswered_count = 0
@@ -273,7 +273,7 @@ class Runs:
     def __init__(self, member: ServingMember, submissions: Submissions) -> None:
         self._member = member
         self._submissions = submissions
-        self._together: dict[ProvedCaller, list[Request]] = {}
+        self._together: dict[Principal, list[Request]] = {}
         """For each caller, the small requests of its streams that have arrived in this turn of the event loop. They are
         submitted together, which takes half as much time as one after the other."""
         self._tasks: set[asyncio.Task[None]] = set()

@@ -27,8 +27,8 @@ from raftd.codec.api import (
 from raftd.errors import EVICTED, InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
 from raftd.node.change_feed import (
     EVERYTHING,
-    Follower,
     Subject,
+    Subscriber,
     job_subject,
     job_tasks_subject,
     task_subject,
@@ -42,7 +42,7 @@ from raftd.scheduler.reads.demand import demand
 from raftd.scheduler.reads.search import MAX_PATTERN_CHARS, Search
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import Job, Task
-from raftd.scheduler.state.replies import Affected, Refused, Reply
+from raftd.scheduler.state.replies import Affected, Rejection, Reply
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember, on_leader
 from raftd.services.scheduler.attach_stream import serve_executor
@@ -119,7 +119,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         (reply,) = await self._member.node.propose(
             (command,), timeout=remaining_s(context), size_bytes=request.ByteSize() + 64
         )
-        if isinstance(reply, Refused):
+        if isinstance(reply, Rejection):
             raise errors.from_code(reply.code, reply.message, reply.try_)
         return encode_purge_reply(reply)
 
@@ -381,7 +381,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             finally:
                 waking.cancel()
 
-    async def _wake_when_leader_changes(self, follower: Follower) -> None:
+    async def _wake_when_leader_changes(self, follower: Subscriber) -> None:
         while True:
             await self._member.node.leader_changed()
             follower.notify(self._member.history.next_index)
@@ -453,7 +453,7 @@ def _named(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:
 
 
 def _affected(name: str, reply: Reply) -> pb.Affected:
-    if isinstance(reply, Refused):
+    if isinstance(reply, Rejection):
         return pb.Affected(id=name, refusal=encode_refusal(reply))
     if not isinstance(reply, Affected):
         raise TypeError(f"unexpected reply to a command for {name}: {reply!r}")

@@ -57,7 +57,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Accepted, Refused, Reply
+from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.services import ownership
 from raftd.services.member_service import MemberService, ServingMember, on_leader
 from raftd.tasks.files import check_files
@@ -292,7 +292,7 @@ class Submissions(MemberService):
                 response.replies.append(answer)
                 continue
             command, reply = next(following)
-            if isinstance(reply, Refused):
+            if isinstance(reply, Rejection):
                 reply = self._explained(reply, [command.spec.kind])
             elif command.array is not None:
                 reply = self._warn_of_eviction(reply)
@@ -319,14 +319,14 @@ class Submissions(MemberService):
         For example, the kind may exist, but no node was started with ``--allow`` for it. The state machine does not
         know this, but this node's registry does.
         """
-        if not isinstance(reply, Refused) or reply.code != UnknownKind.code:
+        if not isinstance(reply, Rejection) or reply.code != UnknownKind.code:
             return reply
         offered = self._member.state.kinds
         unknown = next((kind for kind in kinds if kind not in offered), None)
         return reply if unknown is None else refuse(self._member.registry.not_offered(unknown, offered))
 
     async def _propose(
-        self, wanted: Sequence[Request], refused: Mapping[int, Refused], size: int, timeout: float
+        self, wanted: Sequence[Request], refused: Mapping[int, Rejection], size: int, timeout: float
     ) -> list[Reply]:
         """Propose the requests that can be accepted, in order. Return the replies to all requests.
 
@@ -344,7 +344,7 @@ class Submissions(MemberService):
         replies = iter(await self._propose_in_parts(proposed, size, timeout))
         return [refused.get(position) or next(replies) for position in range(len(wanted))]
 
-    async def _check_state(self, wanted: Sequence[Request]) -> dict[int, Refused]:
+    async def _check_state(self, wanted: Sequence[Request]) -> dict[int, Rejection]:
         """Return ``_refusals`` for all requests. Check similar submissions together, as long as all of them fit.
 
         Merged submissions name no files of other tasks, so ``_refuse_others`` has nothing to refuse in them.
@@ -359,7 +359,7 @@ class Submissions(MemberService):
             start += count
         return await self._refusals(wanted, doubtful)
 
-    async def _refusals(self, wanted: Sequence[Request], positions: Iterable[int]) -> dict[int, Refused]:
+    async def _refusals(self, wanted: Sequence[Request], positions: Iterable[int]) -> dict[int, Rejection]:
         """Return why the applied state refuses some of the requests at these positions, by position."""
         refused = {}
         for position in positions:
@@ -540,7 +540,7 @@ def _read_count(state: State, request: Request) -> int:
     return count + len(inputs) + sum([job.total + len(job.reused) for job in jobs if job.finished_at_ms])
 
 
-def _refuse_others(state: State, request: Request) -> Refused | None:
+def _refuse_others(state: State, request: Request) -> Rejection | None:
     """Refuse a request that would retry the task of another owner, or take its files."""
     if isinstance(request, commands.Retry):
         return ownership.refusal(state, job_name(request.job_id) or task_name(request.task_id))

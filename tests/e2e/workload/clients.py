@@ -25,7 +25,7 @@ from raftctl.client.routing.failures import error_of
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.security.tls import Encryption, open_channel
+from raftd.security.tls import TlsConfig, open_channel
 from tests.e2e.workload.history import CANCEL, MAP, READ, RECORD, RESULT, SUBMIT, WATCH, History, TaskView
 
 CALL_S = 4.0
@@ -271,7 +271,7 @@ class Client:
         """Read a task from this node: the SDK would ask the leader, but followers must answer correctly too."""
         channel = self._channels.get(address)
         if channel is None:
-            encryption = Encryption(self._shared.endpoints.certificates.encode())
+            encryption = TlsConfig(self._shared.endpoints.certificates.encode())
             channel = self._channels[address] = open_channel(address, DIRECTLY, encryption)
         signed = (("authorization", f"Bearer {self._shared.endpoints.token}"),)
         try:

@@ -9,7 +9,7 @@ import pytest
 
 from raftctl.cli import completion
 from raftctl.cli.dispatch import run
-from raftd.backup.archive import Restoration, checksum_of, encode_about, encode_member
+from raftd.backup.archive import RestoreSource, checksum_of, encode_about, encode_member
 from raftd.errors import ExitCode
 from raftd.security import join_file
 from tests.backup.test_archive import ABOUT, STATE, WHOLE, content
@@ -59,7 +59,7 @@ def test_prepare_writes_which_backup_the_members_need(capsys: pytest.CaptureFixt
     assert "old/monday.backup into the same directory" in capsys.readouterr().err
     first, second = (join_file.read(Path(f"{name}.join")).backup for name in ("m1", "m2"))
     assert first == second
-    source = Restoration.parse(first, Path("here"))
+    source = RestoreSource.parse(first, Path("here"))
     assert (source.checksum, source.path) == (
         checksum_of(Path("old/monday.backup")),
         Path("here/monday.backup"),

@@ -20,20 +20,20 @@ from raftd.errors import ExitCode, PeerUnreachable, Unauthenticated
 from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.rpc.permissions import Role
-from raftd.rpc.principal import ProvedCaller
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal
 from raftd.scheduler.state.attach import AttachUp
 from raftd.scheduler.state.commands import NodeLost, RegisterNode
 from raftd.scheduler.state.model import NodeRole
 from raftd.security import join_file
 from raftd.security.certificates import create_key, create_signer, public_key, store_id_of
-from raftd.security.tls import Encryption, Owner, open_channel
+from raftd.security.tls import CertificateSubject, TlsConfig, open_channel
 from raftd.services.admin.key_rotation import UPDATE_KEYS
-from raftd.transport.attach_client import AttachTransport
+from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import Caller, CallFailed
+from raftd.transport.peer_client import CallFailed, PeerClient
 from raftd.transport.raft_sender import RaftSender
 from raftd.wire.stream import Stream
 from tests.certificates import TOKEN, certified, signer_of
@@ -80,11 +80,11 @@ def renew(raftctl: Raftctl, name: str = "n1") -> Ran:
     return ran
 
 
-def impostor(owner: Owner) -> Caller:
+def impostor(owner: CertificateSubject) -> PeerClient:
     """Return a caller with a certificate that the old key has signed. It accepts all certificates of the cluster."""
     own = certified(owner, OLD).own
-    encryption = Encryption(OLD.certificate + file_of("n1").signer.certificate, own)
-    return Caller(LocalNode(CLUSTER_ID, owner.store_id, "evil", encryption), FaultTable("evil", None))
+    encryption = TlsConfig(OLD.certificate + file_of("n1").signer.certificate, own)
+    return PeerClient(LocalNode(CLUSTER_ID, owner.store_id, "evil", encryption), FaultTable("evil", None))
 
 
 def remote(cluster: ThreadedCluster, name: str = "n1") -> RemoteNode:
@@ -122,7 +122,7 @@ def test_a_key_that_the_log_does_not_name_is_refused(cluster: ThreadedCluster, r
     request = admin_pb2.UpdateKeysRequest(keys=planted.key, certificates=planted.certificate)
 
     async def plant() -> None:
-        caller = impostor(Owner(99, CLUSTER_ID))
+        caller = impostor(CertificateSubject(99, CLUSTER_ID))
         with pytest.raises(CallFailed, match="the log does not name"):
             await caller.unary(remote(cluster), UPDATE_KEYS, request.SerializeToString(), 20)
         await caller.close()
@@ -137,13 +137,13 @@ def test_old_and_new_connections_of_the_old_key_and_the_old_token_are_dead(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     begin()
-    n1, caller = remote(cluster), impostor(Owner(99, CLUSTER_ID))
+    n1, caller = remote(cluster), impostor(CertificateSubject(99, CLUSTER_ID))
 
     async def attack() -> None:
         token = (("authorization", f"Bearer {TOKEN}"),)
         async with (
             caller.open(n1) as as_node,
-            open_channel(n1.address, (), Encryption(caller.local.encryption.trusted)) as as_client,
+            open_channel(n1.address, (), TlsConfig(caller.local.encryption.trusted)) as as_client,
         ):
             raft = Stream(ConsensusStub(as_node).Stream(metadata=caller.metadata(n1)))
             await raft.read()
@@ -181,7 +181,7 @@ def test_connections_to_the_removed_machine_are_not_used_any_more(
     async def renew_while_connected() -> None:
         to_evil, ended = remote(cluster, "n2"), asyncio.Event()
         await n1.caller.unary(to_evil, NODE_INFO, b"", 20)
-        attach = await AttachTransport(n1.caller).connect("n2", evil.address)
+        attach = await GrpcAttachTransport(n1.caller).connect("n2", evil.address)
         sender = RaftSender(n1.local, lambda: 1, to_evil, n1.faults, lambda _: ended.set(), lambda *_: None)
         sender.probe()
         await eventually(lambda: sender.connected, 30, "the stream of Raft is open")
@@ -209,9 +209,9 @@ def test_the_old_token_is_refused_even_if_it_stays_in_a_members_file(
     assert "a wrong token" in raftctl("n1", "status").err
 
 
-@pytest.mark.parametrize("passed_on", [None, Role.NEW_WORKER, Role.WORKER])
+@pytest.mark.parametrize("passed_on", [None, AccessRole.NEW_WORKER, AccessRole.WORKER])
 def test_the_old_key_gets_no_certificate_of_the_new_one(
-    cluster: ThreadedCluster, raftctl: Raftctl, passed_on: Role | None
+    cluster: ThreadedCluster, raftctl: Raftctl, passed_on: AccessRole | None
 ) -> None:
     cluster.start_worker("w1")
     begin()
@@ -219,14 +219,16 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
     public = public_key(create_key())
     worker = cluster.nodes["w1"].serving.local
     invitation = cluster.nodes["n1"].member.state.invitations[0].id
-    claimed = ProvedCaller(
-        passed_on or Role.WORKER,
+    claimed = Principal(
+        passed_on or AccessRole.WORKER,
         invitation=invitation,
         store_id=store_id_of(public),
         key=worker.encryption.keys[0],
     )
     caller = impostor(
-        Owner(store_id_of(public), CLUSTER_ID) if passed_on else Owner(store_id_of(public), None, invitation)
+        CertificateSubject(store_id_of(public), CLUSTER_ID)
+        if passed_on
+        else CertificateSubject(store_id_of(public), None, invitation)
     )
     other = cluster.invite("other", "worker").token
     request = admin_pb2.JoinRequest(public_key=public, token=other).SerializeToString()
@@ -244,7 +246,7 @@ def test_a_node_that_the_old_key_has_registered_cannot_become_a_worker(
     cluster.propose(register, NodeLost("evil", 1))
     token = cluster.invite("hidden", "worker", duration_ms=1).token
     assert "hidden" not in renew(raftctl).out
-    encryption = Encryption(file_of("n1").signer.certificate)
+    encryption = TlsConfig(file_of("n1").signer.certificate)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
         cluster.run(join_cluster(cluster.nodes["n1"].address, encryption, token, public))
 

@@ -18,12 +18,12 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import authorization
 from raftd.scheduler.state.commands import ForgetNode, NodeLost
 from raftd.security.certificates import create_key, issue, private_key, public_key, store_id_of
-from raftd.security.tls import Encryption, Owner
+from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.storage.key_files import read_own
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import Caller, CallFailed
+from raftd.transport.peer_client import CallFailed, PeerClient
 from tests.certificates import client_encryption, signer_of
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
@@ -39,7 +39,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
     """Make a call as a worker: ``Join`` if it has a key to renew. Return the error; empty if there is none."""
-    caller, node = Caller(worker, FaultTable(worker.name, None)), cluster.nodes[at]
+    caller, node = PeerClient(worker, FaultTable(worker.name, None)), cluster.nodes[at]
     request = admin_pb2.JoinRequest(public_key=public_key(renewed)).SerializeToString() if renewed else b""
     try:
         cluster.run(
@@ -58,7 +58,7 @@ def joined_only(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
         join_cluster(cluster.nodes["n1"].address, client_encryption(CLUSTER_ID), token, public_key(key))
     )
     return LocalNode(
-        CLUSTER_ID, store_id_of(public_key(key)), "spare", Encryption(TRUSTED, key + got.certificate)
+        CLUSTER_ID, store_id_of(public_key(key)), "spare", TlsConfig(TRUSTED, key + got.certificate)
     )
 
 
@@ -141,18 +141,18 @@ def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
 @pytest.mark.cluster(3)
 def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: ThreadedCluster) -> None:
     key = create_key()
-    owner = Owner(store_id_of(public_key(key)), None, "a" * 32, cluster.index + 100)
+    owner = CertificateSubject(store_id_of(public_key(key)), None, "a" * 32, cluster.index + 100)
     own = key + issue(signer_of(CLUSTER_ID), public_key(key), owner, datetime.now(UTC))
     assert "does not know" in answer(
-        cluster, LocalNode(CLUSTER_ID, owner.store_id, "w1", Encryption(TRUSTED, own))
+        cluster, LocalNode(CLUSTER_ID, owner.store_id, "w1", TlsConfig(TRUSTED, own))
     )
 
 
 def test_a_certificate_without_an_invitation_is_refused(cluster: ThreadedCluster) -> None:
     node = cluster.start_worker("w1")
     key, store_id = private_key(read_own(str(node.config.data_dir))), int(node.store_id, 16)
-    own = key + issue(signer_of(CLUSTER_ID), public_key(key), Owner(store_id), datetime.now(UTC))
-    worker = LocalNode(CLUSTER_ID, store_id, "w1", Encryption(TRUSTED, own))
+    own = key + issue(signer_of(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC))
+    worker = LocalNode(CLUSTER_ID, store_id, "w1", TlsConfig(TRUSTED, own))
     assert "names no invitation" in answer(cluster, worker, key)
 
 
@@ -165,7 +165,7 @@ def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster:
 
     async def attach() -> None:
         caller, leader = (
-            Caller(worker, FaultTable("leader", None)),
+            PeerClient(worker, FaultTable("leader", None)),
             RemoteNode("n1", 0, cluster.nodes["n1"].address),
         )
         async with caller.open(leader) as channel:

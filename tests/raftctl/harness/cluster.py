@@ -22,7 +22,7 @@ from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, Node
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.bootstrap import create_founder_dir, create_joining_dir, create_worker_dir
 from raftd.app.credentials import accept_invitation
-from raftd.base.config import ALLOW_ALL, Config
+from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.measured import Measured, Usage
 from raftd.codec.api import encode_task
 from raftd.pb import scheduler_pb2 as pb
@@ -31,7 +31,7 @@ from raftd.scheduler.state import commands
 from raftd.scheduler.state.file_names import SURROUNDINGS
 from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.replies import Rejection
 from raftd.security import join_file
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
 from raftd.storage.identity import Identity
@@ -56,7 +56,7 @@ class ThreadedCluster:
     Tasks stay pending until the test calls `start` or `end`, or lets the leader place them with `hold`.
 
     Args:
-        settings: fields of the ``Config`` of all nodes. By default, a node has two slots and offers all kinds.
+        settings: fields of the ``NodeConfig`` of all nodes. By default, a node has two slots and offers all kinds.
     """
 
     token = TOKEN
@@ -205,8 +205,8 @@ class ThreadedCluster:
         self.nodes[name] = Node(config, store_id, is_worker=True)
         return self.start_node(name)
 
-    def _config(self, name: str, address: str) -> Config:
-        return Config(
+    def _config(self, name: str, address: str) -> NodeConfig:
+        return NodeConfig(
             self.path / name,
             name=name,
             listen=address,
@@ -391,7 +391,7 @@ class ThreadedCluster:
 
     async def _propose(self, *wanted: commands.Command) -> None:
         for reply in await self._leading.member.node.propose(wanted, timeout=TIMEOUT_S):
-            assert not isinstance(reply, Refused), reply
+            assert not isinstance(reply, Rejection), reply
         await self._catch_up()
 
     # --- tasks ------------------------------------------------------------------------------------------------------

@@ -18,8 +18,8 @@ from raftctl.client.routing.connections import Connections, Pick, Req, Res
 from raftd.app.components import Fatal
 from raftd.app.member_server import MemberServer
 from raftd.app.worker_server import WorkerServer
-from raftd.base.config import Config
-from raftd.blobs.cluster import Blobs
+from raftd.base.config import NodeConfig
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.leader.leadership import Leadership
 from raftd.raft.types import NO_NODE, Event, Role
 from raftd.scheduler.rules.settings import LIMITS
@@ -101,7 +101,7 @@ class Node(Faults):
         store_id: as in a join file.
     """
 
-    def __init__(self, config: Config, store_id: int, *, is_worker: bool = False) -> None:
+    def __init__(self, config: NodeConfig, store_id: int, *, is_worker: bool = False) -> None:
         super().__init__()
         self.name = config.name
         self.address = config.listen
@@ -123,7 +123,7 @@ class Node(Faults):
         return self._server.node if isinstance(self._server, WorkerServer) else self.member
 
     @property
-    def blobs(self) -> Blobs:
+    def blobs(self) -> ClusterBlobs:
         """The blobs of the cluster, as this node stores and reads them."""
         return self._server.blobs if isinstance(self._server, WorkerServer) else self.member.blobs
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from raftd.executor.executor import Executor
 from raftd.executor.slot_pool import SlotPool
-from raftd.executor.slot_states import Attempt
+from raftd.executor.slot_states import AttemptState
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import EndReport, RunRequest
 
@@ -24,7 +24,7 @@ class PlayedSlots(SlotPool):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.running: dict[int, Attempt] = {}
+        self.running: dict[int, AttemptState] = {}
         self.signals: list[tuple[int, int]] = []
         self.on_begin: Callable[[RunRequest], object] = lambda _: None
         self._soon = (
@@ -50,7 +50,7 @@ class PlayedSlots(SlotPool):
 
     # --- called by the core -----------------------------------------------------------------------------------------
 
-    def send(self, attempt: Attempt, deadline_ms: int) -> bool:
+    def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
         if self.core.sent_count(attempt.assignment.slot):
             return False  # these slots have no queue, so there is never anything to take back
         self.running[attempt.assignment.task_id] = attempt
@@ -60,10 +60,10 @@ class PlayedSlots(SlotPool):
     def take_back(self, slot: int) -> Collection[str]:
         return ()
 
-    def stop(self, attempt: Attempt) -> None:
+    def stop(self, attempt: AttemptState) -> None:
         self._soon(self.end, attempt.assignment.task_id, EndReport(attempt.token_text, "stopped"))
 
-    def signal(self, attempt: Attempt, number: int) -> None:
+    def signal(self, attempt: AttemptState, number: int) -> None:
         self.signals.append((attempt.assignment.task_id, number))
 
     def kill(self, slot: int) -> None:
