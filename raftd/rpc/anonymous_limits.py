@@ -1,4 +1,4 @@
-"""Limits the calls that need no token, so that strangers cannot slow down a node or fill its memory."""
+"""Limits on unauthenticated RPCs (health checks and reflection), to protect a node against denial of service."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ from raftd.rpc.grpc_status import Context, abort_with
 from raftd.rpc.handlers import MethodHandler, behaviour_of, write_answers
 
 CHECKS_AT_ONCE = 4
-"""How many short calls without a token are handled at the same time. Further ones wait."""
+"""Unauthenticated unary RPCs beyond this limit wait for their turn."""
 OPEN_CALLS = 100
-"""How many short calls without a token can be open, and how many streams, for example health watches.
+"""The limit on open unauthenticated RPCs, applied separately to unary RPCs and to streams such as health watches.
 
-gRPC receives up to 1 MiB for each call that waits, and each watch costs time when the leader changes.
+gRPC buffers up to 1 MiB per waiting RPC, and every watch must be notified when the leader changes.
 """
 OPEN_REQUEST_BYTES = 4096
-"""The largest request without a token. Those of the open services contain only the name of a service."""
+"""Legitimate unauthenticated requests contain only a service name."""
 REQUEST_TIMEOUT_S = 2.0
-"""How long the request of a call without a token may take to arrive."""
+"""How long an unauthenticated client may take to send its request."""
 
 
 class AnonymousLimits:
-    """Counts the calls without a token on one port."""
+    """Enforces the limits on one port."""
 
     def __init__(self) -> None:
         self._checks = asyncio.Semaphore(CHECKS_AT_ONCE)
         self._open: Counter[str] = Counter()
 
     def limited(self, handler: MethodHandler) -> MethodHandler:
-        """Return a handler that does the same within the limits.
+        """Wrap a handler in the limits.
 
-        It has the type of a stream, so that the limits also apply while the request arrives (see ``refusing``).
+        The wrapper is a streaming handler, so the limits apply before the request arrives (see ``rejecting_handler``).
         """
 
         async def check(_: Any, context: Context) -> Any:
@@ -56,7 +56,7 @@ class AnonymousLimits:
 
     @asynccontextmanager
     async def _counted(self, kind: str, context: Context) -> AsyncIterator[None]:
-        """Refuse a call if ``OPEN_CALLS`` of its kind are open."""
+        """Count an RPC while it is open, or reject it if its kind has reached ``MAX_OPEN_RPCS``."""
         if self._open[kind] >= OPEN_CALLS:
             await abort_with(context, Overloaded(f"{OPEN_CALLS} {kind} without a token are open already"))
         self._open[kind] += 1
@@ -67,17 +67,17 @@ class AnonymousLimits:
 
 
 async def _requests(handler: MethodHandler, context: Context) -> AsyncGenerator[Any, None]:
-    """Yield the requests of a call without a token. Refuse large ones."""
-    # Do not use gRPC's own iterator: it would keep a large request in memory until the next garbage collection.
+    """Yield an RPC's requests, and abort it if one is too large."""
+    # gRPC's own iterator would keep an oversized request alive until the next garbage collection.
     while (data := await context.read()) is not grpc.aio.EOF:
         if (size_bytes := len(data)) > OPEN_REQUEST_BYTES:
-            del data  # otherwise the traceback of the next error would keep it, too
+            del data  # so that the traceback does not keep it alive
             await abort_with(context, PayloadTooLarge(f"the request has {size_bytes} bytes"))
         yield handler.request_deserializer(data) if handler.request_deserializer is not None else data
 
 
 async def _first_request(handler: MethodHandler, context: Context) -> Any:
-    """Return the request of a unary call that is handled as a stream."""
+    """Read the request of a unary RPC that is being handled as a stream."""
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_S), aclosing(_requests(handler, context)) as requests:
             return await anext(requests)

@@ -1,7 +1,7 @@
-"""The gate through which each call of both ports passes, after its caller is proved.
+"""Authorization of authenticated RPCs on both ports.
 
-It looks up the role in ``raftd.rpc.permissions``. Then it asks one question: is this caller still allowed? It asks when
-the request has arrived, for each message of a stream, and regularly while a stream is open.
+The principal's role is checked once, against ``raftd.rpc.permissions``. Credentials can be revoked at any time, so they
+are revalidated when the request arrives, on every stream message, and periodically while a stream is open.
 """
 
 from __future__ import annotations
@@ -21,34 +21,33 @@ from raftd.rpc.principal import Principal, set_proved_caller
 from raftd.wire.stream import respond
 
 CHECK_S = 0.5
-"""How often the gate asks about the caller of an open stream."""
 
 MAX_ITEMS = 100_000
-"""The longest list in a message."""
+"""The maximum length of a repeated field in a request."""
 
 
 class Callers:
-    """What a node knows about who is allowed. This base class is for a node that has no log and runs no attempts."""
+    """Verifies tokens and detects revocation. This base class serves a node with no log and no running attempts."""
 
     def of_invitation(self, token: InvitationToken) -> Principal:
-        """Return the caller that has the token of an invitation. Raises the errors of ``check``."""
+        """Return the principal for an invitation token. Raises like ``check``."""
         raise Unauthenticated("only a running member accepts invitations", try_="ask another node")
 
     async def of_attempt(self, attempt: AttemptId, token: str) -> Principal:
-        """Return the caller that shows this token for an attempt. Raises the errors of ``check``."""
+        """Return the principal for an attempt token. Raises like ``check``."""
         raise attempt_ended(attempt)
 
     def check(self, caller: Principal) -> None:
-        """Raise an error unless a caller is still allowed. This runs for each message, so it must be cheap.
+        """Check that a principal's credentials are still valid. This runs for every message, so it must be cheap.
 
         Raises:
-            Unauthenticated: the caller is not allowed any more.
-            Unavailable: this node cannot know it, and the caller should ask another one.
+            Unauthenticated: they have expired or been revoked.
+            Unavailable: this node cannot tell; the client should try another one.
         """
 
 
 def attempt_ended(attempt: AttemptId) -> Unauthenticated:
-    """Return the error for the token of an attempt that has ended. A wrong token looks the same."""
+    """Return the error for an expired attempt token, which is indistinguishable from a forged one."""
     return Unauthenticated(
         f"the token belongs to an attempt of t{attempt.task_id} that has ended, or is wrong",
         try_="run this command outside of the task",
@@ -56,13 +55,13 @@ def attempt_ended(attempt: AttemptId) -> Unauthenticated:
 
 
 class Authorizer:
-    """The gate for one call.
+    """Authorizes one RPC for its whole lifetime.
 
     Args:
-        check: raises an error unless the caller is still allowed.
+        check: raises if the principal's credentials are no longer valid.
 
     Raises:
-        Refused: the role of the caller may not make this call.
+        Refused: the principal's role does not permit this method.
     """
 
     def __init__(self, method: str, caller: Principal, check: Callable[[], None]) -> None:
@@ -77,12 +76,12 @@ class Authorizer:
         context: Context,
         on_message: Callable[[], None] = lambda: None,
     ) -> Any:
-        """Run the handler of the call while the caller is allowed. Then raise the error of ``check``.
+        """Run the handler, and abort it with the error from ``check`` if the credentials are revoked.
 
         Args:
-            on_message: is called before each message of a stream, and may raise an error to end it.
+            on_message: called before each stream message; it may raise to terminate the stream.
         """
-        # A client can begin a call while its token is valid, and send the request much later.
+        # A client can open an RPC with a valid token and send the request much later.
         self._check()
         set_proved_caller(self._caller, self._check)
         if not handler.request_streaming:
@@ -107,11 +106,11 @@ class Authorizer:
             return await (write_answers(answers, write) if handler.response_streaming else answers)
 
     def _check_lists(self, message: Any) -> None:
-        """Refuse a message with millions of tiny items. Decoding them would stall this node, and cause an election."""
+        """Reject huge repeated fields. Decoding millions of items would stall the node and trigger an election."""
         if self._caller.role is AccessRole.MEMBER or message.ByteSize() <= MAX_ITEMS:
             return
         for field, value in message.ListFields():
-            # An array can be as long as the queue, and its lists need no decoding.
+            # Job arrays are exempt: they can be as long as the queue, and their fields need no decoding.
             if (
                 field.is_repeated
                 and len(value) > MAX_ITEMS
@@ -124,7 +123,7 @@ class Authorizer:
 
     @asynccontextmanager
     async def _while_allowed(self) -> AsyncIterator[None]:
-        """Cancel the block when the caller is not allowed any more, and raise the reason."""
+        """Revalidate the credentials periodically. On failure, cancel the block and raise the reason."""
         loop, refusal = asyncio.get_running_loop(), None
         timer: asyncio.TimerHandle
 

@@ -1,10 +1,10 @@
-"""Converts errors to gRPC statuses, and computes how much time a call has left.
+"""Mapping of errors to gRPC statuses, and RPC deadlines.
 
-Every handler of every service is wrapped by ``served``. The status code is for generic clients. ``raftctl`` reads the
-error's own code from the metadata ``raftd-error``.
+``rpc_handler`` wraps every service method. Status codes are for generic clients; ``raftctl`` reads the precise error
+code from the ``raftd-error`` metadata.
 
-``OutcomeUnknown`` is ABORTED and not UNAVAILABLE, because generic clients repeat UNAVAILABLE calls automatically, and
-such a call may only be repeated with the same request id.
+``OutcomeUnknown`` maps to ABORTED rather than UNAVAILABLE: generic clients retry UNAVAILABLE automatically, but such an
+RPC is safe to retry only with the same request id.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 DEFAULT_DEADLINE_S = 10.0
-"""The deadline of calls that have none."""
+"""Applies to RPCs whose client set no deadline."""
 
 ANSWER_MARGIN_S = 0.25
-"""A call must be finished this long before the caller's deadline, so that the answer arrives in time.
+"""Time reserved before the client's deadline for the response to arrive.
 
-``remaining_s`` adds 1% of the remaining time, because gRPC rounds timeouts up. The whole margin is never more than 10%
-of the remaining time."""
+``remaining_s`` adds 1% of the remaining time, because gRPC rounds timeouts up, and caps the total margin at 10%.
+"""
 
 MAX_TEXT = 1024
-"""The longest text in a status, in characters: HTTP/2 headers are limited to a few KiB in total."""
+"""Status texts are truncated to this length, because HTTP/2 headers are limited to a few KiB in total."""
 
 STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
     errors.RaftdError: grpc.StatusCode.UNKNOWN,
@@ -50,7 +50,7 @@ STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
     errors.Unavailable: grpc.StatusCode.UNAVAILABLE,
     errors.OutcomeUnknown: grpc.StatusCode.ABORTED,
     errors.DeadlinePassed: grpc.StatusCode.DEADLINE_EXCEEDED,
-    errors.DiskFull: grpc.StatusCode.RESOURCE_EXHAUSTED,  # not UNAVAILABLE: generic clients would retry at once
+    errors.DiskFull: grpc.StatusCode.RESOURCE_EXHAUSTED,  # not UNAVAILABLE, which generic clients retry
     errors.Rejected: grpc.StatusCode.FAILED_PRECONDITION,
     errors.QueueFull: grpc.StatusCode.RESOURCE_EXHAUSTED,
     errors.TooManyUncommitted: grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -62,7 +62,7 @@ STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
     errors.StorageError: grpc.StatusCode.INTERNAL,
     errors.UnknownFormat: grpc.StatusCode.UNIMPLEMENTED,
 }
-"""The gRPC status of each error class. A class that is not listed has the status of its nearest listed base class."""
+"""An unlisted error class inherits the status of its nearest listed base class."""
 
 
 def status_code(error: errors.RaftdError) -> grpc.StatusCode:
@@ -76,7 +76,7 @@ def leader_pair(leader: RemoteNode) -> tuple[str, str]:
 
 
 def trailing_metadata(error: errors.RaftdError) -> Metadata:
-    """Return the metadata of an error's status: its code, what to try, and the leader if it is known."""
+    """Return an error's trailing metadata: its code, its hint, and the leader if known."""
     pairs = [(ERROR_KEY, error.code)]
     if error.try_:
         pairs.append((TRY_KEY, _header_text(error.try_)))
@@ -86,23 +86,23 @@ def trailing_metadata(error: errors.RaftdError) -> Metadata:
 
 
 async def abort_with(context: Context, error: errors.RaftdError, *, more: Metadata = ()) -> Never:
-    """End a call with the status of ``error`` and additional trailing metadata. Never returns."""
-    # The status may wait for a slow client. The frames of the traceback would keep large messages for that long.
+    """Abort an RPC with the status for ``error``, adding ``more`` to the trailing metadata."""
+    # Sending the status can block on a slow client, and the traceback would keep large messages alive meanwhile.
     error.__traceback__ = None
     if isinstance(error, StorageFull):
-        # StorageFull exists only inside a node. Clients know this error as DiskFull.
+        # StorageFull is internal; clients know it as DiskFull.
         error = errors.DiskFull(error.message, try_=error.try_)
     details = error.message if len(error.message) <= MAX_TEXT else error.message[: MAX_TEXT - 3] + "..."
     await context.abort(status_code(error), details, (*trailing_metadata(error), *more))
 
 
 def served(handler: Handler) -> Handler:
-    """Wrap a unary or streaming handler so that every exception becomes a status.
+    """Decorate a unary or streaming handler so that every exception becomes a gRPC status.
 
-    A ``RaftdError`` has its own status, and the failure of a forwarded call is passed on unchanged. Any other
-    exception is a bug in raftd: it is logged with its traceback, and the client gets only a general error.
+    A ``RaftdError`` maps to its status, and a forwarded RPC's failure propagates unchanged. Any other exception is a
+    bug: it is logged with its traceback, and the client receives a generic error.
 
-    The handler is not called if the request has a field that this version does not know (``check_fields``).
+    Requests with unknown fields are rejected before the handler runs (``check_fields``).
     """
     wrapped: Callable[..., Any]
     if inspect.isasyncgenfunction(handler):
@@ -131,7 +131,7 @@ def served(handler: Handler) -> Handler:
 
 
 def version_of_caller(context: Context) -> str:
-    """Return the version of the client or node that makes a call; empty if it is not known."""
+    """Return the calling client's or node's version; empty if unknown."""
     for key, value in context.invocation_metadata() or ():
         if key == VERSION_KEY:
             return str(value)
@@ -139,13 +139,13 @@ def version_of_caller(context: Context) -> str:
 
 
 def check_fields(request: object, version: str) -> None:
-    """Refuse a request of another version that contains fields which this version does not know.
+    """Reject a request from another version if it has unknown fields.
 
-    Without this, the node would ignore an option of the user, and the task would do something else. Unknown fields are
-    ignored in the messages that only nodes and uploads use (blobs.proto and consensus.proto).
+    Otherwise the node would silently ignore a user's option. Messages used only between nodes and for uploads
+    (blobs.proto and consensus.proto) are exempt.
 
     Args:
-        version: the version of the client.
+        version: the client's version.
 
     Raises:
         UnknownFormat: the request has unknown fields.
@@ -165,7 +165,7 @@ def check_fields(request: object, version: str) -> None:
 
 async def _end(context: Context, error: Exception) -> Never:
     if isinstance(error, grpc.aio.BaseError) and not isinstance(error, _MISUSE):
-        # The call has already ended: by its handler, or because the server was stopped.
+        # The RPC was already aborted, by its handler or by server shutdown.
         raise error
     if isinstance(error, grpc.aio.AioRpcError):
         error = call_failed(error)
@@ -178,12 +178,12 @@ async def _end(context: Context, error: Exception) -> Never:
 
 
 def refuse(error: errors.RaftdError) -> Rejection:
-    """Return an error as the refusal of one item in a batch."""
+    """Convert an error to the rejection of one item in a batch."""
     return Rejection(error.code, error.message, error.try_, error.retryable)
 
 
 class OwnCall:
-    """Replaces the gRPC context when this node itself, and not a client, makes a call through ``Forwarder``."""
+    """Stands in for the gRPC context when this node sends a request of its own through ``Forwarder``."""
 
     def __init__(self, timeout_s: float) -> None:
         self._ends = time.monotonic() + timeout_s
@@ -193,10 +193,10 @@ class OwnCall:
         return self._ends - time.monotonic()
 
     def invocation_metadata(self) -> None:
-        """Return None: the call has no sender."""
+        """Return None, because there is no client."""
 
     def set_trailing_metadata(self, metadata: Metadata) -> None:
-        """Do nothing: this call has no client that could use the leader's address."""
+        """Discard the leader hint, because there is no client."""
 
 
 def own_call() -> Context:
@@ -205,13 +205,13 @@ def own_call() -> Context:
 
 
 def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> float:
-    """Return how many seconds the work for a call may take, so that the answer arrives before the caller's deadline.
+    """Return the handler's time budget in seconds, leaving a margin for the response to reach the client.
 
     Args:
-        default_s: the result if the call has no deadline.
+        default_s: the budget if the RPC has no deadline.
 
     Raises:
-        DeadlinePassed: the deadline has passed.
+        DeadlinePassed: the deadline has already passed.
     """
     # None if the caller set no deadline, although gRPC's type stubs exclude it.
     remaining: float | None = context.time_remaining()
@@ -223,6 +223,6 @@ def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> floa
 
 
 def _header_text(text: str) -> str:
-    """Return the text as printable ASCII and at most ``MAX_TEXT`` characters long, as headers require."""
+    """Sanitize a metadata value: printable ASCII, truncated to ``MAX_TEXT``."""
     plain = "".join(character if " " <= character <= "~" else "?" for character in text)
     return plain[:MAX_TEXT]

@@ -1,4 +1,4 @@
-"""The handlers with which interceptors answer a call themselves, or wrap the handler of a service."""
+"""Helpers that let interceptors wrap a gRPC method handler or reject an RPC."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Continuation: TypeAlias = "Callable[[grpc.HandlerCallDetails], Awaitable[MethodH
 
 
 def behaviour_of(handler: MethodHandler) -> Callable[..., Any]:
-    """Return the function that answers the calls of a handler."""
+    """Return the function that implements a handler (gRPC calls it the behaviour)."""
     behaviour: Callable[..., Any] | None = (
         (handler.stream_stream if handler.response_streaming else handler.stream_unary)
         if handler.request_streaming
@@ -30,7 +30,7 @@ def behaviour_of(handler: MethodHandler) -> Callable[..., Any]:
 
 
 def with_behaviour(handler: MethodHandler, behaviour: Callable[..., Any]) -> MethodHandler:
-    """Return a handler of the same kind (unary or stream) that calls ``behaviour``."""
+    """Return a handler with the same cardinality and serializers that calls ``behaviour``."""
     make: Callable[..., MethodHandler] = {
         (False, False): grpc.unary_unary_rpc_method_handler,
         (False, True): grpc.unary_stream_rpc_method_handler,
@@ -41,10 +41,10 @@ def with_behaviour(handler: MethodHandler, behaviour: Callable[..., Any]) -> Met
 
 
 def refusing(error: RaftdError, *more: tuple[str, str]) -> MethodHandler:
-    """Return a handler that refuses a call before its request has arrived.
+    """Return a handler that rejects an RPC without reading its request.
 
-    It has the type of a stream, because gRPC calls such a handler at once. A unary handler is called after the whole
-    request was received and parsed, so many refused calls could use up the memory of this node.
+    gRPC invokes a streaming handler immediately, but a unary one only after it has received and parsed the request.
+    With a unary handler, a flood of rejected RPCs could exhaust the node's memory.
     """
 
     async def refuse(_: Any, context: Context) -> None:
@@ -54,7 +54,7 @@ def refusing(error: RaftdError, *more: tuple[str, str]) -> MethodHandler:
 
 
 def refusing_unknown(call: grpc.HandlerCallDetails) -> MethodHandler:
-    """Return the handler of a call that this version does not know. gRPC's own error would not name the versions."""
+    """Reject an unknown method with an error that, unlike gRPC's own, names both versions."""
     version = str(dict(call.invocation_metadata).get(VERSION_KEY, "(unknown)"))
     return refusing(
         UnknownFormat(
@@ -66,7 +66,7 @@ def refusing_unknown(call: grpc.HandlerCallDetails) -> MethodHandler:
 
 
 async def write_answers(answers: Any, write: Callable[[Any], Awaitable[None]]) -> None:
-    """Run the handler of a stream. It either yields its answers, or is a coroutine that writes them itself."""
+    """Drive a streaming handler: either a generator of responses, or a coroutine that writes them itself."""
     if not inspect.isasyncgen(answers):
         await answers
         return

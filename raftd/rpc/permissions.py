@@ -1,4 +1,4 @@
-"""The table that says which roles may make each call. ``raftd.rpc.authorization`` checks each call against it."""
+"""Role-based access control: the roles permitted for each RPC. ``raftd.rpc.authorization`` enforces the table."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from raftd.errors import Refused
 
 
 class AccessRole(StrEnum):
-    """The kind of a caller. It follows from what the caller shows."""
+    """A principal's role, determined by the credential it presents."""
 
-    VIEWER = "viewer"  # the token of an invitation with this role
-    SUBMITTER = "submitter"  # the same
-    OPERATOR = "operator"  # the same, or the token of the cluster
-    ATTEMPT = "attempt"  # the token of a running attempt
-    NEW_WORKER = "new worker"  # the token of an invitation for workers
-    WORKER = "worker"  # the certificate of a worker
-    MEMBER = "member"  # the certificate of a member
+    VIEWER = "viewer"  # invitation token
+    SUBMITTER = "submitter"  # invitation token
+    OPERATOR = "operator"  # invitation token or cluster token
+    ATTEMPT = "attempt"  # token of a running attempt
+    NEW_WORKER = "new worker"  # worker invitation token
+    WORKER = "worker"  # worker certificate
+    MEMBER = "member"  # member certificate
 
 
 _MEMBERS = (AccessRole.MEMBER,)
@@ -26,7 +26,7 @@ _SUBMITTERS = (AccessRole.SUBMITTER, AccessRole.ATTEMPT, *_OPERATORS)
 _VIEWERS = (AccessRole.VIEWER, *_SUBMITTERS)
 
 RIGHTS: dict[str, tuple[AccessRole, ...]] = {
-    # Look at tasks and at the cluster.
+    # Inspect tasks and the cluster.
     "Scheduler/Get": _VIEWERS,
     "Scheduler/GetJob": _VIEWERS,
     "Scheduler/List": _VIEWERS,
@@ -43,7 +43,7 @@ RIGHTS: dict[str, tuple[AccessRole, ...]] = {
     "Admin/ReadLog": _VIEWERS,
     "Admin/NodeInfo": (*_VIEWERS, AccessRole.WORKER),
     "Admin/WatchMembers": (*_VIEWERS, AccessRole.WORKER),
-    # Submit and change tasks. For submitters and attempts, only their own: see ``raftd.services.ownership``.
+    # Submit and modify tasks. ``raftd.services.ownership`` restricts submitters and attempts to their own.
     "Scheduler/Submit": _SUBMITTERS,
     "Scheduler/SubmitGraph": _SUBMITTERS,
     "Scheduler/Run": _SUBMITTERS,
@@ -93,7 +93,7 @@ RIGHTS: dict[str, tuple[AccessRole, ...]] = {
     "Blobs/PutCopies": _NODES,
     "Blobs/GetCopies": _NODES,
     "Blobs/RenewCopies": _NODES,
-    # Keep enough copies of blobs and of output.
+    # Replicate blobs and task output.
     "Scheduler/HandOverLogs": _MEMBERS,
     "Blobs/Hold": _MEMBERS,
     "Blobs/DropCopies": _MEMBERS,
@@ -104,16 +104,16 @@ RIGHTS: dict[str, tuple[AccessRole, ...]] = {
     "Consensus/GetLatestStart": _MEMBERS,
     "Consensus/CompareStates": _MEMBERS,
 }
-"""For each call, the roles that may make it. The least powerful role comes first: a refusal names it."""
+"""The permitted roles by method. The least privileged role comes first, because the error message names it."""
 
 
 def is_for_strangers(method: str) -> bool:
-    """Return whether a call needs no token. Such calls reveal only whether this node works, and its methods."""
+    """Return whether a method needs no token. Such methods reveal only the node's health and its API."""
     return method.startswith(("/grpc.health.v1.", "/grpc.reflection."))
 
 
 def check(role: AccessRole, method: str) -> None:
-    """Raise ``Refused`` unless the table lets a role make a call, such as ``/raftd.v1.Scheduler/Get``."""
+    """Raise ``Refused`` unless the role may call a method such as ``/raftd.v1.Scheduler/Get``."""
     call = method.removeprefix("/raftd.v1.")
     roles = RIGHTS.get(call, ())
     if role in roles or is_for_strangers(method):

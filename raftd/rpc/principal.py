@@ -1,8 +1,7 @@
-"""Tells a handler who calls it.
+"""The authenticated identity behind the current RPC.
 
-The interceptor of each port proves the caller: ``raftd.rpc.authentication.token_auth`` from a token, and
-``raftd.rpc.authentication.certificate_auth`` from a certificate. ``raftd.rpc.authorization`` puts the result into a context variable.
-Handlers do not read tokens or identities from the metadata.
+Each port's interceptor authenticates the caller (``raftd.rpc.authentication``), and ``raftd.rpc.authorization`` stores
+the principal in a context variable. Handlers never read credentials or identities from the metadata.
 """
 
 from __future__ import annotations
@@ -17,20 +16,22 @@ from raftd.rpc.permissions import AccessRole
 
 
 class Principal(Struct, frozen=True, omit_defaults=True):
-    """The caller of a handler. If a member has forwarded the call, this is the caller of that member.
+    """An authenticated caller. For a forwarded RPC, this is the original caller, not the forwarding member.
+
+    The field names are part of the wire format (``to_header``).
 
     Attributes:
-        user: its name in the events of the cluster: that of an invitation, a task such as ``t17``, or what a client
-            with the cluster's token says.
-        owner: the proved name whose tasks it submits: that of its invitation, or the owner of its attempt's task.
-            Empty for nodes and for the cluster's token.
-        invitation: the id of its invitation; empty if it has none.
-        invited_index: a node that has applied the log up to this index has seen that invitation.
-        attempt: the attempt whose token a client has shown; None for all other callers.
-        node: the name of the calling node; empty for a client.
-        store_id: the store that the certificate of the calling node names; 0 for a client.
-        key: the signing key that its certificate or the cluster's token belongs to; empty for other tokens. For a
-            forwarded call, this is the key of the forwarding member: nothing else proves the caller.
+        user: the name shown in cluster events: an invitation name, a task id such as ``t17``, or the self-reported name
+            of a client with the cluster token.
+        owner: the authenticated owner of the tasks it submits: the invitation name, or the owner of the attempt's task.
+            Empty for nodes and for the cluster token.
+        invitation: the invitation id, if any.
+        invited_index: a node that has applied this log index knows about the invitation.
+        attempt: the attempt, if the client presented an attempt token.
+        node: the calling node's name; empty for a client.
+        store_id: the store id in the calling node's certificate; 0 for a client.
+        key: the signing key behind the certificate or cluster token; empty for other tokens. For a forwarded RPC it is
+            the forwarding member's key, because only that member vouches for the caller.
     """
 
     role: AccessRole
@@ -45,16 +46,16 @@ class Principal(Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_name(self) -> bool:
-        """Whether ``owner`` is proved. It can be empty even then: for an attempt of a task without an owner."""
+        """Whether ``owner`` is authenticated. It can still be empty, for an attempt whose task has no owner."""
         return bool(self.invitation) or self.attempt is not None
 
     def to_header(self) -> str:
-        """Return the text with which a member passes this caller on."""
+        """Serialize the principal for the metadata of a forwarded RPC."""
         return msgpack.encode(self).hex()
 
     @staticmethod
     def from_header(text: str) -> Principal:
-        """Return the caller that a member has passed on."""
+        """Parse the result of ``to_header``."""
         return msgpack.decode(bytes.fromhex(text), type=Principal)
 
 
@@ -63,15 +64,15 @@ _current: ContextVar[tuple[Principal, Callable[[], None]]] = ContextVar("proved_
 
 
 def proved_caller() -> Principal:
-    """Return who makes the call that is being handled. Outside of a call, this is a member without a name."""
+    """Return the current RPC's principal. Outside an RPC, it is an unnamed member."""
     return _current.get(_THIS_NODE)[0]
 
 
 def check_still_allowed() -> None:
-    """Ask the gate again about the caller, after this node has waited for the log. Raises its refusal."""
+    """Raise if the principal's credentials have been revoked. Call this after waiting for the log."""
     _current.get(_THIS_NODE)[1]()
 
 
 def set_proved_caller(caller: Principal, check: Callable[[], None]) -> None:
-    """Record who makes the call that is being handled, and how to check it again. Only the gate does this."""
+    """Set the current RPC's principal and its revocation check. Only ``Authorizer`` calls this."""
     _current.set((caller, check))

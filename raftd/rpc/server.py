@@ -1,4 +1,4 @@
-"""The gRPC server of a node: its ports, its services, health checking and reflection."""
+"""A node's gRPC server: ports, services, health checking and reflection."""
 
 from __future__ import annotations
 
@@ -36,24 +36,22 @@ CONSENSUS = consensus_pb2.DESCRIPTOR.services_by_name["Consensus"].full_name
 BLOBS = blobs_pb2.DESCRIPTOR.services_by_name["Blobs"].full_name
 
 MAX_CALLS = 4096
-"""The maximum number of simultaneous calls on one connection. Further calls of the same client wait."""
+"""The limit on concurrent RPCs per connection. The client queues any beyond it."""
 
 _SERVING = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 def server_options() -> list[tuple[str, int]]:
-    """Return the options of each of the two servers of a node.
+    """Return the gRPC options for both ports.
 
-    Peers ping every 10 s, also on idle connections. A server with default settings would close such connections. A
-    second server on the same port gets an error. Connections over the limit are closed at once: otherwise clients could
-    use up all file descriptors of this process.
-
-    A connection may send at most 1 MiB ahead of what this process reads. By default, gRPC measures the connection and
-    allows more and more: then clients without a token could fill the memory with requests that are refused.
-
-    The server also pings its clients, and waits a minute for each answer (gRPC's default). It must not wait less: on a
-    slow connection, the answer arrives only after the snapshot or blob that is being received.
+    - Peers send keepalive pings every 10 s, even when idle. A server with default settings would disconnect them.
+    - SO_REUSEPORT is off, so a second server cannot bind the same port.
+    - Excess connections are closed immediately, so clients cannot exhaust the file descriptors.
+    - The flow control window is fixed at 1 MiB. By default gRPC keeps growing it, which would let unauthenticated
+      clients fill the node's memory with requests.
+    - The server pings its clients too, and waits a minute for each acknowledgement (gRPC's default). Do not shorten
+      this: on a slow link, the acknowledgement queues behind an incoming snapshot or blob.
     """
     return [
         ("grpc.so_reuseport", 0),
@@ -71,7 +69,7 @@ def server_options() -> list[tuple[str, int]]:
 
 
 class LeaderKnown(Protocol):
-    """Knows whether there is a leader, for health checking."""
+    """Tells health checking whether the cluster has a leader."""
 
     @property
     def leader_known(self) -> bool:
@@ -83,11 +81,11 @@ class LeaderKnown(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Services:
-    """The services of a node. A worker has no ``consensus``.
+    """A node's services. A worker has no ``consensus``.
 
     Attributes:
-        stores: knows which data directories (stores) belong to members of the cluster.
-        callers: knows who is allowed to make calls.
+        stores: identifies the stores that belong to cluster members.
+        callers: verifies the callers' credentials.
     """
 
     scheduler: SchedulerServicer
@@ -99,14 +97,14 @@ class Services:
 
 
 class Ports:
-    """The two gRPC ports of a node: one for clients, and the next one for other nodes.
+    """A node's two gRPC ports: the client port and, one above it, the peer port.
 
     Args:
-        listen: ``host:port`` of the port for clients.
-        add_services: adds the services to a server. It is called for each port.
+        listen: the client address, as ``host:port``.
+        add_services: registers the services; called once per port.
 
     Raises:
-        ConfigError: a port is in use, or the address does not belong to this machine.
+        ConfigError: a port is in use, or the address is not local.
     """
 
     def __init__(
@@ -117,7 +115,7 @@ class Ports:
         for_clients: ClientInterceptor,
         for_nodes: NodeInterceptor,
     ) -> None:
-        # Each port has a server of its own, because a server has the same interceptors for all its ports.
+        # Interceptors apply to a whole server, so each port needs its own.
         clients = grpc.aio.server(interceptors=(for_clients,), options=server_options())
         nodes = grpc.aio.server(interceptors=(for_nodes,), options=server_options())
         self._servers = (clients, nodes)
@@ -127,24 +125,24 @@ class Ports:
         _bind(nodes, node_address(listen), encryption.server_credentials(for_nodes=True))
 
     async def start(self) -> None:
-        """Start to answer calls."""
+        """Start serving."""
         for server in self._servers:
             await server.start()
 
     async def stop(self, grace_s: float) -> None:
-        """Accept no new calls, give running ones ``grace_s`` seconds, then end them. Release the ports."""
+        """Stop accepting RPCs, cancel those still in flight after ``grace_s`` seconds, and release the ports."""
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
 
 
 class ServerHost:
-    """Serves one node.
+    """Serves a node's services and keeps their health status up to date.
 
     Args:
-        listen: ``host:port`` of the port for clients.
-        node: knows whether there is a leader, for health checking.
+        listen: the client address, as ``host:port``.
+        node: the Scheduler service is healthy only while this reports a leader.
 
     Raises:
-        ConfigError: the port is in use, or the address does not belong to this machine.
+        ConfigError: a port is in use, or the address is not local.
     """
 
     def __init__(
@@ -166,7 +164,7 @@ class ServerHost:
         )
 
     async def start(self) -> None:
-        """Start to answer calls."""
+        """Start serving."""
         for service in self._always:
             await self._health.set(service, _SERVING)
         await self._tell_health(self._node.leader_known)
@@ -174,7 +172,7 @@ class ServerHost:
         self._health_task = asyncio.create_task(self._follow_leader(), name="health")
 
     async def stop(self, grace_s: float) -> None:
-        """Accept no new calls, give running ones ``grace_s`` seconds, then end them."""
+        """Stop accepting RPCs, and cancel those still in flight after ``grace_s`` seconds."""
         if self._health_task is not None:
             self._health_task.cancel()
             await asyncio.gather(self._health_task, return_exceptions=True)
@@ -197,8 +195,7 @@ class ServerHost:
     async def _follow_leader(self) -> None:
         told = not self._node.leader_known
         while True:
-            # There must be no `await` between this check and `leader_changed`. Otherwise a change in between would be
-            # missed.
+            # An `await` between this check and `leader_changed` would cause a lost wakeup.
             if told != self._node.leader_known:
                 told = self._node.leader_known
                 await self._tell_health(told)
@@ -218,13 +215,11 @@ def _bind(server: grpc.aio.Server, listen: str, credentials: grpc.ServerCredenti
 
 
 def _cannot_listen(listen: str, otherwise: str) -> ConfigError:
-    """Return the error that says why the server cannot listen on an address.
-
-    gRPC does not give the reason, so this function tries to open a normal socket there.
+    """Diagnose a failed bind. gRPC does not report the cause, so retry it with a plain socket.
 
     Args:
         listen: the address, as ``host:port``.
-        otherwise: the reason to report if the normal socket can be opened.
+        fallback: the reason to report if the plain socket binds successfully.
     """
     host, port = split_address(listen)
     try:

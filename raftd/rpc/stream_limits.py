@@ -1,13 +1,13 @@
-"""Limits the bytes that wait in the streams of one client, because it does not read them.
+"""Per-user limits on response bytes buffered for slow or stalled readers.
 
-A write returns when the client has room for the message. Until then, the message needs about five times its size: the
-handler and gRPC keep several copies. gRPC cannot take it back, not even if the handler ends. So the limit applies
-before a write: the stream ends with ``Unavailable`` instead, and the client continues as after a lost connection.
+A write blocks until flow control admits the message. Meanwhile the handler and gRPC hold copies totalling about five
+times its size, and gRPC cannot discard them even if the handler exits. The limit is therefore checked before each
+write: the stream fails with ``Unavailable``, and the client resumes as it would after a lost connection.
 
-A stream counts nothing while no message is on its way. So each loop that passes messages on must delete its variable
-before it waits for the next one: otherwise each idle stream would keep its last message.
+Only in-flight messages are counted. Every loop that relays messages must ``del`` its variable before awaiting the next
+one, or each idle stream would retain its last message.
 
-Nodes use the other port, which has no such limit.
+The peer port has no such limit.
 """
 
 from __future__ import annotations
@@ -23,33 +23,35 @@ from raftd.rpc.principal import Principal
 MAX_UNREAD_BYTES = 16 * 1024 * 1024
 
 MAX_UNREAD_DATA_BYTES = 64 * 1024 * 1024
-"""The separate limit for the results, output and files of a caller that can run tasks. It is enough for 200 foreground
-runs with slow readers, whose messages have 256 KiB."""
+"""A separate limit for results, output and files, for users who may run tasks.
+
+It allows 200 foreground runs with slow readers, at 256 KiB per message.
+"""
 
 _DATA_CALLS = ("Scheduler/Run", "Scheduler/Logs", "Blobs/Get", "Admin/Backup")
 
 START_SHARE = 7 / 8
-"""New streams are refused above this part of a limit. Otherwise they would end downloads, which then begin again."""
+"""New streams are rejected above this fraction of a limit, so that they do not force running downloads to restart."""
 
 STREAM_BYTES = 8 * 1024
-"""What a waiting message counts in addition to its size, for the state of its stream."""
+"""Charged per buffered message for the stream's own state."""
 
 
 class CountedStream:
-    """The context of a streaming call, which counts the message that is being written.
+    """Wraps a streaming RPC's context to charge each in-flight message to its user.
 
     Args:
-        unread: the bytes that wait in all streams of the port, by owner and by whether they are data.
+        unread: the port's buffered bytes, keyed by user and by whether the data limit applies.
 
     Raises:
-        Unavailable: too many bytes wait for this caller already.
+        Unavailable: the user already has too many buffered bytes.
     """
 
     def __init__(
         self, context: Context, method: str, caller: Principal, unread: Counter[tuple[str, bool]]
     ) -> None:
         is_data = method.endswith(_DATA_CALLS) and caller.role is not AccessRole.VIEWER
-        # An attempt counts for its owner. Otherwise each task of a submitter would get a share of its own.
+        # Charge attempts to their owner, or each task would have its own quota.
         self._key = caller.owner if caller.has_name else caller.user, is_data
         self._limit_bytes = MAX_UNREAD_DATA_BYTES if is_data else MAX_UNREAD_BYTES
         self._context = context
@@ -63,9 +65,9 @@ class CountedStream:
         return getattr(self._context, name)
 
     async def write(self, message: Any) -> None:
-        """Send a message, and wait until the client has room for it. Raises Unavailable.
+        """Send a message, subject to flow control. Raises ``Unavailable`` if it would exceed the limit.
 
-        If this is cancelled, gRPC still has the message. So it counts until the call is over.
+        After cancellation gRPC still holds the message, so it stays charged until the RPC completes.
         """
         size_bytes = message.ByteSize() + STREAM_BYTES
         if self._unread[self._key] + size_bytes > self._limit_bytes:
@@ -75,7 +77,7 @@ class CountedStream:
         self._count(0)
 
     def _count(self, size_bytes: int) -> None:
-        """Record how many bytes wait in this stream now."""
+        """Set this stream's buffered bytes and update the user's total."""
         if total_bytes := self._unread.pop(self._key, 0) + size_bytes - self._counted_bytes:
             self._unread[self._key] = total_bytes
         self._counted_bytes = size_bytes

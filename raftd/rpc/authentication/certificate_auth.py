@@ -1,7 +1,7 @@
-"""Proves the callers on the port for nodes from their certificates, and passes their calls to ``raftd.rpc.authorization``.
+"""Mutual TLS authentication on the peer port.
 
-TLS has already refused callers without a certificate of this cluster. A call must come from the store that the
-certificate names, and this store must not be removed. It fails if a test has cut the network between the two nodes.
+The handshake has already rejected peers without a cluster certificate. In addition, the sender's store id must match
+its certificate, and that store must not have been removed. This interceptor also enforces injected partitions.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ RAFT_STREAM = "/raftd.v1.Consensus/Stream"
 ATTACH = "/raftd.v1.Scheduler/Attach"
 
 _PEER_REFUSED = (PEER_REFUSED_KEY, "1")
-"""Marks the refusal of a node. If that node has forwarded a client's request, the client can ask another node."""
+"""Marks a rejection of the peer itself. If the peer was forwarding a request, the client can try another node."""
 
 _BROKEN = (BROKEN_KEY, "1")
-"""Tells a ``PeerUnreachable`` about this connection from that of a handler, which is about a third node."""
+"""Marks a ``PeerUnreachable`` that concerns this connection, as opposed to a handler's connection to a third node."""
 
 
 class NodeInterceptor(grpc.aio.ServerInterceptor):
-    """Refuses calls of nodes that have not proved that they belong to the cluster, and applies simulated cuts."""
+    """Authenticates peers by certificate, and enforces injected partitions."""
 
     def __init__(self, local: LocalNode, faults: FaultTable, stores: Stores, callers: Callers) -> None:
         self._local = local
@@ -55,7 +55,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
             self._admission.check(sender, means_store=method.startswith(CONSENSUS_SERVICE))
         except RaftdError as error:
             return refusing(error, _PEER_REFUSED)
-        # A real partition does not end Raft's stream either. Its messages are dropped instead.
+        # As in a real partition, the Raft stream stays open and its messages are dropped.
         if method != RAFT_STREAM and self._faults.drops_from(sender.name):
             return refusing(self._cut(sender.name), _BROKEN)
         if handler is None:
@@ -65,8 +65,8 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
     def _certified(
         self, handler: MethodHandler, method: str, sender: CallerIdentity, passed_on: str
     ) -> MethodHandler:
-        """Return a handler that first checks the certificate: gRPC shows it only to handlers, not to interceptors."""
-        # The handlers of these two streams apply cuts themselves. Their messages do not pass through this class.
+        """Wrap a handler in the certificate check. gRPC exposes the certificate only to handlers, not interceptors."""
+        # These two handlers enforce partitions themselves, because their messages bypass this class.
         ends_in_cut = method not in (RAFT_STREAM, ATTACH)
 
         async def answer(request: Any, context: Context) -> Any:
@@ -89,14 +89,14 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         return with_behaviour(handler, answer)
 
     def _gate(self, method: str, node: Principal, passed_on: str) -> Authorizer:
-        """Return the gate for a call of a node. If a member passes a caller on, both must be allowed."""
-        # What a worker says about callers counts for nothing.
+        """Return the authorizer for a peer's RPC. If it is forwarded, both the member and its caller must be valid."""
+        # Only members are trusted to vouch for another principal.
         caller = node
         if passed_on and node.role is AccessRole.MEMBER:
             caller = replace(Principal.from_header(passed_on), key=node.key)
 
         def check() -> None:
-            if method != RAFT_STREAM:  # its handler first takes the last messages of a leader that leaves
+            if method != RAFT_STREAM:  # its handler first drains a departing leader's last messages
                 self._admission.check_store(node.node, node.store_id)
             self._local.encryption.check_keys(node.key)
             self._callers.check(node)
@@ -110,7 +110,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
 
 
 def _prove(context: Context, sender: CallerIdentity, local: LocalNode) -> Principal:
-    """Return the node that makes a call. Refuse it if its certificate belongs to another store."""
+    """Return the peer's principal. Raises ``WrongIdentity`` if its certificate belongs to another store."""
     shown = context.auth_context()
     owner = owner_of(shown.get("x509_subject_alternative_name", ()))
     if sender.store_id != owner.store_id:

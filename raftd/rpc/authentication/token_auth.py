@@ -1,4 +1,4 @@
-"""Proves the callers on the port for clients from their tokens, and passes their calls to ``raftd.rpc.authorization``."""
+"""Bearer token authentication on the client port."""
 
 from __future__ import annotations
 
@@ -25,14 +25,13 @@ from raftd.transport.channels import FROM_NAME, USER_KEY, LocalNode
 from raftd.transport.peer_client import FORWARDED_KEY
 
 MAX_USER_CHARS = 64
-"""The longest name of a user that the log contains."""
+"""Self-reported user names are truncated to this length before they enter the log."""
 
 
 class ClientInterceptor(grpc.aio.ServerInterceptor):
-    """Refuses calls without a valid token: that of the cluster, of an invitation, or of a running attempt.
+    """Authenticates clients by cluster token, invitation token or attempt token (``authorization: Bearer ...``).
 
-    Calls contain the token as ``authorization: Bearer ...``. A worker does not have the cluster's token. It accepts
-    only tokens of the attempts that it runs.
+    A worker does not know the cluster token, and accepts only the tokens of its own attempts.
     """
 
     def __init__(self, local: LocalNode, callers: Callers) -> None:
@@ -73,20 +72,20 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         self._callers.check(caller)
 
     def _key_of(self, token: bytes) -> str:
-        """Return the valid signing key to which a token of the cluster belongs; empty for any other token."""
+        """Return the signing key that a valid cluster token belongs to; empty for any other token."""
         for key in self._local.encryption.keys:
-            # Compare in constant time, so that the duration does not reveal how much of a wrong token is right.
+            # Compare in constant time to prevent timing attacks.
             if key in self._local.tokens and hmac.compare_digest(token, self._local.tokens[key].encode()):
                 return key
         return ""
 
     async def _prove(self, metadata: Mapping[str, str | bytes]) -> Principal:
-        """Return the owner of the token in a call.
+        """Return the principal for an RPC's token.
 
         Raises:
-            Unauthenticated: the token is missing, wrong, or no longer valid.
-            Refused: the call claims to come from a node.
-            RaftdError: this node cannot know whether the token is still valid.
+            Unauthenticated: the token is missing, invalid or expired.
+            Refused: the RPC claims to come from a node.
+            RaftdError: this node cannot tell whether the token is still valid.
         """
         if FROM_NAME in metadata or FORWARDED_KEY in metadata:
             raise Refused(
@@ -95,7 +94,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
             )
         token = _token(metadata)
         if key := self._key_of(token):
-            # This token has no name, so the word of the client counts.
+            # The cluster token carries no identity, so trust the name that the client reports.
             user = unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS]
             return Principal(AccessRole.OPERATOR, user, key=key)
         if (attempt := AttemptId.read(token)) is not None:
@@ -109,7 +108,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
 
 
 def _token(metadata: Mapping[str, str | bytes]) -> bytes:
-    """Return the token of a call; empty if it has none."""
+    """Return the bearer token; empty if there is none."""
     value = metadata.get("authorization", b"")
     text = value if isinstance(value, bytes) else value.encode()
     return text.removeprefix(b"Bearer ") if text.startswith(b"Bearer ") else b""

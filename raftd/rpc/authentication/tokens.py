@@ -1,4 +1,4 @@
-"""The tokens of invitations and of attempts."""
+"""The syntax of invitation tokens and attempt tokens."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ _ATTEMPT = re.compile(rb"attempt-t([0-9]{1,18})-([0-9]{1,18})\.([0-9]{1,18})-[0-
 
 @dataclass(frozen=True, slots=True)
 class InvitationToken:
-    """The token of an invitation: a random secret, ``@``, and an index. It is valid because its digest is in the log.
+    """A parsed ``SECRET@INDEX`` token. It is valid if the replicated state contains the secret's digest.
 
     Attributes:
-        name: the name in the secret, only for error messages.
-        digest: SHA-256 of the secret.
-        index: a node that has applied the log up to this index has seen the invitation.
+        name: the invitation name embedded in the secret; used only in error messages.
+        digest: the secret's SHA-256.
+        index: a node that has applied this log index knows about the invitation.
     """
 
     name: str
@@ -29,17 +29,17 @@ class InvitationToken:
 
     @property
     def invitation(self) -> str:
-        """The id of its invitation."""
+        """The invitation id."""
         return Invitation.id_of(self.digest)
 
     @staticmethod
     def make_secret(role: str, name: str) -> str:
-        """Return the secret of a new token."""
+        """Generate the secret for a new token."""
         return f"invited-{role}-{name}-{secrets.token_hex(16)}"
 
     @staticmethod
     def read(text: bytes) -> InvitationToken | None:
-        """Return the parts of a token, or None if it does not look like the token of an invitation."""
+        """Parse an invitation token; return None if it is malformed."""
         found = _INVITATION.fullmatch(text)
         if found is None:
             return None
@@ -56,6 +56,6 @@ class AttemptId:
 
     @staticmethod
     def read(text: bytes) -> AttemptId | None:
-        """Return the attempt that a token names, or None. ``raftd.security.attempt_tokens`` says if it is valid."""
+        """Parse an attempt token, or return None. ``raftd.security.attempt_tokens`` verifies it."""
         found = _ATTEMPT.fullmatch(text)
         return found and AttemptId(int(found[1]), FencingToken(int(found[2]), int(found[3])))
