@@ -27,8 +27,9 @@ from raftd.rpc.authentication.token_auth import ClientInterceptor
 from raftd.rpc.authorization import Callers
 from raftd.security.tls import TlsConfig, node_address
 from raftd.transport.admission import Stores
-from raftd.transport.channels import MAX_MESSAGE_BYTES, LocalNode
+from raftd.transport.channels import LocalNode
 from raftd.transport.partitions import FaultTable
+from raftd.wire import MAX_MESSAGE_BYTES
 
 SCHEDULER = scheduler_pb2.DESCRIPTOR.services_by_name["Scheduler"].full_name
 ADMIN = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name

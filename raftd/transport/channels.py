@@ -13,9 +13,7 @@ from msgspec import Struct
 from raftd import __version__
 from raftd.security import tls
 from raftd.security.tls import TlsConfig
-
-MAX_MESSAGE_BYTES = 8 * 1024 * 1024
-"""The largest gRPC message. raftd's own messages are smaller, for example 1 MiB of log entries."""
+from raftd.wire import MAX_MESSAGE_BYTES
 
 RECONNECT_MAX_MS = 500
 """The longest pause before connecting again. gRPC's default is 120 s, too long after a partition has healed."""
