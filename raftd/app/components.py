@@ -23,7 +23,7 @@ from raftd.node.member_directory import MemberView
 from raftd.output.replicas import Outbox
 from raftd.output.replicator import OutputCopier
 from raftd.raft.types import LostEntries
-from raftd.rpc.server import ServerHost
+from raftd.rpc.server import RpcServer
 from raftd.scheduler.state.members import Member
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory, WorkerDirectory
 from raftd.storage.errors import StorageFailed, WrongState
@@ -133,7 +133,7 @@ class NodeComponents:
             self.fatal(error)
 
     async def serve(
-        self, host: ServerHost, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
+        self, host: RpcServer, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
     ) -> OutputCopier:
         """Answer calls, and copy the output of this node's attempts to members."""
         self.started.push_async_callback(host.stop, SERVER_GRACE_S)

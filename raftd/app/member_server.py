@@ -36,7 +36,7 @@ from raftd.node.startup import load_core
 from raftd.output.replicas import CopyStore
 from raftd.raft.ready import Transition
 from raftd.raft.types import NodeId
-from raftd.rpc.server import ServerHost, Services
+from raftd.rpc.server import RpcServer, Services
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.model import BlobRef
 from raftd.services.admin.service import AdminService
@@ -102,7 +102,7 @@ class MemberServer:
         self.executor = self.member.executor
         self._blob_calls = BlobsService(self.member)
         self._subscribe()
-        self._host = ServerHost(config.listen, parts.local, parts.faults, member.node, self._services())
+        self._host = RpcServer(config.listen, parts.local, parts.faults, member.node, self._services())
 
     def _make_member(self) -> MemberContext:
         config, parts, members, clock = self._config, self._parts, self._members, SystemClock()

@@ -20,7 +20,7 @@ from raftd.blobs.cluster import ClusterBlobs
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import RemoteDirectory
 from raftd.node.blob_gc import WorkerGarbageCollector
-from raftd.rpc.server import ServerHost, Services
+from raftd.rpc.server import RpcServer, Services
 from raftd.security.certificates import is_later
 from raftd.security.join_file import read, read_again
 from raftd.services.context import ServingNode
@@ -89,7 +89,7 @@ class WorkerServer:
         )
         calls = WorkerCalls(self.node, self.members, self._renew_certificate)
         services = Services(scheduler=calls, admin=calls, blobs=calls, stores=self.members, callers=calls)
-        self._host = ServerHost(config.listen, parts.local, parts.faults, self.members, services)
+        self._host = RpcServer(config.listen, parts.local, parts.faults, self.members, services)
 
     async def start(self) -> None:
         """Serve, find the leader, and execute tasks. If a part fails to start, stop the parts that already run."""

@@ -12,16 +12,16 @@ import grpc
 
 from raftd.errors import DeadlinePassed, Overloaded, PayloadTooLarge
 from raftd.rpc.grpc_status import Context, abort_with
-from raftd.rpc.handlers import MethodHandler, behaviour_of, write_answers
+from raftd.rpc.handlers import MethodHandler, get_behaviour, write_responses
 
-CHECKS_AT_ONCE = 4
+MAX_CONCURRENT_CHECKS = 4
 """Unauthenticated unary RPCs beyond this limit wait for their turn."""
-OPEN_CALLS = 100
+MAX_OPEN_RPCS = 100
 """The limit on open unauthenticated RPCs, applied separately to unary RPCs and to streams such as health watches.
 
 gRPC buffers up to 1 MiB per waiting RPC, and every watch must be notified when the leader changes.
 """
-OPEN_REQUEST_BYTES = 4096
+MAX_REQUEST_BYTES = 4096
 """Legitimate unauthenticated requests contain only a service name."""
 REQUEST_TIMEOUT_S = 2.0
 """How long an unauthenticated client may take to send its request."""
@@ -31,34 +31,36 @@ class AnonymousLimits:
     """Enforces the limits on one port."""
 
     def __init__(self) -> None:
-        self._checks = asyncio.Semaphore(CHECKS_AT_ONCE)
+        self._checks = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
         self._open: Counter[str] = Counter()
 
-    def limited(self, handler: MethodHandler) -> MethodHandler:
+    def wrap(self, handler: MethodHandler) -> MethodHandler:
         """Wrap a handler in the limits.
 
         The wrapper is a streaming handler, so the limits apply before the request arrives (see ``rejecting_handler``).
         """
 
         async def check(_: Any, context: Context) -> Any:
-            async with self._counted("checks", context), self._checks:
-                return await behaviour_of(handler)(await _first_request(handler, context), context)
+            async with self._admit("checks", context), self._checks:
+                return await get_behaviour(handler)(await _first_request(handler, context), context)
 
         async def watch(_: Any, context: Context) -> None:
-            async with self._counted("streams", context):
+            async with self._admit("streams", context):
                 streams = handler.request_streaming
-                request = _requests(handler, context) if streams else await _first_request(handler, context)
-                await write_answers(behaviour_of(handler)(request, context), context.write)
+                request = (
+                    _read_requests(handler, context) if streams else await _first_request(handler, context)
+                )
+                await write_responses(get_behaviour(handler)(request, context), context.write)
 
         if handler.response_streaming:
             return grpc.stream_stream_rpc_method_handler(watch, None, handler.response_serializer)
         return grpc.stream_unary_rpc_method_handler(check, None, handler.response_serializer)
 
     @asynccontextmanager
-    async def _counted(self, kind: str, context: Context) -> AsyncIterator[None]:
+    async def _admit(self, kind: str, context: Context) -> AsyncIterator[None]:
         """Count an RPC while it is open, or reject it if its kind has reached ``MAX_OPEN_RPCS``."""
-        if self._open[kind] >= OPEN_CALLS:
-            await abort_with(context, Overloaded(f"{OPEN_CALLS} {kind} without a token are open already"))
+        if self._open[kind] >= MAX_OPEN_RPCS:
+            await abort_with(context, Overloaded(f"{MAX_OPEN_RPCS} {kind} without a token are open already"))
         self._open[kind] += 1
         try:
             yield
@@ -66,11 +68,11 @@ class AnonymousLimits:
             self._open[kind] -= 1
 
 
-async def _requests(handler: MethodHandler, context: Context) -> AsyncGenerator[Any, None]:
+async def _read_requests(handler: MethodHandler, context: Context) -> AsyncGenerator[Any, None]:
     """Yield an RPC's requests, and abort it if one is too large."""
     # gRPC's own iterator would keep an oversized request alive until the next garbage collection.
     while (data := await context.read()) is not grpc.aio.EOF:
-        if (size_bytes := len(data)) > OPEN_REQUEST_BYTES:
+        if (size_bytes := len(data)) > MAX_REQUEST_BYTES:
             del data  # so that the traceback does not keep it alive
             await abort_with(context, PayloadTooLarge(f"the request has {size_bytes} bytes"))
         yield handler.request_deserializer(data) if handler.request_deserializer is not None else data
@@ -79,7 +81,7 @@ async def _requests(handler: MethodHandler, context: Context) -> AsyncGenerator[
 async def _first_request(handler: MethodHandler, context: Context) -> Any:
     """Read the request of a unary RPC that is being handled as a stream."""
     try:
-        async with asyncio.timeout(REQUEST_TIMEOUT_S), aclosing(_requests(handler, context)) as requests:
+        async with asyncio.timeout(REQUEST_TIMEOUT_S), aclosing(_read_requests(handler, context)) as requests:
             return await anext(requests)
     except (TimeoutError, StopAsyncIteration):
         return await abort_with(context, DeadlinePassed("the request did not arrive in time"))

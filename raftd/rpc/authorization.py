@@ -15,29 +15,29 @@ from raftd.errors import InvalidRequest, RaftdError, Unauthenticated
 from raftd.rpc import permissions
 from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
 from raftd.rpc.grpc_status import Context
-from raftd.rpc.handlers import MethodHandler, behaviour_of, write_answers
+from raftd.rpc.handlers import MethodHandler, get_behaviour, write_responses
 from raftd.rpc.permissions import AccessRole
-from raftd.rpc.principal import Principal, set_proved_caller
+from raftd.rpc.principal import Principal, set_principal
 from raftd.wire.stream import respond
 
-CHECK_S = 0.5
+REVALIDATION_INTERVAL_S = 0.5
 
 MAX_ITEMS = 100_000
 """The maximum length of a repeated field in a request."""
 
 
-class Callers:
+class CredentialVerifier:
     """Verifies tokens and detects revocation. This base class serves a node with no log and no running attempts."""
 
-    def of_invitation(self, token: InvitationToken) -> Principal:
+    def authenticate_invitation(self, token: InvitationToken) -> Principal:
         """Return the principal for an invitation token. Raises like ``check``."""
         raise Unauthenticated("only a running member accepts invitations", try_="ask another node")
 
-    async def of_attempt(self, attempt: AttemptId, token: str) -> Principal:
+    async def authenticate_attempt(self, attempt: AttemptId, token: str) -> Principal:
         """Return the principal for an attempt token. Raises like ``check``."""
-        raise attempt_ended(attempt)
+        raise invalid_attempt_token(attempt)
 
-    def check(self, caller: Principal) -> None:
+    def check(self, principal: Principal) -> None:
         """Check that a principal's credentials are still valid. This runs for every message, so it must be cheap.
 
         Raises:
@@ -46,7 +46,7 @@ class Callers:
         """
 
 
-def attempt_ended(attempt: AttemptId) -> Unauthenticated:
+def invalid_attempt_token(attempt: AttemptId) -> Unauthenticated:
     """Return the error for an expired attempt token, which is indistinguishable from a forged one."""
     return Unauthenticated(
         f"the token belongs to an attempt of t{attempt.task_id} that has ended, or is wrong",
@@ -64,9 +64,9 @@ class Authorizer:
         Refused: the principal's role does not permit this method.
     """
 
-    def __init__(self, method: str, caller: Principal, check: Callable[[], None]) -> None:
-        permissions.check(caller.role, method)
-        self._caller = caller
+    def __init__(self, method: str, principal: Principal, check: Callable[[], None]) -> None:
+        permissions.check(principal.role, method)
+        self._principal = principal
         self._check = check
 
     async def run(
@@ -83,16 +83,16 @@ class Authorizer:
         """
         # A client can open an RPC with a valid token and send the request much later.
         self._check()
-        set_proved_caller(self._caller, self._check)
+        set_principal(self._principal, self._check)
         if not handler.request_streaming:
-            self._check_lists(request)
+            self._check_repeated_fields(request)
         if not handler.request_streaming and not handler.response_streaming:
-            return await behaviour_of(handler)(request, context)
+            return await get_behaviour(handler)(request, context)
 
         async def read() -> AsyncIterator[Any]:
             async for message in request:
                 self._check()
-                self._check_lists(message)
+                self._check_repeated_fields(message)
                 on_message()
                 yield message
 
@@ -101,13 +101,13 @@ class Authorizer:
             on_message()
             await respond(context, message)
 
-        async with self._while_allowed():
-            answers = behaviour_of(handler)(read() if handler.request_streaming else request, context)
-            return await (write_answers(answers, write) if handler.response_streaming else answers)
+        async with self._cancel_on_revocation():
+            responses = get_behaviour(handler)(read() if handler.request_streaming else request, context)
+            return await (write_responses(responses, write) if handler.response_streaming else responses)
 
-    def _check_lists(self, message: Any) -> None:
+    def _check_repeated_fields(self, message: Any) -> None:
         """Reject huge repeated fields. Decoding millions of items would stall the node and trigger an election."""
-        if self._caller.role is AccessRole.MEMBER or message.ByteSize() <= MAX_ITEMS:
+        if self._principal.role is AccessRole.MEMBER or message.ByteSize() <= MAX_ITEMS:
             return
         for field, value in message.ListFields():
             # Job arrays are exempt: they can be as long as the queue, and their fields need no decoding.
@@ -119,28 +119,28 @@ class Authorizer:
                 raise InvalidRequest(f"{field.name} has {len(value)} items; the limit is {MAX_ITEMS}")
             if field.message_type is not None and not field.message_type.GetOptions().map_entry:
                 for inner in value if field.is_repeated else (value,):
-                    self._check_lists(inner)
+                    self._check_repeated_fields(inner)
 
     @asynccontextmanager
-    async def _while_allowed(self) -> AsyncIterator[None]:
+    async def _cancel_on_revocation(self) -> AsyncIterator[None]:
         """Revalidate the credentials periodically. On failure, cancel the block and raise the reason."""
-        loop, refusal = asyncio.get_running_loop(), None
+        loop, revocation = asyncio.get_running_loop(), None
         timer: asyncio.TimerHandle
 
-        def ask() -> None:
-            nonlocal timer, refusal
+        def revalidate() -> None:
+            nonlocal timer, revocation
             try:
                 self._check()
-                timer = loop.call_later(CHECK_S, ask)
+                timer = loop.call_later(REVALIDATION_INTERVAL_S, revalidate)
             except RaftdError as error:
-                refusal = error
+                revocation = error
                 limit.reschedule(0)
 
-        timer = loop.call_later(CHECK_S, ask)
+        timer = loop.call_later(REVALIDATION_INTERVAL_S, revalidate)
         try:
             async with asyncio.timeout(None) as limit:
                 yield
         except TimeoutError as error:
-            raise refusal or error from None
+            raise revocation or error from None
         finally:
             timer.cancel()

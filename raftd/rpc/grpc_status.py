@@ -34,7 +34,7 @@ Handler = TypeVar("Handler", bound=Callable[..., Any])
 DEFAULT_DEADLINE_S = 10.0
 """Applies to RPCs whose client set no deadline."""
 
-ANSWER_MARGIN_S = 0.25
+RESPONSE_MARGIN_S = 0.25
 """Time reserved before the client's deadline for the response to arrive.
 
 ``remaining_s`` adds 1% of the remaining time, because gRPC rounds timeouts up, and caps the total margin at 10%.
@@ -70,7 +70,7 @@ def status_code(error: errors.RaftdError) -> grpc.StatusCode:
     return next(STATUS_CODES[kind] for kind in type(error).__mro__ if kind in STATUS_CODES)
 
 
-def leader_pair(leader: RemoteNode) -> tuple[str, str]:
+def leader_hint(leader: RemoteNode) -> tuple[str, str]:
     """Return the trailing metadata that names the leader."""
     return LEADER_KEY, _header_text(f"{leader.name}={leader.address}")
 
@@ -81,7 +81,7 @@ def trailing_metadata(error: errors.RaftdError) -> Metadata:
     if error.try_:
         pairs.append((TRY_KEY, _header_text(error.try_)))
     if isinstance(error, errors.NotLeader) and error.address:
-        pairs.append(leader_pair(RemoteNode(error.leader, 0, error.address)))
+        pairs.append(leader_hint(RemoteNode(error.leader, 0, error.address)))
     return tuple(pairs)
 
 
@@ -96,7 +96,7 @@ async def abort_with(context: Context, error: errors.RaftdError, *, more: Metada
     await context.abort(status_code(error), details, (*trailing_metadata(error), *more))
 
 
-def served(handler: Handler) -> Handler:
+def rpc_handler(handler: Handler) -> Handler:
     """Decorate a unary or streaming handler so that every exception becomes a gRPC status.
 
     A ``RaftdError`` maps to its status, and a forwarded RPC's failure propagates unchanged. Any other exception is a
@@ -110,27 +110,27 @@ def served(handler: Handler) -> Handler:
         @functools.wraps(handler)
         async def wrapped(self: Any, request: Any, context: Context) -> AsyncIterator[Any]:
             try:
-                check_fields(request, version_of_caller(context))
+                check_fields(request, caller_version(context))
                 async for response in handler(self, request, context):
                     yield response
                     del response  # see ``raftd.rpc.stream_limits``
             except Exception as error:
-                await _end(context, error)
+                await _abort(context, error)
 
     else:
 
         @functools.wraps(handler)
         async def wrapped(self: Any, request: Any, context: Context) -> Any:
             try:
-                check_fields(request, version_of_caller(context))
+                check_fields(request, caller_version(context))
                 return await handler(self, request, context)
             except Exception as error:
-                await _end(context, error)
+                await _abort(context, error)
 
     return wrapped  # type: ignore[return-value]  # the same signature, by functools.wraps
 
 
-def version_of_caller(context: Context) -> str:
+def caller_version(context: Context) -> str:
     """Return the calling client's or node's version; empty if unknown."""
     for key, value in context.invocation_metadata() or ():
         if key == VERSION_KEY:
@@ -163,7 +163,7 @@ def check_fields(request: object, version: str) -> None:
         )
 
 
-async def _end(context: Context, error: Exception) -> Never:
+async def _abort(context: Context, error: Exception) -> Never:
     if isinstance(error, grpc.aio.BaseError) and not isinstance(error, _MISUSE):
         # The RPC was already aborted, by its handler or by server shutdown.
         raise error
@@ -177,20 +177,20 @@ async def _end(context: Context, error: Exception) -> Never:
     await context.abort(grpc.StatusCode.INTERNAL, errors.HANDLER_FAILED)
 
 
-def refuse(error: errors.RaftdError) -> Rejection:
+def to_rejection(error: errors.RaftdError) -> Rejection:
     """Convert an error to the rejection of one item in a batch."""
     return Rejection(error.code, error.message, error.try_, error.retryable)
 
 
-class OwnCall:
+class LocalContext:
     """Stands in for the gRPC context when this node sends a request of its own through ``Forwarder``."""
 
     def __init__(self, timeout_s: float) -> None:
-        self._ends = time.monotonic() + timeout_s
+        self._deadline_s = time.monotonic() + timeout_s
 
     def time_remaining(self) -> float:
         """Return the seconds until the deadline."""
-        return self._ends - time.monotonic()
+        return self._deadline_s - time.monotonic()
 
     def invocation_metadata(self) -> None:
         """Return None, because there is no client."""
@@ -199,9 +199,9 @@ class OwnCall:
         """Discard the leader hint, because there is no client."""
 
 
-def own_call() -> Context:
-    """Return an ``OwnCall`` with the default deadline, for code that expects a gRPC context."""
-    return cast("Context", OwnCall(DEFAULT_DEADLINE_S))
+def local_context() -> Context:
+    """Return an ``LocalContext`` with the default deadline, for code that expects a gRPC context."""
+    return cast("Context", LocalContext(DEFAULT_DEADLINE_S))
 
 
 def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> float:
@@ -219,7 +219,7 @@ def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> floa
         return default_s
     if remaining <= 0:
         raise errors.DeadlinePassed("the deadline passed before this node could begin")
-    return remaining - min(ANSWER_MARGIN_S + remaining / 100, remaining / 10)
+    return remaining - min(RESPONSE_MARGIN_S + remaining / 100, remaining / 10)
 
 
 def _header_text(text: str) -> str:

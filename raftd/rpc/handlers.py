@@ -18,7 +18,7 @@ MethodHandler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 Continuation: TypeAlias = "Callable[[grpc.HandlerCallDetails], Awaitable[MethodHandler | None]]"
 
 
-def behaviour_of(handler: MethodHandler) -> Callable[..., Any]:
+def get_behaviour(handler: MethodHandler) -> Callable[..., Any]:
     """Return the function that implements a handler (gRPC calls it the behaviour)."""
     behaviour: Callable[..., Any] | None = (
         (handler.stream_stream if handler.response_streaming else handler.stream_unary)
@@ -31,32 +31,32 @@ def behaviour_of(handler: MethodHandler) -> Callable[..., Any]:
 
 def with_behaviour(handler: MethodHandler, behaviour: Callable[..., Any]) -> MethodHandler:
     """Return a handler with the same cardinality and serializers that calls ``behaviour``."""
-    make: Callable[..., MethodHandler] = {
+    factory: Callable[..., MethodHandler] = {
         (False, False): grpc.unary_unary_rpc_method_handler,
         (False, True): grpc.unary_stream_rpc_method_handler,
         (True, False): grpc.stream_unary_rpc_method_handler,
         (True, True): grpc.stream_stream_rpc_method_handler,
     }[handler.request_streaming, handler.response_streaming]
-    return make(behaviour, handler.request_deserializer, handler.response_serializer)
+    return factory(behaviour, handler.request_deserializer, handler.response_serializer)
 
 
-def refusing(error: RaftdError, *more: tuple[str, str]) -> MethodHandler:
+def rejecting_handler(error: RaftdError, *more: tuple[str, str]) -> MethodHandler:
     """Return a handler that rejects an RPC without reading its request.
 
     gRPC invokes a streaming handler immediately, but a unary one only after it has received and parsed the request.
     With a unary handler, a flood of rejected RPCs could exhaust the node's memory.
     """
 
-    async def refuse(_: Any, context: Context) -> None:
+    async def reject(_: Any, context: Context) -> None:
         await abort_with(context, error, more=more)
 
-    return grpc.stream_stream_rpc_method_handler(refuse)
+    return grpc.stream_stream_rpc_method_handler(reject)
 
 
-def refusing_unknown(call: grpc.HandlerCallDetails) -> MethodHandler:
+def unknown_method_handler(call: grpc.HandlerCallDetails) -> MethodHandler:
     """Reject an unknown method with an error that, unlike gRPC's own, names both versions."""
     version = str(dict(call.invocation_metadata).get(VERSION_KEY, "(unknown)"))
-    return refusing(
+    return rejecting_handler(
         UnknownFormat(
             f"this node has raftd {__version__}, which does not know the call "
             f"{call.method.rpartition('/')[2]} of version {version}",
@@ -65,12 +65,12 @@ def refusing_unknown(call: grpc.HandlerCallDetails) -> MethodHandler:
     )
 
 
-async def write_answers(answers: Any, write: Callable[[Any], Awaitable[None]]) -> None:
+async def write_responses(responses: Any, write: Callable[[Any], Awaitable[None]]) -> None:
     """Drive a streaming handler: either a generator of responses, or a coroutine that writes them itself."""
-    if not inspect.isasyncgen(answers):
-        await answers
+    if not inspect.isasyncgen(responses):
+        await responses
         return
-    async with aclosing(answers):
-        async for answer in answers:
-            await write(answer)
-            del answer  # see ``raftd.rpc.stream_limits``
+    async with aclosing(responses):
+        async for response in responses:
+            await write(response)
+            del response  # see ``raftd.rpc.stream_limits``

@@ -25,7 +25,7 @@ _OPERATORS = (AccessRole.OPERATOR, *_MEMBERS)
 _SUBMITTERS = (AccessRole.SUBMITTER, AccessRole.ATTEMPT, *_OPERATORS)
 _VIEWERS = (AccessRole.VIEWER, *_SUBMITTERS)
 
-RIGHTS: dict[str, tuple[AccessRole, ...]] = {
+PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     # Inspect tasks and the cluster.
     "Scheduler/Get": _VIEWERS,
     "Scheduler/GetJob": _VIEWERS,
@@ -107,23 +107,21 @@ RIGHTS: dict[str, tuple[AccessRole, ...]] = {
 """The permitted roles by method. The least privileged role comes first, because the error message names it."""
 
 
-def is_for_strangers(method: str) -> bool:
+def allows_anonymous(method: str) -> bool:
     """Return whether a method needs no token. Such methods reveal only the node's health and its API."""
     return method.startswith(("/grpc.health.v1.", "/grpc.reflection."))
 
 
 def check(role: AccessRole, method: str) -> None:
     """Raise ``Refused`` unless the role may call a method such as ``/raftd.v1.Scheduler/Get``."""
-    call = method.removeprefix("/raftd.v1.")
-    roles = RIGHTS.get(call, ())
-    if role in roles or is_for_strangers(method):
+    name = method.removeprefix("/raftd.v1.")
+    roles = PERMISSIONS.get(name, ())
+    if role in roles or allows_anonymous(method):
         return
     if not roles:
-        raise Refused(f"no role may make the call {call}")
+        raise Refused(f"no role may make the call {name}")
     if roles[0] in (AccessRole.VIEWER, AccessRole.SUBMITTER, AccessRole.OPERATOR):
-        advice = f"use another join file. An operator makes one with: raftctl cluster invite NAME --role {roles[0]}"
+        hint = f"use another join file. An operator makes one with: raftctl cluster invite NAME --role {roles[0]}"
     else:
-        advice = "only nodes and running tasks make this call. To start a node: raftd run --join-file FILE"
-    raise Refused(
-        f"the call {call} needs the role {roles[0]}, but the caller has the role {role}", try_=advice
-    )
+        hint = "only nodes and running tasks make this call. To start a node: raftd run --join-file FILE"
+    raise Refused(f"the call {name} needs the role {roles[0]}, but the caller has the role {role}", try_=hint)

@@ -60,19 +60,19 @@ class Principal(Struct, frozen=True, omit_defaults=True):
 
 
 _THIS_NODE = Principal(AccessRole.MEMBER), lambda: None
-_current: ContextVar[tuple[Principal, Callable[[], None]]] = ContextVar("proved_caller")
+_current: ContextVar[tuple[Principal, Callable[[], None]]] = ContextVar("principal")
 
 
-def proved_caller() -> Principal:
+def current_principal() -> Principal:
     """Return the current RPC's principal. Outside an RPC, it is an unnamed member."""
     return _current.get(_THIS_NODE)[0]
 
 
-def check_still_allowed() -> None:
+def revalidate_principal() -> None:
     """Raise if the principal's credentials have been revoked. Call this after waiting for the log."""
     _current.get(_THIS_NODE)[1]()
 
 
-def set_proved_caller(caller: Principal, check: Callable[[], None]) -> None:
+def set_principal(principal: Principal, check: Callable[[], None]) -> None:
     """Set the current RPC's principal and its revocation check. Only ``Authorizer`` calls this."""
-    _current.set((caller, check))
+    _current.set((principal, check))

@@ -24,7 +24,7 @@ from raftd.pb.consensus_pb2_grpc import ConsensusServicer, add_ConsensusServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server
 from raftd.rpc.authentication.certificate_auth import NodeInterceptor
 from raftd.rpc.authentication.token_auth import ClientInterceptor
-from raftd.rpc.authorization import Callers
+from raftd.rpc.authorization import CredentialVerifier
 from raftd.security.tls import TlsConfig, node_address
 from raftd.transport.admission import Stores
 from raftd.transport.channels import LocalNode
@@ -36,7 +36,7 @@ ADMIN = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
 CONSENSUS = consensus_pb2.DESCRIPTOR.services_by_name["Consensus"].full_name
 BLOBS = blobs_pb2.DESCRIPTOR.services_by_name["Blobs"].full_name
 
-MAX_CALLS = 4096
+MAX_CONCURRENT_RPCS = 4096
 """The limit on concurrent RPCs per connection. The client queues any beyond it."""
 
 _SERVING = health_pb2.HealthCheckResponse.SERVING
@@ -57,7 +57,7 @@ def server_options() -> list[tuple[str, int]]:
     return [
         ("grpc.so_reuseport", 0),
         ("grpc.max_allowed_incoming_connections", max_connections() // 2),
-        ("grpc.max_concurrent_streams", MAX_CALLS),
+        ("grpc.max_concurrent_streams", MAX_CONCURRENT_RPCS),
         ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
         ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
         ("grpc.keepalive_permit_without_calls", 1),
@@ -69,7 +69,7 @@ def server_options() -> list[tuple[str, int]]:
     ]
 
 
-class LeaderKnown(Protocol):
+class LeaderStatus(Protocol):
     """Tells health checking whether the cluster has a leader."""
 
     @property
@@ -93,7 +93,7 @@ class Services:
     admin: AdminServicer
     blobs: BlobsServicer
     stores: Stores
-    callers: Callers
+    callers: CredentialVerifier
     consensus: ConsensusServicer | None = None
 
 
@@ -135,7 +135,7 @@ class Ports:
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
 
 
-class ServerHost:
+class RpcServer:
     """Serves a node's services and keeps their health status up to date.
 
     Args:
@@ -147,15 +147,15 @@ class ServerHost:
     """
 
     def __init__(
-        self, listen: str, local: LocalNode, faults: FaultTable, node: LeaderKnown, services: Services
+        self, listen: str, local: LocalNode, faults: FaultTable, node: LeaderStatus, services: Services
     ) -> None:
         self._node = node
         self._health = health.aio.HealthServicer()
         self._health_task: asyncio.Task[None] | None = None
         self._services = services
-        self._always = [ADMIN, BLOBS]
+        self._always_serving = [ADMIN, BLOBS]
         if services.consensus is not None:
-            self._always.append(CONSENSUS)
+            self._always_serving.append(CONSENSUS)
         self._ports = Ports(
             listen,
             local.encryption,
@@ -166,11 +166,11 @@ class ServerHost:
 
     async def start(self) -> None:
         """Start serving."""
-        for service in self._always:
+        for service in self._always_serving:
             await self._health.set(service, _SERVING)
-        await self._tell_health(self._node.leader_known)
+        await self._set_health(self._node.leader_known)
         await self._ports.start()
-        self._health_task = asyncio.create_task(self._follow_leader(), name="health")
+        self._health_task = asyncio.create_task(self._watch_leader(), name="health")
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting RPCs, and cancel those still in flight after ``grace_s`` seconds."""
@@ -190,20 +190,20 @@ class ServerHost:
         add_BlobsServicer_to_server(services.blobs, server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         reflection.enable_server_reflection(
-            (SCHEDULER, *self._always, health.SERVICE_NAME, reflection.SERVICE_NAME), server
+            (SCHEDULER, *self._always_serving, health.SERVICE_NAME, reflection.SERVICE_NAME), server
         )
 
-    async def _follow_leader(self) -> None:
-        told = not self._node.leader_known
+    async def _watch_leader(self) -> None:
+        reported = not self._node.leader_known
         while True:
             # An `await` between this check and `leader_changed` would cause a lost wakeup.
-            if told != self._node.leader_known:
-                told = self._node.leader_known
-                await self._tell_health(told)
+            if reported != self._node.leader_known:
+                reported = self._node.leader_known
+                await self._set_health(reported)
             else:
                 await self._node.leader_changed()
 
-    async def _tell_health(self, leader_known: bool) -> None:
+    async def _set_health(self, leader_known: bool) -> None:
         for service in ("", SCHEDULER):
             await self._health.set(service, _SERVING if leader_known else _NOT_SERVING)
 
@@ -212,10 +212,10 @@ def _bind(server: grpc.aio.Server, listen: str, credentials: grpc.ServerCredenti
     try:
         server.add_secure_port(listen, credentials)
     except RuntimeError as error:
-        raise _cannot_listen(listen, str(error)) from None
+        raise _bind_error(listen, str(error)) from None
 
 
-def _cannot_listen(listen: str, otherwise: str) -> ConfigError:
+def _bind_error(listen: str, fallback: str) -> ConfigError:
     """Diagnose a failed bind. gRPC does not report the cause, so retry it with a plain socket.
 
     Args:
@@ -244,4 +244,4 @@ def _cannot_listen(listen: str, otherwise: str) -> ConfigError:
                     f"cannot listen on {listen}: {os.strerror(error.errno or 0)}",
                     try_="use an address of this machine",
                 )
-    return ConfigError(f"cannot listen on {listen}: {otherwise}")
+    return ConfigError(f"cannot listen on {listen}: {fallback}")

@@ -28,12 +28,12 @@ MAX_UNREAD_DATA_BYTES = 64 * 1024 * 1024
 It allows 200 foreground runs with slow readers, at 256 KiB per message.
 """
 
-_DATA_CALLS = ("Scheduler/Run", "Scheduler/Logs", "Blobs/Get", "Admin/Backup")
+_DATA_METHODS = ("Scheduler/Run", "Scheduler/Logs", "Blobs/Get", "Admin/Backup")
 
-START_SHARE = 7 / 8
+ADMISSION_THRESHOLD = 7 / 8
 """New streams are rejected above this fraction of a limit, so that they do not force running downloads to restart."""
 
-STREAM_BYTES = 8 * 1024
+STREAM_OVERHEAD_BYTES = 8 * 1024
 """Charged per buffered message for the stream's own state."""
 
 
@@ -48,17 +48,17 @@ class CountedStream:
     """
 
     def __init__(
-        self, context: Context, method: str, caller: Principal, unread: Counter[tuple[str, bool]]
+        self, context: Context, method: str, principal: Principal, unread: Counter[tuple[str, bool]]
     ) -> None:
-        is_data = method.endswith(_DATA_CALLS) and caller.role is not AccessRole.VIEWER
+        is_data = method.endswith(_DATA_METHODS) and principal.role is not AccessRole.VIEWER
         # Charge attempts to their owner, or each task would have its own quota.
-        self._key = caller.owner if caller.has_name else caller.user, is_data
+        self._key = principal.owner if principal.has_name else principal.user, is_data
         self._limit_bytes = MAX_UNREAD_DATA_BYTES if is_data else MAX_UNREAD_BYTES
         self._context = context
         self._unread = unread
         self._counted_bytes = 0
-        if unread[self._key] > self._limit_bytes * START_SHARE:
-            raise self._refusal()
+        if unread[self._key] > self._limit_bytes * ADMISSION_THRESHOLD:
+            raise self._limit_error()
         context.add_done_callback(lambda _: self._count(0))  # type: ignore[arg-type]  # the stubs want a class
 
     def __getattr__(self, name: str) -> Any:
@@ -69,9 +69,9 @@ class CountedStream:
 
         After cancellation gRPC still holds the message, so it stays charged until the RPC completes.
         """
-        size_bytes = message.ByteSize() + STREAM_BYTES
+        size_bytes = message.ByteSize() + STREAM_OVERHEAD_BYTES
         if self._unread[self._key] + size_bytes > self._limit_bytes:
-            raise self._refusal()
+            raise self._limit_error()
         self._count(size_bytes)
         await self._context.write(message)
         self._count(0)
@@ -82,7 +82,7 @@ class CountedStream:
             self._unread[self._key] = total_bytes
         self._counted_bytes = size_bytes
 
-    def _refusal(self) -> Unavailable:
+    def _limit_error(self) -> Unavailable:
         return Unavailable(
             f"programs and tasks of {self._key[0] or 'this user'} have not read {self._unread[self._key]} bytes that "
             "this node is sending to them",

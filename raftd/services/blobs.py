@@ -33,9 +33,16 @@ from raftd.errors import (
 )
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
-from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, Context, Handler, own_call, remaining_s, served
+from raftd.rpc.grpc_status import (
+    DEFAULT_DEADLINE_S,
+    Context,
+    Handler,
+    local_context,
+    remaining_s,
+    rpc_handler,
+)
 from raftd.rpc.permissions import AccessRole
-from raftd.rpc.principal import proved_caller
+from raftd.rpc.principal import current_principal
 from raftd.scheduler.reads import blob_replication, queries
 from raftd.scheduler.rules.blob_records import is_not_in_backup
 from raftd.scheduler.state.commands import (
@@ -92,7 +99,7 @@ class BlobsService(MemberService, BlobsServicer):
 
     # --- store --------------------------------------------------------------------------------------------------
 
-    @served
+    @rpc_handler
     @_reporting(pb.PutResponse())
     async def Put(
         self, request_iterator: AsyncIterator[pb.PutRequest], context: Context
@@ -113,7 +120,7 @@ class BlobsService(MemberService, BlobsServicer):
         # The holders keep a new blob only for a while (``raftd.node.blob_gc``), so do not wait for a leader as
         # long as the client would.
         request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders)
-        record = await self._record(request, own_call())
+        record = await self._record(request, local_context())
         yield pb.PutResponse(blob=request.blob, holders=record.holders)
 
     async def _check_upload(self, ref: BlobRef) -> None:
@@ -123,7 +130,7 @@ class BlobsService(MemberService, BlobsServicer):
                 self._member.blobs.local.disk.check_upload, ref.digest or None, ref.size_bytes
             )
 
-    @served
+    @rpc_handler
     async def PutCopies(
         self, request_iterator: AsyncIterator[pb.Copies], context: Context
     ) -> AsyncIterator[pb.PutCopiesResponse]:
@@ -153,24 +160,24 @@ class BlobsService(MemberService, BlobsServicer):
         if others is None:
             yield pb.PutCopiesResponse()
 
-    @served
+    @rpc_handler
     async def RenewCopies(self, request: pb.RenewCopiesRequest, context: Context) -> pb.RenewCopiesResponse:
         """Keep new copies for another while; see blobs.proto."""
         _check_group(request.blobs)
         await self._member.blobs.local.renew(list(map(decode_ref, request.blobs)))
         return pb.RenewCopiesResponse()
 
-    @served
+    @rpc_handler
     async def Record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         """Record which nodes have a copy of a blob; see blobs.proto."""
-        if (request.holders or request.task_id) and not (proved_caller().node or was_forwarded(context)):
+        if (request.holders or request.task_id) and not (current_principal().node or was_forwarded(context)):
             raise InvalidRequest("only nodes may record holders and tasks", try_="store the blob with Put")
         return await self._record(request, context)
 
     @on_leader(repeatable=True)  # it only adds holders
     async def _record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
-        if proved_caller().role is AccessRole.WORKER:
+        if current_principal().role is AccessRole.WORKER:
             await self._check_worker(request)
         reply = await self._execute(RecordBlob(ref, tuple(request.holders), request.task_id), context)
         assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
@@ -185,7 +192,7 @@ class BlobsService(MemberService, BlobsServicer):
         member, digest = self._member, request.blob.digest
         task = member.state.tasks.get(request.task_id)
         attempt = None if task is None else task.current
-        if attempt is None or member.state.nodes[attempt.node].store_id != proved_caller().store_id:
+        if attempt is None or member.state.nodes[attempt.node].store_id != current_principal().store_id:
             raise Rejected(f"this worker does not run t{request.task_id}, so it cannot store blobs for it")
         for name in dict.fromkeys(request.holders):
             try:
@@ -196,11 +203,11 @@ class BlobsService(MemberService, BlobsServicer):
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.cluster.Enter``."""
         request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders, task_id=task_id)
-        await self._record(request, own_call())
+        await self._record(request, local_context())
 
     # --- read ---------------------------------------------------------------------------------------------------
 
-    @served
+    @rpc_handler
     @_reporting(pb.Copies())
     async def GetCopies(
         self, request: pb.GetCopiesRequest, context: Context
@@ -208,11 +215,13 @@ class BlobsService(MemberService, BlobsServicer):
         """Yield this node's copies of a group of blobs to another node; see blobs.proto."""
         _check_group(request.digests)
         local = self._member.blobs.local
-        async with aclosing(local.send(await local.load(request.digests), proved_caller().node)) as pieces:
+        async with aclosing(
+            local.send(await local.load(request.digests), current_principal().node)
+        ) as pieces:
             async for piece in pieces:
                 yield encode_piece(piece)
 
-    @served
+    @rpc_handler
     @_reporting(pb.GetBlobResponse())
     async def Get(
         self, request: pb.GetBlobRequest, context: Context
@@ -276,16 +285,16 @@ class BlobsService(MemberService, BlobsServicer):
             async for response in responses:
                 yield pb.GetBlobResponse.FromString(response)
 
-    @served
+    @rpc_handler
     async def Stat(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
         """Return the size and the holders of a blob; see blobs.proto."""
         if not request.name:
             check_digest(request.digest)
-        elif proved_caller().role is AccessRole.WORKER:
+        elif current_principal().role is AccessRole.WORKER:
             raise InvalidRequest("a worker reads blobs only by their digests")
         # Another node looks for a copy, and can use an answer that is a little old. Clients get an up-to-date answer,
         # so that they do not see a blob that they have just removed.
-        if proved_caller().node and (known := self._find(request)) is not None:
+        if current_principal().node and (known := self._find(request)) is not None:
             return known
         response = await self._latest(request, context)
         response.local = self._is_here(response.blob.digest)
@@ -318,11 +327,11 @@ class BlobsService(MemberService, BlobsServicer):
             blob=encode_ref(record.ref),
             holders=record.holders,
             local=self._is_here(record.ref.digest),
-            names=() if proved_caller().role is AccessRole.WORKER else row.names,
+            names=() if current_principal().role is AccessRole.WORKER else row.names,
             user_count=row.user_count,
         )
 
-    @served
+    @rpc_handler
     async def List(self, request: pb.ListBlobsRequest, context: Context) -> pb.ListBlobsResponse:
         """Return a page of the list of all blobs; see blobs.proto."""
         if not re.fullmatch(r"[0-9]{0,9}", request.page_token):
@@ -355,7 +364,7 @@ class BlobsService(MemberService, BlobsServicer):
 
     # --- names and deletion -------------------------------------------------------------------------------------
 
-    @served
+    @rpc_handler
     @on_leader()
     async def Name(self, request: pb.NameBlobRequest, context: Context) -> pb.NameBlobResponse:
         """Give a blob a name; see blobs.proto."""
@@ -364,7 +373,7 @@ class BlobsService(MemberService, BlobsServicer):
         assert isinstance(reply, Named), f"unexpected reply to NameBlob: {reply!r}"
         return pb.NameBlobResponse(blob=encode_ref(reply.ref))
 
-    @served
+    @rpc_handler
     async def Remove(self, request: pb.RemoveBlobsRequest, context: Context) -> pb.RemoveBlobsResponse:
         """Remove the given names, and the given blobs that nothing uses; see blobs.proto."""
         return await self._remove(request, context)
@@ -393,12 +402,12 @@ class BlobsService(MemberService, BlobsServicer):
         Raises:
             RaftdError: there is no leader, or no quorum.
         """
-        await self._remove(pb.RemoveBlobsRequest(), own_call())
+        await self._remove(pb.RemoveBlobsRequest(), local_context())
         await self._member.node.read_barrier(timeout=DEFAULT_DEADLINE_S)
 
     # --- verify and repair --------------------------------------------------------------------------------------
 
-    @served
+    @rpc_handler
     @_reporting(pb.VerifyBlobResponse())
     async def Verify(
         self, request: pb.VerifyBlobRequest, context: Context
@@ -416,7 +425,7 @@ class BlobsService(MemberService, BlobsServicer):
             )
         yield pb.VerifyBlobResponse(was_intact=was_intact)
 
-    @served
+    @rpc_handler
     @_reporting(pb.HoldResponse())
     async def Hold(self, request: pb.HoldRequest, context: Context) -> AsyncGenerator[pb.HoldResponse, None]:
         """Verify or fetch a group of blobs; see blobs.proto."""
@@ -426,11 +435,11 @@ class BlobsService(MemberService, BlobsServicer):
             failures |= await self._member.blobs.hold(group)
         yield pb.HoldResponse(failures=failures)
 
-    @served
+    @rpc_handler
     async def DropCopies(self, request: pb.DropCopiesRequest, context: Context) -> pb.DropCopiesResponse:
         """Take the calling member off the holders of blobs; see blobs.proto."""
         _check_group(request.digests)
-        name = self._member.members.name_of(proved_caller().store_id)
+        name = self._member.members.name_of(current_principal().store_id)
         await self._execute(DropCopies(name, tuple(map(check_digest, request.digests))), context)
         return pb.DropCopiesResponse()
 
@@ -438,7 +447,7 @@ class BlobsService(MemberService, BlobsServicer):
         """See ``raftd.blobs.cluster.Drop``."""
         # Not ``on_leader``: during a ``Hold``, that would pass on the node that has asked as the caller.
         if (leader := self._member.forwarder.leader()) is None:
-            await self._execute(DropCopies(self._member.local.name, tuple(digests)), own_call())
+            await self._execute(DropCopies(self._member.local.name, tuple(digests)), local_context())
             return
         request = pb.DropCopiesRequest(digests=digests).SerializeToString()
         try:

@@ -23,8 +23,8 @@ from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.types import NodeId
-from raftd.rpc.grpc_status import Context, remaining_s, served
-from raftd.rpc.principal import Principal, proved_caller
+from raftd.rpc.grpc_status import Context, remaining_s, rpc_handler
+from raftd.rpc.principal import Principal, current_principal
 from raftd.services.member_service import MemberService, ServingMember
 from raftd.storage.errors import StorageFailed
 from raftd.storage.start_history import Start
@@ -51,12 +51,12 @@ class ConsensusService(MemberService, ConsensusServicer):
         self._in_log = registered_incarnations(member.directory.recovered.entries)
         """The highest incarnation of each store in the log at this node's start. The log is applied only later."""
 
-    @served
+    @rpc_handler
     async def Stream(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
         self, request_iterator: AsyncIterator[pb.RaftBatch], context: Context
     ) -> None:
         """Receive batches until the stream ends; see consensus.proto."""
-        sender = proved_caller()
+        sender = current_principal()
         self._admission.note(sender.node, sender.store_id, self._member.members.store_of(sender.node))
         # Read the known start first. The sender creates its headers later, from its data directory. So a header lacks
         # this start only if the directory is an old copy, and not because the header was delayed.
@@ -120,7 +120,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         if not self._member.faults.drops_from(sender.node):
             self._member.node.deliver(messages)
 
-    @served
+    @rpc_handler
     async def InstallSnapshot(
         self, request_iterator: AsyncIterator[pb.SnapshotChunk], context: Context
     ) -> pb.SnapshotReceived:
@@ -130,7 +130,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         if first is None:
             raise InvalidRequest("the snapshot has no chunks")
         # The sender has already shown the known start on its stream for messages.
-        sender = proved_caller()
+        sender = current_principal()
         announcement = _announcement(first)
         if not self._accept_start(sender, first.header, Start()):
             raise PeerUnreachable(f"this snapshot is not from the latest known start of {sender.node}")
@@ -159,22 +159,22 @@ class ConsensusService(MemberService, ConsensusServicer):
                 f"the sender of a snapshot has sent nothing for {IDLE_S:.0f} s", try_="send it again"
             ) from None
 
-    @served
+    @rpc_handler
     async def GetReadIndex(self, request: pb.ReadIndexRequest, context: Context) -> pb.ReadIndexResponse:
         """Confirm that this node leads, for a read on a follower; see consensus.proto."""
         index = await self._member.node.read_index(
-            timeout=remaining_s(context), reader=proved_caller().store_id
+            timeout=remaining_s(context), reader=current_principal().store_id
         )
         return pb.ReadIndexResponse(index=index)
 
-    @served
+    @rpc_handler
     async def CompareStates(self, request: pb.StateDigest, context: Context) -> pb.StateDigest:
         """Exchange the digests of the replicated state with another member; see consensus.proto."""
         return DIGEST.to_message(
-            self._member.comparison.receive(proved_caller().store_id, DIGEST.from_message(request))
+            self._member.comparison.receive(current_principal().store_id, DIGEST.from_message(request))
         )
 
-    @served
+    @rpc_handler
     async def GetLatestStart(
         self, request: pb.LatestStartRequest, context: Context
     ) -> pb.LatestStartResponse:

@@ -30,8 +30,8 @@ from raftd.errors import (
 )
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.raft_node import RaftNode
-from raftd.rpc.grpc_status import Context, OwnCall, leader_pair, remaining_s
-from raftd.rpc.principal import check_still_allowed, proved_caller
+from raftd.rpc.grpc_status import Context, LocalContext, leader_hint, remaining_s
+from raftd.rpc.principal import current_principal, revalidate_principal
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import BROKEN_KEY, ERROR_KEY, FORWARDED_KEY, CallFailed, PeerClient, Purpose
 
@@ -112,7 +112,7 @@ class Forwarder:
             Unavailable: the leader refuses calls from this node, because the node no longer belongs to the cluster.
             DeadlinePassed: the caller's deadline has passed.
             CallFailed: the leader's error, passed on unchanged to a client.
-            RaftdError: any error that ``local`` raises. For an ``OwnCall``, also the leader's error.
+            RaftdError: any error that ``local`` raises. For an ``LocalContext``, also the leader's error.
         """
         loop = asyncio.get_running_loop()
         give_up = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
@@ -134,7 +134,7 @@ class Forwarder:
                         self._check_failure(
                             failed, leader, _method_of(request.DESCRIPTOR.full_name), repeatable
                         )
-                        if isinstance(cast("object", context), OwnCall):
+                        if isinstance(cast("object", context), LocalContext):
                             raise failed.error() from None
                         raise
             except _TryAgainError as again:
@@ -171,7 +171,7 @@ class Forwarder:
 
     async def _local(self, local: Callable[[], Awaitable[Response]]) -> Response:
         try:
-            check_still_allowed()  # this node may have been a follower with an old state when the call began
+            revalidate_principal()  # this node may have been a follower with an old state when the call began
             return await local()
         except (NotLeader, NoLeader) as error:
             raise _TryAgainError(error) from None
@@ -179,7 +179,7 @@ class Forwarder:
     async def _forward(self, request: Message, context: Context, leader: RemoteNode) -> Message:
         method = _method_of(request.DESCRIPTOR.full_name)
         try:
-            caller = proved_caller().to_header()
+            caller = current_principal().to_header()
             asking = self._caller.unary(
                 leader, method.path, request.SerializeToString(), remaining_s(context), caller=caller
             )
@@ -187,7 +187,7 @@ class Forwarder:
         except PeerUnreachable as error:
             raise _TryAgainError(error) from None
         # The client can send its next call directly to the leader.
-        context.set_trailing_metadata((leader_pair(leader),))
+        context.set_trailing_metadata((leader_hint(leader),))
         return method.response.FromString(answer)
 
     async def _unless_replaced(self, leader: RemoteNode, asking: Coroutine[Any, Any, bytes]) -> bytes:
@@ -251,7 +251,7 @@ class Forwarder:
                 if was_forwarded(context) or (pause := min(RETRY_PAUSE_S, give_up - loop.time())) <= 0:
                     raise
             else:
-                check_still_allowed()
+                revalidate_principal()
                 return
             await self._leader_changed(pause)
 

@@ -17,7 +17,7 @@ from raftd.errors import from_code
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
 from raftd.rpc.permissions import AccessRole
-from raftd.rpc.principal import proved_caller
+from raftd.rpc.principal import current_principal
 from raftd.scheduler.reads.job_progress import spec_of
 from raftd.scheduler.rules.request_ids import OWNER_END
 from raftd.scheduler.state.model import SUBMITTING_ROLES, Attempt, Task, TaskSpec
@@ -48,20 +48,20 @@ _SHOWN = {
 
 def is_limited() -> bool:
     """Return whether the caller may use only its own tasks."""
-    return proved_caller().role in _LIMITED
+    return current_principal().role in _LIMITED
 
 
 def is_hidden(spec: TaskSpec) -> bool:
     """Return whether a task with this spec belongs to another owner, and the caller may use only its own."""
-    return is_limited() and spec.owner != proved_caller().owner
+    return is_limited() and spec.owner != current_principal().owner
 
 
 def shown(task: Task) -> Task:
     """Return what the caller may see of a task. Make all answers about a task from this record."""
     if (
         task.spec.surroundings_digest
-        and proved_caller().has_name
-        and task.spec.owner != proved_caller().owner
+        and current_principal().has_name
+        and task.spec.owner != current_principal().owner
     ):
         # With the digest, a viewer could test guesses of a password.
         task = replace(task, spec=replace(task.spec, surroundings_digest=""))
@@ -126,7 +126,7 @@ def private(text: str) -> str:
 
     Idempotent, because both a follower and the leader may do this.
     """
-    caller = proved_caller()
+    caller = current_principal()
     if not text or not caller.has_name:
         return text
     return caller.owner + OWNER_END + text.removeprefix(caller.owner + OWNER_END)
@@ -138,7 +138,7 @@ def invitation_for_schedule(state: State, now_ms: int) -> str:
     Raises:
         Refused: the caller is a task whose owner may have had an invitation, and has none now.
     """
-    caller = proved_caller()
+    caller = current_principal()
     if caller.attempt is None:
         return caller.invitation
     for one in state.valid_invitations(now_ms).values():
@@ -153,7 +153,7 @@ def invitation_for_schedule(state: State, now_ms: int) -> str:
 
 def claim(submissions: Iterable[pb.Submission]) -> None:
     """Make the caller the owner of submissions. With the cluster's token, the word of the client counts."""
-    caller = proved_caller()
+    caller = current_principal()
     for submission in submissions if caller.has_name else ():
         submission.owner = caller.owner
         # Otherwise a caller could keep the tasks of another owner alive, or run its code in their interpreter.

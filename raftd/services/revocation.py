@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftd.errors import NoLeader, StoreRemoved, Unauthenticated, from_code
 from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
-from raftd.rpc.authorization import Callers, attempt_ended
-from raftd.rpc.grpc_status import own_call
+from raftd.rpc.authorization import CredentialVerifier, invalid_attempt_token
+from raftd.rpc.grpc_status import local_context
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
 from raftd.scheduler.rules.nodes import invitation_ended, still_leaving
@@ -15,7 +15,7 @@ from raftd.security.join_file import WORKER
 from raftd.services.member_service import ServingMember
 
 
-class MemberCallers(Callers):
+class MemberCallers(CredentialVerifier):
     """The callers that a member knows."""
 
     def __init__(self, member: ServingMember) -> None:
@@ -24,27 +24,27 @@ class MemberCallers(Callers):
         self._indexed: tuple[Invitation, ...] = ()
         self._by_id: dict[str, Invitation] = {}
 
-    def of_invitation(self, token: InvitationToken) -> Principal:
-        """See ``Callers``."""
+    def authenticate_invitation(self, token: InvitationToken) -> Principal:
+        """See ``CredentialVerifier``."""
         found = self._invitation(token.invitation, token.name, token.index)
         if found.token_digest != token.digest:
             raise _withdrawn(token.name)
         role = AccessRole.NEW_WORKER if found.role == WORKER else AccessRole(found.role)
         return Principal(role, found.name, found.name, found.id, token.index)
 
-    async def of_attempt(self, attempt: AttemptId, token: str) -> Principal:
-        """See ``Callers``."""
+    async def authenticate_attempt(self, attempt: AttemptId, token: str) -> Principal:
+        """See ``CredentialVerifier``."""
         # Strangers must not cause a wait. So wait only for an attempt that the leader has sent to this node.
         if not self._has_applied(attempt) and self._member.executor.slots.has_token(attempt.token, token):
-            await self._member.forwarder.until_current(own_call())
+            await self._member.forwarder.until_current(local_context())
         task = self._task_of(attempt)
         if not attempt_tokens.fits(token, task.attempts[-1].seal):
-            raise attempt_ended(attempt)
+            raise invalid_attempt_token(attempt)
         owner = task.spec.owner
         return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)
 
     def check(self, caller: Principal) -> None:
-        """See ``Callers``."""
+        """See ``CredentialVerifier``."""
         if self._member.state.applied_index < self._committed_at_start and caller.has_name:
             # A later entry may withdraw the invitation or end the attempt.
             raise NoLeader(f"{self._member.local.name} still reads its log", try_="ask another node")
@@ -107,11 +107,11 @@ class MemberCallers(Callers):
         if task is not None and task.current is not None and task.current.token == attempt.token:
             # The attempt goes on until its lease ends, which can take minutes. Its node has the token.
             if state.is_removed(state.nodes[task.current.node]):
-                raise attempt_ended(attempt)
+                raise invalid_attempt_token(attempt)
             return task
         if not self._has_applied(attempt):
             self._unless_leader(f"this attempt of t{attempt.task_id}")
-        raise attempt_ended(attempt)
+        raise invalid_attempt_token(attempt)
 
     def _has_applied(self, attempt: AttemptId) -> bool:
         state = self._member.state

@@ -11,9 +11,9 @@ from raftd.errors import Unavailable
 from raftd.pb import consensus_pb2 as pb
 from raftd.rpc.authentication.certificate_auth import NodeInterceptor
 from raftd.rpc.authentication.token_auth import ClientInterceptor
-from raftd.rpc.authorization import Callers
+from raftd.rpc.authorization import CredentialVerifier
 from raftd.rpc.grpc_status import Context, abort_with
-from raftd.rpc.principal import proved_caller
+from raftd.rpc.principal import current_principal
 from raftd.rpc.server import Ports
 from raftd.services.consensus import latest_start_response
 from raftd.storage.start_history import Start
@@ -60,8 +60,8 @@ class WaitingServer(Ports):
             listen,
             local.encryption,
             lambda server: server.add_generic_rpc_handlers(handlers),
-            ClientInterceptor(local, Callers()),
-            NodeInterceptor(local, faults, self, Callers()),
+            ClientInterceptor(local, CredentialVerifier()),
+            NodeInterceptor(local, faults, self, CredentialVerifier()),
         )
 
     def name_of(self, store_id: int) -> str:
@@ -73,7 +73,7 @@ class WaitingServer(Ports):
         return store_id in self._removed
 
     async def _answer(self, request: bytes, context: Context) -> bytes:
-        self.was_called_by_itself |= proved_caller().store_id == self._local.store_id
+        self.was_called_by_itself |= current_principal().store_id == self._local.store_id
         store_id = pb.LatestStartRequest.FromString(request).store_id
         response = latest_start_response(self._latest(store_id), self._members(), self._removed)
         return response.SerializeToString()

@@ -14,8 +14,8 @@ from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.rpc.authentication.tokens import AttemptId
-from raftd.rpc.authorization import Callers, attempt_ended
-from raftd.rpc.grpc_status import Context, served
+from raftd.rpc.authorization import CredentialVerifier, invalid_attempt_token
+from raftd.rpc.grpc_status import Context, rpc_handler
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
 from raftd.services import ownership
@@ -27,7 +27,7 @@ from raftd.transport.leader_discovery import Discovery
 from raftd.wire.proto_mapper import parse_id
 
 
-@served
+@rpc_handler
 async def _refuse(self: Any, request: Any, context: Context) -> Any:
     """Refuse a call. gRPC also accepts a coroutine as the handler of a streaming method."""
     raise self._no_member()
@@ -42,7 +42,7 @@ def _refusing(*services: type) -> Any:
 _RefusingServices = _refusing(SchedulerServicer, AdminServicer, BlobsServicer)
 
 
-class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
+class WorkerCalls(OwnAttemptCalls, CredentialVerifier, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
     """All services of a worker. ``members`` knows the members and the leader; ``renew`` gets a new certificate."""
 
     def __init__(self, node: ServingNode, members: Discovery, renew: Callable[[], Awaitable[None]]) -> None:
@@ -51,22 +51,22 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
         self._members = members
         self._renew = renew
 
-    async def of_attempt(self, attempt: AttemptId, token: str) -> Principal:
-        """See ``Callers``. A worker does not know the owners of tasks."""
+    async def authenticate_attempt(self, attempt: AttemptId, token: str) -> Principal:
+        """See ``CredentialVerifier``. A worker does not know the owners of tasks."""
         if not self._node.executor.slots.has_token(attempt.token, token):
-            raise attempt_ended(attempt)
+            raise invalid_attempt_token(attempt)
         return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", attempt=attempt)
 
     def check(self, caller: Principal) -> None:
-        """See ``Callers``."""
+        """See ``CredentialVerifier``."""
         if caller.attempt is not None and not self._node.executor.slots.is_running(caller.attempt.token):
-            raise attempt_ended(caller.attempt)
+            raise invalid_attempt_token(caller.attempt)
 
     def _refuse_unless_checked(self) -> None:
         if ownership.is_limited():
             raise self._no_member()
 
-    @served
+    @rpc_handler
     async def EndInterpreters(
         self, request: scheduler_pb2.EndInterpretersRequest, context: Context
     ) -> scheduler_pb2.EndInterpretersResponse:
@@ -86,7 +86,7 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
             address=address,
         )
 
-    @served
+    @rpc_handler
     async def Logs(
         self, request: scheduler_pb2.LogsRequest, context: Context
     ) -> AsyncIterator[scheduler_pb2.LogsResponse]:
@@ -100,7 +100,7 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
             yield response
             del response  # see ``raftd.rpc.stream_limits``
 
-    @served
+    @rpc_handler
     async def NodeInfo(
         self, request: admin_pb2.NodeInfoRequest, context: Context
     ) -> admin_pb2.NodeInfoResponse:
@@ -112,7 +112,7 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
             info.leader_address = remote.address
         return info
 
-    @served
+    @rpc_handler
     async def UpdateKeys(
         self, request: admin_pb2.UpdateKeysRequest, context: Context
     ) -> admin_pb2.UpdateKeysResponse:
@@ -124,7 +124,7 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
             raise Rejected(f"{local.name} got other signing keys than the leader has")
         return admin_pb2.UpdateKeysResponse()
 
-    @served
+    @rpc_handler
     async def Members(self, request: admin_pb2.MembersRequest, context: Context) -> admin_pb2.MembersResponse:
         """Return the members that this worker knows."""
         return admin_pb2.MembersResponse(

@@ -94,7 +94,7 @@ class Discovery:
         if leader == self._leader and not self._certain:
             self._mark_certain()
 
-    # --- raftd.rpc.server.LeaderKnown ----------------------------------------------------------------------
+    # --- raftd.rpc.server.LeaderStatus ----------------------------------------------------------------------
 
     @property
     def term(self) -> int:

@@ -17,7 +17,7 @@ import grpc
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from raftd.rpc.handlers import behaviour_of, write_answers
+from raftd.rpc.handlers import get_behaviour, write_responses
 from raftd.security.tls import TlsConfig
 from tests.budget.one_thread import replace
 
@@ -142,9 +142,9 @@ class _Call(_End):
             await self.write(request)
             await self.done_writing()
         given = aiter(context) if handler.request_streaming else await context.read()
-        answer = behaviour_of(handler)(given, context)
+        answer = get_behaviour(handler)(given, context)
         if handler.response_streaming:
-            await write_answers(answer, context.write)
+            await write_responses(answer, context.write)
         else:
             await context.write(await answer)
 

@@ -35,9 +35,9 @@ from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.member_directory import MemberDirectory
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
-from raftd.rpc.grpc_status import own_call
-from raftd.rpc.permissions import RIGHTS, AccessRole
-from raftd.rpc.principal import Principal, set_proved_caller
+from raftd.rpc.grpc_status import local_context
+from raftd.rpc.permissions import PERMISSIONS, AccessRole
+from raftd.rpc.principal import Principal, set_principal
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
 from raftd.scheduler.reads import demand, queries
 from raftd.scheduler.rules.state_machine import StateMachine
@@ -399,7 +399,9 @@ class GeneratedHistory:
         submitting = [method for method in METHODS if method.name.startswith("Submit")]
         method = self._random.choice(self._random.choice((METHODS, submitting)))
         allowed = [
-            one for one in CALLERS if one.role in RIGHTS[f"{method.containing_service.name}/{method.name}"]
+            one
+            for one in CALLERS
+            if one.role in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]
         ]
         request = self._values.request(GetMessageClass(method.input_type))
         await self._call(method, request, self._random.choice(allowed))
@@ -417,7 +419,7 @@ class GeneratedHistory:
             "with_reused": True,
         }
         for method in METHODS:
-            if AccessRole.VIEWER not in RIGHTS[f"{method.containing_service.name}/{method.name}"]:
+            if AccessRole.VIEWER not in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]:
                 continue
             kind, names = GetMessageClass(method.input_type), method.input_type.fields_by_name
             common = {name: value for name, value in whole.items() if name in names}
@@ -429,10 +431,10 @@ class GeneratedHistory:
     async def _call(self, method: Any, request: Message, caller: Principal) -> None:
         """Make a call. It may fail only with a typed error, and each of its answers must fit into a message."""
         service = self._services[method.containing_service.name]
-        set_proved_caller(caller, lambda: None)
+        set_principal(caller, lambda: None)
         with suppress(RaftdError):
             # Without the decorator ``served``, which would turn a bug into a status.
-            answer = getattr(service, method.name).__wrapped__(service, request, own_call())
+            answer = getattr(service, method.name).__wrapped__(service, request, local_context())
             for response in await _available(answer) if inspect.isasyncgen(answer) else [await answer]:
                 _check_answer(response)
 

@@ -24,7 +24,7 @@ MUTANTS = (
     Mutant(
         "believe what a worker says about its caller",
         "only a member can pass a caller on",
-        (Edit(NODE_PORT, "if passed_on and node.role is AccessRole.MEMBER:", "if passed_on:"),),
+        (Edit(NODE_PORT, "if on_behalf_of and node.role is AccessRole.MEMBER:", "if on_behalf_of:"),),
         checks=(TESTS,),
         tests=("tests/services/test_proved_caller.py",),
     ),

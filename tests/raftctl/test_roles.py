@@ -94,7 +94,7 @@ async def allowed_calls(caller: str | LocalNode, node: RemoteNode) -> set[str]:
 
 
 def test_each_call_has_a_row() -> None:
-    assert permissions.RIGHTS.keys() == CALLS.keys()
+    assert permissions.PERMISSIONS.keys() == CALLS.keys()
 
 
 @pytest.mark.parametrize("role", permissions.AccessRole)

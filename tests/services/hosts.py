@@ -27,9 +27,9 @@ from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
-from raftd.rpc.authorization import Callers
-from raftd.rpc.grpc_status import own_call, remaining_s, served
-from raftd.rpc.server import ServerHost, Services
+from raftd.rpc.authorization import CredentialVerifier
+from raftd.rpc.grpc_status import local_context, remaining_s, rpc_handler
+from raftd.rpc.server import RpcServer, Services
 from raftd.security.tls import cluster_name
 from raftd.services.forwarding import Forwarder
 from raftd.storage.start_history import Starts
@@ -162,7 +162,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
             raise error
         self.answered += 1
 
-    @served
+    @rpc_handler
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         async def local() -> pb.SubmitResponse:
             await self._answer(context)
@@ -170,7 +170,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
 
         return await self._forwarder.leader_or_forward(request, context, local)
 
-    @served
+    @rpc_handler
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
         async def local() -> pb.StatusResponse:
             await self._answer(context)
@@ -178,7 +178,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
 
         return await self._forwarder.leader_or_forward(request, context, local, repeatable=True)
 
-    @served
+    @rpc_handler
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
         yield pb.WatchResponse(next_index=1)
         await self.hold.wait()
@@ -186,7 +186,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
             raise error
         yield pb.WatchResponse(next_index=2)
 
-    @served
+    @rpc_handler
     async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
         await self._forwarder.until_current(context)
         return pb.GetResponse(read=pb.ReadInfo(answered_by=self._name))
@@ -222,7 +222,7 @@ class Host:
     scheduler: FakeScheduler
     blobs: FakeBlobs
     stores: FakeStores
-    server: ServerHost
+    server: RpcServer
     others: dict[int, RemoteNode] = field(default_factory=dict)
 
     @property
@@ -246,7 +246,7 @@ def make_host(
     admin: AdminServicer | None = None,
     scheduler: type[FakeScheduler] = FakeScheduler,
     blobs: Callable[[LocalNode, Forwarder, PeerClient, dict[int, RemoteNode]], BlobsServicer] | None = None,
-    callers: Callers | None = None,
+    callers: CredentialVerifier | None = None,
 ) -> Host:
     """Create ``local``, or node ``n<number>`` with that store id. Its ports are bound, but it is not started."""
     local = replace(
@@ -260,7 +260,7 @@ def make_host(
     others = stores.others
     forwarder = Forwarder(cast("RaftNode", node), cast("MemberDirectory", stores), caller)
     served_scheduler = scheduler(local.name, forwarder)
-    node.confirm_read = lambda: served_scheduler._answer(own_call())
+    node.confirm_read = lambda: served_scheduler._answer(local_context())
     fake_blobs = FakeBlobs()
     served_blobs = fake_blobs if blobs is None else blobs(local, forwarder, caller, others)
     services = Services(
@@ -268,10 +268,10 @@ def make_host(
         admin or FakeAdmin(),
         served_blobs,
         stores,
-        callers or Callers(),
+        callers or CredentialVerifier(),
         consensus or FakeConsensus(),
     )
-    server = ServerHost(local.address, local, faults, node, services)
+    server = RpcServer(local.address, local, faults, node, services)
     return Host(local, node, faults, caller, forwarder, served_scheduler, fake_blobs, stores, server, others)
 
 

@@ -24,7 +24,7 @@ from raftd.output.replicas import CopyStore
 from raftd.output.store import OutputStore
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.rpc.server import ServerHost, Services
+from raftd.rpc.server import RpcServer, Services
 from raftd.scheduler.state.model import FencingToken
 from raftd.services.admin.service import AdminService
 from raftd.services.admin.signing_keys import SigningKeys
@@ -109,7 +109,7 @@ class ServedMember:
     """A member and its server."""
 
     member: Member
-    server: ServerHost
+    server: RpcServer
     caller: PeerClient
     faults: OwnFaults
     stub: SchedulerStub
@@ -194,7 +194,7 @@ class ServedCluster:
             MemberCallers(serving),
             ConsensusService(serving),
         )
-        server = ServerHost(address, local, faults, member.node, services)
+        server = RpcServer(address, local, faults, member.node, services)
         await server.start()
         stack.push_async_callback(server.stop, 0)
         stack.push_async_callback(caller.close)

@@ -139,9 +139,11 @@ async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attemp
     )
     callers = MemberCallers(cast("Any", member))
     with pytest.raises(NoLeader, match="does not know this attempt"):
-        await callers.of_attempt(attempt, token[:-32] + "0" * 32)
-    assert await callers.of_attempt(attempt, token) == await callers.of_attempt(attempt, token)
+        await callers.authenticate_attempt(attempt, token[:-32] + "0" * 32)
+    assert await callers.authenticate_attempt(attempt, token) == await callers.authenticate_attempt(
+        attempt, token
+    )
     world.end(task_id)
     with pytest.raises(Unauthenticated, match="has ended"):
-        await callers.of_attempt(attempt, token)
+        await callers.authenticate_attempt(attempt, token)
     assert reads == 1

@@ -16,9 +16,9 @@ import pytest
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.rpc.grpc_status import Context, OwnCall
+from raftd.rpc.grpc_status import Context, LocalContext
 from raftd.rpc.permissions import AccessRole
-from raftd.rpc.principal import Principal, set_proved_caller
+from raftd.rpc.principal import Principal, set_principal
 from raftd.services.forwarding import Forwarder
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import FORWARDED_KEY, PeerClient
@@ -105,10 +105,10 @@ async def test_a_node_that_becomes_the_leader_asks_again_whether_the_caller_is_a
 
     caller = PeerClient(member_node(1, 1, "n1"), FaultTable("n1", None))
     forwarder = Forwarder(cast("Any", node), cast("Any", FakeStores()), caller)
-    set_proved_caller(Principal(AccessRole.SUBMITTER), check)
+    set_principal(Principal(AccessRole.SUBMITTER), check)
     asyncio.get_running_loop().call_soon(lambda: node.follow(1, leads=True))
     with pytest.raises(errors.Unauthenticated):
-        await forwarder.leader_or_forward(pb.SubmitRequest(), cast("Context", OwnCall(30)), submit)
+        await forwarder.leader_or_forward(pb.SubmitRequest(), cast("Context", LocalContext(30)), submit)
 
 
 async def test_without_a_leader_a_call_fails_before_its_deadline(
@@ -133,7 +133,7 @@ async def test_a_removed_node_tells_callers_to_ask_another_node(tmp_path: Path) 
 
     caller = PeerClient(member_node(1, 1, "n1"), FaultTable("n1", None))
     forwarder = Forwarder(cast("Any", Waits()), cast("Any", FakeStores(removed=[1])), caller)
-    context = cast("Context", OwnCall(30))
+    context = cast("Context", LocalContext(30))
     with pytest.raises(errors.NoLeader, match="n1 was removed"):
         await forwarder.leader_or_forward(pb.SubmitRequest(), context, never)
 

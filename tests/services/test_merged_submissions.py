@@ -11,7 +11,7 @@ import pytest
 from raftd.codec.api import decode_submission
 from raftd.codec.entries import decode_batch
 from raftd.pb import scheduler_pb2 as pb
-from raftd.rpc.grpc_status import own_call
+from raftd.rpc.grpc_status import local_context
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import SetSettings, Submit
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
@@ -122,13 +122,13 @@ async def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
 
         vars(leader.serving.node)["propose"] = slowly
         first = asyncio.create_task(
-            submissions.submit(pb.SubmitRequest(submissions=[later("a")]), own_call())
+            submissions.submit(pb.SubmitRequest(submissions=[later("a")]), local_context())
         )
         await has_arrived.wait()
         vars(leader.serving.node)["propose"] = propose
         second = pb.SubmitRequest(submissions=[pb.Submission(kind="bug", request_id="a")])
         with pytest.raises(ZeroDivisionError):
-            await submissions.submit(second, own_call())
+            await submissions.submit(second, local_context())
         first.cancel()
         assert logged(leader) == []
         await executor.detach()

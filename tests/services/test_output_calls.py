@@ -18,7 +18,7 @@ from raftd.output.replicas import CopyStore, Outbox
 from raftd.output.replicator import STORE_LOGS, OutputCopier, choose_holders
 from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
-from raftd.rpc.grpc_status import OwnCall, status_code, trailing_metadata
+from raftd.rpc.grpc_status import LocalContext, status_code, trailing_metadata
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
 from raftd.scheduler.state.model import AttemptOutcome
@@ -110,7 +110,9 @@ class NetCaller:
     ) -> AsyncGenerator[bytes, None]:
         control = await self._net.reach(remote.name)
         try:
-            async for piece in control.read(pb.LogsRequest.FromString(request), cast("Any", OwnCall(20))):
+            async for piece in control.read(
+                pb.LogsRequest.FromString(request), cast("Any", LocalContext(20))
+            ):
                 yield piece.SerializeToString()
         except RaftdError as error:
             raise CallFailed(status_code(error), error.message, trailing_metadata(error)) from None
@@ -159,7 +161,9 @@ class OneNode:
     async def read(self, task_id: int, *, follow: bool = False) -> bytes:
         """Return the output of a task, as a client gets it from this node."""
         asked = pb.LogsRequest(task_id=f"t{task_id}", follow=follow)
-        return b"".join([piece.data async for piece in self.control.read(asked, cast("Any", OwnCall(20)))])
+        return b"".join(
+            [piece.data async for piece in self.control.read(asked, cast("Any", LocalContext(20)))]
+        )
 
 
 @asynccontextmanager

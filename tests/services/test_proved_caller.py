@@ -12,7 +12,7 @@ from raftd.pb.admin_pb2_grpc import AdminServicer, AdminStub
 from raftd.rpc.authentication.token_auth import MAX_USER_CHARS
 from raftd.rpc.grpc_status import Context
 from raftd.rpc.permissions import AccessRole
-from raftd.rpc.principal import Principal, proved_caller
+from raftd.rpc.principal import Principal, current_principal
 from raftd.transport.channels import USER_KEY, call_metadata
 from raftd.transport.peer_client import CALLER_KEY
 from tests.certificates import worker_node
@@ -27,7 +27,7 @@ class Recorder(empty_answers("Admin", AdminServicer)):  # type: ignore[misc]  # 
     caller: Principal | None = None
 
     async def NodeInfo(self, request: pb.NodeInfoRequest, context: Context) -> pb.NodeInfoResponse:
-        self.caller = proved_caller()
+        self.caller = current_principal()
         return pb.NodeInfoResponse()
 
 

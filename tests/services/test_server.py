@@ -119,7 +119,7 @@ async def test_a_call_without_a_token_is_refused_before_its_request_arrives(tmp_
 
 
 async def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(anonymous_limits, "OPEN_CALLS", 2)
+    monkeypatch.setattr(anonymous_limits, "MAX_OPEN_RPCS", 2)
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
 
@@ -147,12 +147,12 @@ async def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: 
 
 
 async def test_few_checks_without_a_token_can_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(anonymous_limits, "OPEN_CALLS", anonymous_limits.CHECKS_AT_ONCE + 1)
+    monkeypatch.setattr(anonymous_limits, "MAX_OPEN_RPCS", anonymous_limits.MAX_CONCURRENT_CHECKS + 1)
     monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 60)
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         check: Any = channel.stream_unary("/grpc.health.v1.Health/Check")
-        calls = [check() for _ in range(anonymous_limits.OPEN_CALLS + 1)]  # none of them sends its request
+        calls = [check() for _ in range(anonymous_limits.MAX_OPEN_RPCS + 1)]  # none of them sends its request
         await eventually(lambda: any(call.done() for call in calls), 20, "a refusal")
         assert [await call.code() for call in calls if call.done()] == [grpc.StatusCode.RESOURCE_EXHAUSTED]
         for call in calls:
@@ -166,7 +166,7 @@ async def test_a_request_without_a_token_must_be_small_and_arrive_soon(
     monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 0.05)
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
-        large = health_pb2.HealthCheckRequest(service="s" * anonymous_limits.OPEN_REQUEST_BYTES)
+        large = health_pb2.HealthCheckRequest(service="s" * anonymous_limits.MAX_REQUEST_BYTES)
         assert (await failure_of(health_stub(channel).Check(large)))[1]["raftd-error"] == "payload_too_large"
         never: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()
         assert (await failure_of(asyncio.wait_for(never, 20)))[0] is grpc.StatusCode.DEADLINE_EXCEEDED

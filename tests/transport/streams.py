@@ -23,7 +23,7 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub, add_ConsensusServicer_to_
 from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
 from raftd.raft.types import Entry, EntryType
 from raftd.rpc.authentication.certificate_auth import NodeInterceptor
-from raftd.rpc.authorization import Callers
+from raftd.rpc.authorization import CredentialVerifier
 from raftd.rpc.server import server_options
 from raftd.security.tls import TlsConfig
 from raftd.services.consensus import ConsensusService
@@ -228,7 +228,7 @@ class Receiver:
     async def start(self) -> None:
         """Start the server. After a restart, it has the same port."""
         self._server = grpc.aio.server(
-            interceptors=(NodeInterceptor(self.local, self.faults, self.stores, Callers()),),
+            interceptors=(NodeInterceptor(self.local, self.faults, self.stores, CredentialVerifier()),),
             options=server_options(),
         )
         member = SimpleNamespace(

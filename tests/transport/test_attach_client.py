@@ -12,7 +12,7 @@ import pytest
 
 from raftd.errors import IncarnationLost, PeerUnreachable, RaftdError
 from raftd.pb import scheduler_pb2 as pb
-from raftd.rpc.grpc_status import served
+from raftd.rpc.grpc_status import rpc_handler
 from raftd.scheduler.state.attach import AttachUp, Heartbeat, Renewal
 from raftd.transport.attach_client import GrpcAttachStream, GrpcAttachTransport
 from tests.services.hosts import FakeScheduler, Host, make_host, serving
@@ -32,7 +32,7 @@ class Leader(FakeScheduler):
     ended_count = 0
     leaving = False
 
-    @served
+    @rpc_handler
     async def Attach(self, requests: AsyncIterator[pb.AttachUp], context: Context) -> None:
         try:
             async for message in requests:

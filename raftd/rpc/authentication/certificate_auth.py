@@ -12,9 +12,15 @@ import grpc
 from msgspec.structs import replace
 
 from raftd.errors import PeerUnreachable, RaftdError, StoreRemoved, WrongIdentity
-from raftd.rpc.authorization import Authorizer, Callers
+from raftd.rpc.authorization import Authorizer, CredentialVerifier
 from raftd.rpc.grpc_status import Context, abort_with
-from raftd.rpc.handlers import Continuation, MethodHandler, refusing, refusing_unknown, with_behaviour
+from raftd.rpc.handlers import (
+    Continuation,
+    MethodHandler,
+    rejecting_handler,
+    unknown_method_handler,
+    with_behaviour,
+)
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
 from raftd.security.certificates import signing_key_of
@@ -38,11 +44,13 @@ _BROKEN = (BROKEN_KEY, "1")
 class NodeInterceptor(grpc.aio.ServerInterceptor):
     """Authenticates peers by certificate, and enforces injected partitions."""
 
-    def __init__(self, local: LocalNode, faults: FaultTable, stores: Stores, callers: Callers) -> None:
+    def __init__(
+        self, local: LocalNode, faults: FaultTable, stores: Stores, verifier: CredentialVerifier
+    ) -> None:
         self._local = local
         self._faults = faults
         self._admission = Admission(local, stores)
-        self._callers = callers
+        self._verifier = verifier
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -54,78 +62,78 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         try:
             self._admission.check(sender, means_store=method.startswith(CONSENSUS_SERVICE))
         except RaftdError as error:
-            return refusing(error, _PEER_REFUSED)
+            return rejecting_handler(error, _PEER_REFUSED)
         # As in a real partition, the Raft stream stays open and its messages are dropped.
         if method != RAFT_STREAM and self._faults.drops_from(sender.name):
-            return refusing(self._cut(sender.name), _BROKEN)
+            return rejecting_handler(self._partition_error(sender.name), _BROKEN)
         if handler is None:
-            return refusing_unknown(handler_call_details)
-        return self._certified(handler, method, sender, str(metadata.get(CALLER_KEY, "")))
+            return unknown_method_handler(handler_call_details)
+        return self._require_certificate(handler, method, sender, str(metadata.get(CALLER_KEY, "")))
 
-    def _certified(
-        self, handler: MethodHandler, method: str, sender: CallerIdentity, passed_on: str
+    def _require_certificate(
+        self, handler: MethodHandler, method: str, sender: CallerIdentity, on_behalf_of: str
     ) -> MethodHandler:
         """Wrap a handler in the certificate check. gRPC exposes the certificate only to handlers, not interceptors."""
         # These two handlers enforce partitions themselves, because their messages bypass this class.
-        ends_in_cut = method not in (RAFT_STREAM, ATTACH)
+        enforces_partitions = method not in (RAFT_STREAM, ATTACH)
 
-        async def answer(request: Any, context: Context) -> Any:
-            def check_cut() -> None:
-                if ends_in_cut and self._faults.separates(sender.name):
-                    raise self._cut(sender.name)
+        async def handle(request: Any, context: Context) -> Any:
+            def check_partition() -> None:
+                if enforces_partitions and self._faults.separates(sender.name):
+                    raise self._partition_error(sender.name)
 
             try:
-                response = await self._gate(method, _prove(context, sender, self._local), passed_on).run(
-                    handler, request, context, check_cut
-                )
-                check_cut()
+                response = await self._authorizer(
+                    method, _authenticate(context, sender, self._local), on_behalf_of
+                ).run(handler, request, context, check_partition)
+                check_partition()
             except PeerUnreachable as error:
                 await abort_with(context, error, more=(_BROKEN,))
             except RaftdError as error:
-                is_about_node = isinstance(error, WrongIdentity | StoreRemoved)
-                await abort_with(context, error, more=(_PEER_REFUSED,) if is_about_node else ())
+                is_peer_rejected = isinstance(error, WrongIdentity | StoreRemoved)
+                await abort_with(context, error, more=(_PEER_REFUSED,) if is_peer_rejected else ())
             return response
 
-        return with_behaviour(handler, answer)
+        return with_behaviour(handler, handle)
 
-    def _gate(self, method: str, node: Principal, passed_on: str) -> Authorizer:
+    def _authorizer(self, method: str, node: Principal, on_behalf_of: str) -> Authorizer:
         """Return the authorizer for a peer's RPC. If it is forwarded, both the member and its caller must be valid."""
         # Only members are trusted to vouch for another principal.
-        caller = node
-        if passed_on and node.role is AccessRole.MEMBER:
-            caller = replace(Principal.from_header(passed_on), key=node.key)
+        principal = node
+        if on_behalf_of and node.role is AccessRole.MEMBER:
+            principal = replace(Principal.from_header(on_behalf_of), key=node.key)
 
         def check() -> None:
             if method != RAFT_STREAM:  # its handler first drains a departing leader's last messages
                 self._admission.check_store(node.node, node.store_id)
             self._local.encryption.check_keys(node.key)
-            self._callers.check(node)
-            if caller is not node:
-                self._callers.check(caller)
+            self._verifier.check(node)
+            if principal is not node:
+                self._verifier.check(principal)
 
-        return Authorizer(method, caller, check)
+        return Authorizer(method, principal, check)
 
-    def _cut(self, peer: str) -> PeerUnreachable:
+    def _partition_error(self, peer: str) -> PeerUnreachable:
         return PeerUnreachable(f"{self._local.name} cannot reach {peer}: the network between them is cut")
 
 
-def _prove(context: Context, sender: CallerIdentity, local: LocalNode) -> Principal:
+def _authenticate(context: Context, sender: CallerIdentity, local: LocalNode) -> Principal:
     """Return the peer's principal. Raises ``WrongIdentity`` if its certificate belongs to another store."""
-    shown = context.auth_context()
-    owner = owner_of(shown.get("x509_subject_alternative_name", ()))
-    if sender.store_id != owner.store_id:
+    auth_context = context.auth_context()
+    subject = owner_of(auth_context.get("x509_subject_alternative_name", ()))
+    if sender.store_id != subject.store_id:
         raise WrongIdentity(
             f"the call names store {hex_id(sender.store_id)} as its sender, but the certificate belongs to store "
-            f"{hex_id(owner.store_id)}",
+            f"{hex_id(subject.store_id)}",
             try_="start each node with its own join file and data directory",
         )
-    (certificate,) = shown["x509_pem_cert"]
+    (certificate,) = auth_context["x509_pem_cert"]
     key = signing_key_of(certificate, local.encryption.trusted)
     return Principal(
-        AccessRole.MEMBER if owner.is_member else AccessRole.WORKER,
+        AccessRole.MEMBER if subject.is_member else AccessRole.WORKER,
         node=sender.name,
-        store_id=owner.store_id,
+        store_id=subject.store_id,
         key=key,
-        invitation=owner.invitation,
-        invited_index=owner.invited_index,
+        invitation=subject.invitation,
+        invited_index=subject.invited_index,
     )

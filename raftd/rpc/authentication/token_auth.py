@@ -15,9 +15,15 @@ from raftd.errors import RaftdError, Refused, Unauthenticated
 from raftd.rpc import permissions
 from raftd.rpc.anonymous_limits import AnonymousLimits
 from raftd.rpc.authentication.tokens import AttemptId, InvitationToken
-from raftd.rpc.authorization import Authorizer, Callers
+from raftd.rpc.authorization import Authorizer, CredentialVerifier
 from raftd.rpc.grpc_status import Context, abort_with
-from raftd.rpc.handlers import Continuation, MethodHandler, refusing, refusing_unknown, with_behaviour
+from raftd.rpc.handlers import (
+    Continuation,
+    MethodHandler,
+    rejecting_handler,
+    unknown_method_handler,
+    with_behaviour,
+)
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
 from raftd.rpc.stream_limits import CountedStream
@@ -34,10 +40,10 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
     A worker does not know the cluster token, and accepts only the tokens of its own attempts.
     """
 
-    def __init__(self, local: LocalNode, callers: Callers) -> None:
+    def __init__(self, local: LocalNode, verifier: CredentialVerifier) -> None:
         self._local = local
-        self._strangers = AnonymousLimits()
-        self._callers = callers
+        self._anonymous_limits = AnonymousLimits()
+        self._verifier = verifier
         self._unread: Counter[tuple[str, bool]] = Counter()
 
     async def intercept_service(
@@ -46,32 +52,32 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         """See ``grpc.aio.ServerInterceptor``."""
         handler = await continuation(handler_call_details)
         method, metadata = handler_call_details.method, dict(handler_call_details.invocation_metadata)
-        if handler and permissions.is_for_strangers(method) and not self._key_of(_token(metadata)):
-            return self._strangers.limited(handler)
+        if handler and permissions.allows_anonymous(method) and not self._find_key(_bearer_token(metadata)):
+            return self._anonymous_limits.wrap(handler)
         try:
-            caller = await self._prove(metadata)
+            principal = await self._authenticate(metadata)
             if handler is None:
-                return refusing_unknown(handler_call_details)
-            gate = Authorizer(method, caller, partial(self._check, caller))
+                return unknown_method_handler(handler_call_details)
+            authorizer = Authorizer(method, principal, partial(self._check, principal))
         except RaftdError as error:
-            return refusing(error)
+            return rejecting_handler(error)
 
-        async def answer(request: Any, context: Context) -> Any:
+        async def handle(request: Any, context: Context) -> Any:
             try:
                 if handler.response_streaming:
-                    context = cast("Context", CountedStream(context, method, caller, self._unread))
-                return await gate.run(handler, request, context)
+                    context = cast("Context", CountedStream(context, method, principal, self._unread))
+                return await authorizer.run(handler, request, context)
             except RaftdError as error:
                 await abort_with(context, error)
 
-        return with_behaviour(handler, answer)
+        return with_behaviour(handler, handle)
 
-    def _check(self, caller: Principal) -> None:
-        if caller.key:
-            self._local.encryption.check_keys(caller.key)
-        self._callers.check(caller)
+    def _check(self, principal: Principal) -> None:
+        if principal.key:
+            self._local.encryption.check_keys(principal.key)
+        self._verifier.check(principal)
 
-    def _key_of(self, token: bytes) -> str:
+    def _find_key(self, token: bytes) -> str:
         """Return the signing key that a valid cluster token belongs to; empty for any other token."""
         for key in self._local.encryption.keys:
             # Compare in constant time to prevent timing attacks.
@@ -79,7 +85,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
                 return key
         return ""
 
-    async def _prove(self, metadata: Mapping[str, str | bytes]) -> Principal:
+    async def _authenticate(self, metadata: Mapping[str, str | bytes]) -> Principal:
         """Return the principal for an RPC's token.
 
         Raises:
@@ -92,22 +98,22 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
                 "this is a call between nodes, which need a certificate",
                 try_="start the node with its join file: raftd run --join-file FILE",
             )
-        token = _token(metadata)
-        if key := self._key_of(token):
+        token = _bearer_token(metadata)
+        if key := self._find_key(token):
             # The cluster token carries no identity, so trust the name that the client reports.
             user = unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS]
             return Principal(AccessRole.OPERATOR, user, key=key)
         if (attempt := AttemptId.read(token)) is not None:
-            return await self._callers.of_attempt(attempt, token.decode())
+            return await self._verifier.authenticate_attempt(attempt, token.decode())
         if (invitation := InvitationToken.read(token)) is not None:
-            return self._callers.of_invitation(invitation)
+            return self._verifier.authenticate_invitation(invitation)
         raise Unauthenticated(
             f"the call has {'a wrong token' if token else 'no token'}",
             try_="use a join file of this cluster: raftctl --join-file FILE",
         )
 
 
-def _token(metadata: Mapping[str, str | bytes]) -> bytes:
+def _bearer_token(metadata: Mapping[str, str | bytes]) -> bytes:
     """Return the bearer token; empty if there is none."""
     value = metadata.get("authorization", b"")
     text = value if isinstance(value, bytes) else value.encode()

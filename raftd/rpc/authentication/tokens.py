@@ -40,11 +40,11 @@ class InvitationToken:
     @staticmethod
     def read(text: bytes) -> InvitationToken | None:
         """Parse an invitation token; return None if it is malformed."""
-        found = _INVITATION.fullmatch(text)
-        if found is None:
+        match = _INVITATION.fullmatch(text)
+        if match is None:
             return None
-        digest = hashlib.sha256(found[1]).digest()
-        return InvitationToken(found[2].decode(), digest, int(found[3]))
+        digest = hashlib.sha256(match[1]).digest()
+        return InvitationToken(match[2].decode(), digest, int(match[3]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,5 +57,5 @@ class AttemptId:
     @staticmethod
     def read(text: bytes) -> AttemptId | None:
         """Parse an attempt token, or return None. ``raftd.security.attempt_tokens`` verifies it."""
-        found = _ATTEMPT.fullmatch(text)
-        return found and AttemptId(int(found[1]), FencingToken(int(found[2]), int(found[3])))
+        match = _ATTEMPT.fullmatch(text)
+        return match and AttemptId(int(match[1]), FencingToken(int(match[2]), int(match[3])))

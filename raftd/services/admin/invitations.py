@@ -8,8 +8,8 @@ from raftd.base.config import check_name
 from raftd.errors import InvalidRequest, NameTaken, Refused, StoreRemoved, Unauthenticated
 from raftd.pb import admin_pb2 as pb
 from raftd.rpc.authentication.tokens import InvitationToken
-from raftd.rpc.grpc_status import Context, served
-from raftd.rpc.principal import Principal, proved_caller
+from raftd.rpc.grpc_status import Context, rpc_handler
+from raftd.rpc.principal import Principal, current_principal
 from raftd.scheduler.rules.invitations import current_invitations
 from raftd.scheduler.state.commands import Invite, Uninvite
 from raftd.scheduler.state.replies import Uninvited
@@ -22,7 +22,7 @@ from raftd.transport.channels import hex_id
 class InvitationCalls(MemberService):
     """The calls of the Admin service that concern invitations."""
 
-    @served
+    @rpc_handler
     @on_leader()
     async def Invite(self, request: pb.InviteRequest, context: Context) -> pb.InviteResponse:
         """Make a token for a person or for workers; see admin.proto."""
@@ -30,20 +30,20 @@ class InvitationCalls(MemberService):
             raise InvalidRequest(f"{request.role!r} is not a role", try_=f"one of {', '.join(INVITED_ROLES)}")
         secret = InvitationToken.make_secret(request.role, check_name("the name", request.name))
         digest = hashlib.sha256(secret.encode()).digest()
-        command = Invite(request.name, request.role, digest, request.duration_ms, by=proved_caller().user)
+        command = Invite(request.name, request.role, digest, request.duration_ms, by=current_principal().user)
         await self._execute(command, context)
         return pb.InviteResponse(token=f"{secret}@{self._member.state.applied_index}")
 
-    @served
+    @rpc_handler
     @on_leader()
     async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
         """Withdraw such a token; see admin.proto."""
-        command = Uninvite(request.name, proved_caller().user, request.now)
+        command = Uninvite(request.name, current_principal().user, request.now)
         reply = await self._execute(command, context)
         assert isinstance(reply, Uninvited)
         return pb.UninviteResponse(workers={one.name: one.running for one in reply.workers})
 
-    @served
+    @rpc_handler
     async def GetInvitations(
         self, request: pb.GetInvitationsRequest, context: Context
     ) -> pb.GetInvitationsResponse:
@@ -64,7 +64,7 @@ class InvitationCalls(MemberService):
                 found[node.invitation].workers.append(node.name)
         return pb.GetInvitationsResponse(invitations=found.values())
 
-    @served
+    @rpc_handler
     async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
         """Return what a new worker needs for its calls to other nodes. Only here does it get any credentials.
 
@@ -81,7 +81,7 @@ class InvitationCalls(MemberService):
             raise StoreRemoved(
                 f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
             )
-        caller = proved_caller()
+        caller = current_principal()
         if caller.store_id not in (0, store_id):
             raise Refused(
                 f"{caller.node} can renew only the certificate of its own store",

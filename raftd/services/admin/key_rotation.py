@@ -14,8 +14,8 @@ from collections.abc import Sequence
 
 from raftd.errors import ConfigError, RaftdError, Rejected
 from raftd.pb import admin_pb2 as pb
-from raftd.rpc.grpc_status import Context, served
-from raftd.rpc.principal import proved_caller
+from raftd.rpc.grpc_status import Context, rpc_handler
+from raftd.rpc.principal import current_principal
 from raftd.scheduler.rules.key_rotation import next_step
 from raftd.scheduler.state.commands import ChangeKeys
 from raftd.scheduler.state.model import Health, Keys
@@ -37,7 +37,7 @@ _FOR_WORKER = "stop it, or: raftctl node remove {} --force"
 class KeyCalls(MemberService):
     """The calls of the Admin service that replace the signing key."""
 
-    @served
+    @rpc_handler
     @on_leader(repeatable=True)
     async def RenewKey(self, request: pb.RenewKeyRequest, context: Context) -> pb.RenewKeyResponse:
         """Take the next step if all nodes and the caller have taken the present one; see admin.proto."""
@@ -62,14 +62,14 @@ class KeyCalls(MemberService):
         if (after := next_step(before, len(self._member.state.removed_stores))) is None:
             await self._begin(before, context)
         else:
-            await self._execute(ChangeKeys(before, after, proved_caller().user), context)
+            await self._execute(ChangeKeys(before, after, current_principal().user), context)
 
     async def _begin(self, before: Keys, context: Context) -> None:
         member, own = self._member, self._member.signing_keys
         new = create_signer(member.local.cluster_id, own.used.certificate)
         old_name, (new_name,) = next(iter(own.used.keys)), new.keys
         after = Keys((old_name, new_name), new_name, len(member.state.removed_stores))
-        await self._execute(ChangeKeys(before, after, proved_caller().user), context)
+        await self._execute(ChangeKeys(before, after, current_principal().user), context)
         own.update(new)
 
     async def _missing(self) -> dict[str, str]:
@@ -111,14 +111,14 @@ class KeyCalls(MemberService):
         await asyncio.gather(*(ask_some() for _ in range(AT_ONCE)))
         return missing
 
-    @served
+    @rpc_handler
     async def UpdateKeys(self, request: pb.UpdateKeysRequest, context: Context) -> pb.UpdateKeysResponse:
         """Take the present step, with the new key in the request; see admin.proto."""
         member, own = self._member, self._member.signing_keys
         await member.forwarder.until_current(context)
         received = Signer(request.keys, request.certificates if request.keys else b"")
         if not received.keys.keys() <= set(member.state.keys.trusted):
-            log.warning("refused a signing key from %s: the log does not name it", proved_caller().node)
+            log.warning("refused a signing key from %s: the log does not name it", current_principal().node)
             raise Rejected(f"{member.local.name} refuses a signing key that the log does not name")
         own.update(received)
         if own.used.certificate != request.certificates:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from raftd.codec.entry_summary import content_of
 from raftd.monitoring.raft_events import RaftEvent
 from raftd.pb import admin_pb2 as pb
-from raftd.rpc.grpc_status import Context, served
+from raftd.rpc.grpc_status import Context, rpc_handler
 from raftd.services.member_service import MemberService
 
 MAX_ENTRIES = 500
@@ -19,7 +19,7 @@ MAX_ENTRIES = 500
 class RaftCalls(MemberService):
     """The calls of the Admin service that show Raft."""
 
-    @served
+    @rpc_handler
     async def WatchRaft(
         self, request: pb.WatchRaftRequest, context: Context
     ) -> AsyncIterator[pb.WatchRaftResponse]:
@@ -51,7 +51,7 @@ class RaftCalls(MemberService):
             message=event.sentence(self._member.local.name),
         )
 
-    @served
+    @rpc_handler
     async def ReadLog(self, request: pb.ReadLogRequest, context: Context) -> pb.ReadLogResponse:
         """Return the last entries of the log."""
         entries = self._member.node.last_entries(min(request.entry_count, MAX_ENTRIES))

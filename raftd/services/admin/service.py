@@ -19,8 +19,8 @@ from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound, RaftdErro
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.raft.ready import Status
-from raftd.rpc.grpc_status import Context, own_call, remaining_s, served
-from raftd.rpc.principal import proved_caller
+from raftd.rpc.grpc_status import Context, local_context, remaining_s, rpc_handler
+from raftd.rpc.principal import current_principal
 from raftd.scheduler.rules.nodes import MAX_NAME_CHARS
 from raftd.scheduler.rules.settings import LIMITS
 from raftd.scheduler.state.commands import (
@@ -53,7 +53,7 @@ _ELIGIBILITY = {eligibility.name.lower(): eligibility for eligibility in Eligibi
 class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     """Serves operators on one member."""
 
-    @served
+    @rpc_handler
     async def NodeInfo(self, request: pb.NodeInfoRequest, context: Context) -> pb.NodeInfoResponse:
         """Return what this node knows about itself, or what the node in ``NODE_KEY`` knows."""
         member = self._member
@@ -126,7 +126,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         """Return the name of a member, or the id of a store that is not a member."""
         return self._member.members.name_of(store_id) or (hex_id(store_id) if store_id else "")
 
-    @served
+    @rpc_handler
     async def Members(self, request: pb.MembersRequest, context: Context) -> pb.MembersResponse:
         """Return the members in the applied state."""
         return self._members_now()
@@ -150,7 +150,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             certificates=self._member.local.encryption.trusted.decode(),
         )
 
-    @served
+    @rpc_handler
     async def WatchMembers(
         self, request: pb.WatchMembersRequest, context: Context
     ) -> AsyncIterator[pb.WatchMembersResponse]:
@@ -167,7 +167,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             else:
                 yield (told := response)
 
-    @served
+    @rpc_handler
     @on_leader()
     async def AddMember(self, request: pb.AddMemberRequest, context: Context) -> pb.AddMemberResponse:
         """Add a store as a learner; see admin.proto."""
@@ -180,22 +180,22 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             learner=request.learner,
             replaces=request.replaces,
             timeout=remaining_s(context),
-            by=proved_caller().user,
+            by=current_principal().user,
         )
         return pb.AddMemberResponse(index=index)
 
-    @served
+    @rpc_handler
     @on_leader()
     async def PromoteMember(
         self, request: pb.PromoteMemberRequest, context: Context
     ) -> pb.PromoteMemberResponse:
         """Make a learner a voter as soon as it has caught up; see admin.proto."""
         index = await self._member.membership.promote(
-            request.name, force=request.force, timeout=remaining_s(context), by=proved_caller().user
+            request.name, force=request.force, timeout=remaining_s(context), by=current_principal().user
         )
         return pb.PromoteMemberResponse(index=index)
 
-    @served
+    @rpc_handler
     @on_leader()
     async def RemoveMember(
         self, request: pb.RemoveMemberRequest, context: Context
@@ -205,11 +205,11 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             request.name,
             force=request.force,
             timeout=remaining_s(context),
-            by=proved_caller().user,
+            by=current_principal().user,
         )
         return pb.RemoveMemberResponse(index=index)
 
-    @served
+    @rpc_handler
     @on_leader(repeatable=True)
     async def CheckDeparture(
         self, request: pb.CheckDepartureRequest, context: Context
@@ -225,7 +225,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             lacking_output_count=self._member.state.lacking_output.get(request.name),
         )
 
-    @served
+    @rpc_handler
     @on_leader()
     async def TransferLeadership(
         self, request: pb.TransferLeadershipRequest, context: Context
@@ -234,7 +234,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         leader, term = await self._member.membership.transfer(request.target, timeout=remaining_s(context))
         return pb.TransferLeadershipResponse(leader=leader, term=term)
 
-    @served
+    @rpc_handler
     @on_leader()
     async def SetEligibility(
         self, request: pb.SetEligibilityRequest, context: Context
@@ -248,38 +248,38 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         if request.deadline_ms > MAX_DURATION_MS:
             raise InvalidRequest("the deadline is more than ten years away", try_="0 waits forever")
         deadline_ms = self._member.cluster_clock.now_ms() + request.deadline_ms if request.deadline_ms else 0
-        command = SetEligibility(request.node, eligibility, deadline_ms, proved_caller().user)
+        command = SetEligibility(request.node, eligibility, deadline_ms, current_principal().user)
         reply = await self._execute(command, context)
         running = reply.running if isinstance(reply, NodeSet) else 0
         return pb.SetEligibilityResponse(index=self._member.state.applied_index, running=running)
 
-    @served
+    @rpc_handler
     @on_leader()
     async def SetLabels(self, request: pb.SetLabelsRequest, context: Context) -> pb.SetLabelsResponse:
         """Set and remove labels of a node; see admin.proto."""
         labels, removed = tuple(sorted(request.set.items())), tuple(sorted(request.remove))
-        await self._execute(SetLabels(request.node, labels, removed, proved_caller().user), context)
+        await self._execute(SetLabels(request.node, labels, removed, current_principal().user), context)
         state = self._member.state
         node = state.nodes.get(request.node)  # its record may have been deleted in the meantime
         return pb.SetLabelsResponse(
             index=state.applied_index, labels={} if node is None else dict(node.all_labels)
         )
 
-    @served
+    @rpc_handler
     @on_leader()
     async def DeclareDead(self, request: pb.DeclareDeadRequest, context: Context) -> pb.DeclareDeadResponse:
         """Start the tasks of an unreachable node elsewhere at once; see admin.proto."""
-        await self._execute(DeclareDead(request.node, proved_caller().user), context)
+        await self._execute(DeclareDead(request.node, current_principal().user), context)
         return pb.DeclareDeadResponse(index=self._member.state.applied_index)
 
-    @served
+    @rpc_handler
     @on_leader()
     async def ForgetNode(self, request: pb.ForgetNodeRequest, context: Context) -> pb.ForgetNodeResponse:
         """Delete the record of a worker that will not come back; see admin.proto."""
-        await self._execute(ForgetNode(request.node, proved_caller().user, request.force), context)
+        await self._execute(ForgetNode(request.node, current_principal().user, request.force), context)
         return pb.ForgetNodeResponse(index=self._member.state.applied_index)
 
-    @served
+    @rpc_handler
     @on_leader()
     async def SetSettings(self, request: pb.SetSettingsRequest, context: Context) -> pb.SetSettingsResponse:
         """Change all named settings, or none of them if one is refused; see admin.proto."""
@@ -288,18 +288,18 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
                 "the request contains no settings", try_=f"the settings are: {', '.join(LIMITS)}"
             )
         await self._execute(
-            SetSettings(tuple(sorted(request.changes.items())), proved_caller().user), context
+            SetSettings(tuple(sorted(request.changes.items())), current_principal().user), context
         )
         state = self._member.state
         return pb.SetSettingsResponse(index=state.applied_index, settings=_settings(state.settings))
 
-    @served
+    @rpc_handler
     async def GetSettings(self, request: pb.GetSettingsRequest, context: Context) -> pb.GetSettingsResponse:
         """Return the replicated settings with their defaults and limits."""
         await self._member.forwarder.until_current(context)
         return pb.GetSettingsResponse(settings=_settings(self._member.state.settings))
 
-    @served
+    @rpc_handler
     async def TakeSnapshot(
         self, request: pb.TakeSnapshotRequest, context: Context
     ) -> pb.TakeSnapshotResponse:
@@ -316,7 +316,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             first_index=self._member.node.status().first_index,
         )
 
-    @served
+    @rpc_handler
     async def RecordBackup(
         self, request: pb.RecordBackupRequest, context: Context
     ) -> pb.RecordBackupResponse:
@@ -327,10 +327,12 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     async def _record_backup(
         self, request: pb.RecordBackupRequest, context: Context
     ) -> pb.RecordBackupResponse:
-        await self._execute(RecordBackup(check_name("the node", request.node), proved_caller().user), context)
+        await self._execute(
+            RecordBackup(check_name("the node", request.node), current_principal().user), context
+        )
         return pb.RecordBackupResponse()
 
-    @served
+    @rpc_handler
     async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
         """Send a backup of the cluster; see admin.proto."""
         pace, now_s = AdaptiveFrameSize(), asyncio.get_running_loop().time
@@ -347,10 +349,10 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     async def _backup(self, request: pb.BackupRequest) -> AsyncGenerator[bytes, None]:
         try:
             # Record it first. Otherwise a caller could end the call just before the last piece, and leave no event.
-            await self._record_backup(pb.RecordBackupRequest(node=self._member.local.name), own_call())
+            await self._record_backup(pb.RecordBackupRequest(node=self._member.local.name), local_context())
         except RaftdError as error:
             # A backup is needed most when the log cannot grow, for example because the disks are full.
-            log.warning("the events may lack the backup that %r begins: %s", proved_caller().user, error)
+            log.warning("the events may lack the backup that %r begins: %s", current_principal().user, error)
         made = self._member.backups.make(
             allow_missing=request.allow_missing, without_results=request.without_results
         )

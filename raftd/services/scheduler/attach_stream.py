@@ -10,7 +10,7 @@ from raftd.leader.attach.session import MAX_PER_MESSAGE
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
 from raftd.rpc.permissions import AccessRole
-from raftd.rpc.principal import proved_caller
+from raftd.rpc.principal import current_principal
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.services.member_service import ServingMember
 from raftd.wire.stream import respond
@@ -23,7 +23,7 @@ async def serve_executor(
 
     Both ends rely on every message. So a simulated cut of the network never drops single ones: it ends the stream.
     """
-    caller = proved_caller()
+    caller = current_principal()
     cut = f"the network between {caller.node} and the leader is cut"
 
     async def incoming() -> AsyncIterator[AttachUp]:

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from raftd.errors import LogsGone, NotRunning, PeerUnreachable, RaftdError, TaskNotFound
 from raftd.node.member_directory import MemberView
 from raftd.pb import scheduler_pb2 as pb
-from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, Context, remaining_s, served
+from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, Context, remaining_s, rpc_handler
 from raftd.scheduler.state.model import Health, TaskState
 from raftd.services import ownership
 from raftd.services.forwarding import was_forwarded
@@ -32,7 +32,7 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
         OwnAttemptCalls.__init__(self, member)
         MemberService.__init__(self, member)
 
-    @served
+    @rpc_handler
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
         """Send a signal to the program of a running task."""
         await ownership.check(self._member, request.task_id, context)
@@ -52,7 +52,7 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
             raise NotRunning(f"t{task_id} does not run at the moment", try_=f"raftctl task info t{task_id}")
         return task.attempts[-1].node
 
-    @served
+    @rpc_handler
     async def ConfirmOutput(
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:
@@ -70,7 +70,7 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
                 return attempt.node
         raise LogsGone(f"this node does not know attempt {request.attempt} of {request.task_id}")
 
-    @served
+    @rpc_handler
     async def EndInterpreters(
         self, request: pb.EndInterpretersRequest, context: Context
     ) -> pb.EndInterpretersResponse:

@@ -15,8 +15,8 @@ from functools import partial
 from raftd.errors import InvalidRequest
 from raftd.output.store import AttemptLogs
 from raftd.pb import scheduler_pb2 as pb
-from raftd.rpc.grpc_status import Context, served
-from raftd.rpc.principal import proved_caller
+from raftd.rpc.grpc_status import Context, rpc_handler
+from raftd.rpc.principal import current_principal
 from raftd.services.context import ServingNode
 from raftd.wire.proto_mapper import parse_id
 
@@ -74,26 +74,26 @@ class OwnAttemptCalls:
     def _refuse_unless_checked(self) -> None:
         """Raise an error if the caller may use only its own tasks, and this node does not know their owners."""
 
-    @served
+    @rpc_handler
     async def DeclareWaiting(
         self, request: pb.DeclareWaitingRequest, context: Context
     ) -> AsyncIterator[pb.DeclareWaitingResponse]:
         """Answer once, and keep the call open until the task ends it."""
-        attempt = proved_caller().attempt
+        attempt = current_principal().attempt
         if attempt is None:
             raise InvalidRequest("only a task can make this call, with the token of its attempt")
         with self._own.slots.declare_waiting(attempt.token):
             yield pb.DeclareWaitingResponse()
             await asyncio.Event().wait()
 
-    @served
+    @rpc_handler
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
         """Send a signal to the program of a task that runs on this node."""
         self._refuse_unless_checked()
         self._own.signal(parse_id(request.task_id, "t"), request.signal)
         return pb.SignalResponse()
 
-    @served
+    @rpc_handler
     async def ConfirmOutput(
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:

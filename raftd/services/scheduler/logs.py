@@ -33,7 +33,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.rpc import permissions
 from raftd.rpc.grpc_status import Context, remaining_s
-from raftd.rpc.principal import proved_caller
+from raftd.rpc.principal import current_principal
 from raftd.scheduler.state.model import Attempt, Health
 from raftd.services import ownership
 from raftd.services.member_service import MemberService
@@ -151,7 +151,7 @@ class OutputCalls(MemberService):
         """
         task_id = parse_id(request.task_id, "t")
         if request.consume:  # the task then waits for this reader
-            permissions.check(proved_caller().role, "Scheduler/ConfirmOutput")
+            permissions.check(current_principal().role, "Scheduler/ConfirmOutput")
         await ownership.check(self._member, request.task_id, context)
         # The output of a task can outlive the record that names its owner.
         if request.local_only and not ownership.is_limited():

@@ -19,12 +19,12 @@ from raftd.node.change_feed import AwaitedTasks
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import (
     Context,
+    caller_version,
     check_fields,
-    own_call,
-    refuse,
-    version_of_caller,
+    local_context,
+    to_rejection,
 )
-from raftd.rpc.principal import Principal, proved_caller
+from raftd.rpc.principal import Principal, current_principal
 from raftd.scheduler.rules.request_ids import as_chosen
 from raftd.scheduler.state.model import Task
 from raftd.services import ownership
@@ -143,7 +143,7 @@ class RunStream:
         """
         if request_id:
             gone = TaskNotFound(f"{task_id} was accepted before, and its record has been deleted")
-            self.answer([pb.SubmitReply(request_id=request_id, refusal=encode_refusal(refuse(gone)))])
+            self.answer([pb.SubmitReply(request_id=request_id, refusal=encode_refusal(to_rejection(gone)))])
         else:
             self._missing.append(task_id)
             self._more.set()
@@ -284,7 +284,7 @@ class Runs:
         stream = RunStream(self._member.awaited, self._member.blobs)
         try:
             stream.run(stream.write(context))
-            stream.run(self._read(stream, requests, version_of_caller(context)))
+            stream.run(self._read(stream, requests, caller_version(context)))
             await stream.closed
         finally:
             stream.close()
@@ -304,14 +304,14 @@ class Runs:
         if request.wait_for or not _is_single_task(request.submit) or request.ByteSize() > TOGETHER_BYTES:
             stream.run(self._handle(stream, request))
             return
-        together = self._together.setdefault(proved_caller(), [])
+        together = self._together.setdefault(current_principal(), [])
         if not together:
             task = asyncio.create_task(self._submit_together(together))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         together.append((stream, request))
         if len(together) == TOGETHER_MAX:
-            del self._together[proved_caller()]
+            del self._together[current_principal()]
 
     async def _handle(self, stream: RunStream, request: pb.RunRequest) -> None:
         """Handle one request. If its stream ends, this is cancelled."""
@@ -326,8 +326,8 @@ class Runs:
 
     async def _submit_together(self, requests: list[Request]) -> None:
         """Handle small requests of several streams. If one of the streams ends, the others still get their answers."""
-        if requests is self._together.get(proved_caller()):
-            del self._together[proved_caller()]  # requests that arrive from now on are submitted later
+        if requests is self._together.get(current_principal()):
+            del self._together[current_principal()]  # requests that arrive from now on are submitted later
         valid = []
         for stream, request in requests:
             try:
@@ -370,13 +370,13 @@ class Runs:
         for _, request in requests:
             together.MergeFrom(request.submit)
         try:
-            return (await self._submissions.submit(together, own_call(), len(requests))).replies
+            return (await self._submissions.submit(together, local_context(), len(requests))).replies
         except RaftdError as error:
             if isinstance(error, InvalidRequest) and len(requests) > 1:
                 # Submit each request alone, so that an invalid one does not refuse the tasks of other clients.
                 alone = await asyncio.gather(*(self._replies([one]) for one in requests))
                 return [reply for replies in alone for reply in replies]
-            refusal = encode_refusal(refuse(error))
+            refusal = encode_refusal(to_rejection(error))
             submissions = [one for _, request in requests for one in request.submit.submissions]
             return [pb.SubmitReply(request_id=one.request_id, refusal=refusal) for one in submissions]
 
@@ -388,13 +388,13 @@ class Runs:
         """
         numbers = {parse_id(task_id, "t"): request_id for task_id, request_id in accepted.items()}
 
-        await self._member.forwarder.until_current(own_call())
+        await self._member.forwarder.until_current(local_context())
         for number, request_id in numbers.items():
             task = self._member.state.tasks.get(number)
             if task is None:
                 stream.report_missing(f"t{number}", request_id)
             elif ownership.is_hidden(task.spec):  # this stream would replace the one on which the owner waits
-                await ownership.check(self._member, f"t{number}", own_call())
+                await ownership.check(self._member, f"t{number}", local_context())
             elif task.job_id is not None:
                 raise InvalidRequest(f"t{number} belongs to a job", try_="watch the job")
             else:

@@ -35,8 +35,8 @@ from raftd.node.change_feed import (
 )
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
-from raftd.rpc.grpc_status import Context, remaining_s, served
-from raftd.rpc.principal import proved_caller
+from raftd.rpc.grpc_status import Context, remaining_s, rpc_handler
+from raftd.rpc.principal import current_principal
 from raftd.scheduler.reads import job_progress, queries
 from raftd.scheduler.reads.demand import demand
 from raftd.scheduler.reads.search import MAX_PATTERN_CHARS, Search
@@ -82,29 +82,29 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
 
     # --- writes -------------------------------------------------------------------------------------------------
 
-    @served
+    @rpc_handler
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         """Accept a batch of submissions; see scheduler.proto."""
         return await self._submissions.submit(request, context)
 
-    @served
+    @rpc_handler
     async def Run(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
         self, request_iterator: AsyncIterator[pb.RunRequest], context: Context
     ) -> None:
         """Accept tasks and send their results; see scheduler.proto."""
         await self._runs.serve(request_iterator, context)
 
-    @served
+    @rpc_handler
     async def SubmitGraph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
         """Accept a graph of tasks."""
         return await self._submissions.submit_graph(request, context)
 
-    @served
+    @rpc_handler
     async def Retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
         """Submit ended tasks again, as new tasks."""
         return await self._submissions.retry(request, context)
 
-    @served
+    @rpc_handler
     @on_leader()
     async def Purge(self, request: pb.PurgeRequest, context: Context) -> pb.PurgeResponse:
         """Delete the records of ended tasks before their retention time is over."""
@@ -123,18 +123,18 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             raise errors.from_code(reply.code, reply.message, reply.try_)
         return encode_purge_reply(reply)
 
-    @served
+    @rpc_handler
     @on_leader()
     async def Cancel(self, request: pb.CancelRequest, context: Context) -> pb.CancelResponse:
         """Cancel tasks and jobs; see scheduler.proto."""
-        by = proved_caller().user
+        by = current_principal().user
         wanted = {name: commands.Cancel(*found, by=by) for name, found in _named(request.ids).items()}
         # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
         with self._member.leadership.placing_nothing():
             replies = await self._affect(wanted, context)
         return pb.CancelResponse(replies=[replies[name] for name in request.ids])
 
-    @served
+    @rpc_handler
     @on_leader()
     async def SetPriority(self, request: pb.SetPriorityRequest, context: Context) -> pb.SetPriorityResponse:
         """Change the priority of tasks and jobs; see scheduler.proto."""
@@ -143,17 +143,17 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         replies = await self._affect(wanted, context)
         return pb.SetPriorityResponse(replies=[replies[name] for name in request.ids])
 
-    @served
+    @rpc_handler
     @on_leader()
     async def SetPaused(self, request: pb.SetPausedRequest, context: Context) -> pb.SetPausedResponse:
         """Pause or resume tasks and jobs; see scheduler.proto."""
-        by, named = proved_caller().user, _named(request.ids)
+        by, named = current_principal().user, _named(request.ids)
         wanted = {name: commands.SetPaused(request.paused, *found, by=by) for name, found in named.items()}
         with self._member.leadership.placing_nothing():
             replies = await self._affect(wanted, context)
         return pb.SetPausedResponse(replies=[replies[name] for name in request.ids])
 
-    @served
+    @rpc_handler
     @on_leader(repeatable=True)
     async def KeepAlive(self, request: pb.KeepAliveRequest, context: Context) -> pb.KeepAliveResponse:
         """Record that a client still runs; see scheduler.proto."""
@@ -194,13 +194,13 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
 
     # --- reads --------------------------------------------------------------------------------------------------
 
-    @served
+    @rpc_handler
     async def WhoAmI(self, request: pb.WhoAmIRequest, context: Context) -> pb.WhoAmIResponse:
         """Return the role of the caller, and the owner of the tasks that it submits."""
-        caller = proved_caller()
+        caller = current_principal()
         return pb.WhoAmIResponse(role=caller.role, owner=caller.owner if caller.has_name else caller.user)
 
-    @served
+    @rpc_handler
     async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
         """Return one task with its attempts."""
         task_id = parse_id(request.task_id, "t")
@@ -210,7 +210,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             read=self._view.read_info(request.options.stale),
         )
 
-    @served
+    @rpc_handler
     async def GetJob(self, request: pb.GetJobRequest, context: Context) -> pb.GetJobResponse:
         """Return one job with its counts."""
         job_id = parse_id(request.job_id, "j")
@@ -237,7 +237,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             message.evicted_count = job_progress.evicted_count(state, job)
         return message
 
-    @served
+    @rpc_handler
     async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:
         """Return a page of jobs, in the order of their ids."""
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
@@ -257,7 +257,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             read=self._view.read_info(request.options.stale),
         )
 
-    @served
+    @rpc_handler
     async def List(self, request: pb.ListRequest, context: Context) -> pb.ListResponse:
         """Return a page of tasks, in the order of their ids. It may have fewer tasks than requested."""
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
@@ -287,7 +287,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             tasks=tasks, next_page_token=next_after, read=self._view.read_info(request.options.stale)
         )
 
-    @served
+    @rpc_handler
     async def ListAttempts(
         self, request: pb.ListAttemptsRequest, context: Context
     ) -> AsyncIterator[pb.ListAttemptsResponse]:
@@ -295,7 +295,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         async for response in list_attempts(self._member.state):
             yield response
 
-    @served
+    @rpc_handler
     @on_leader(
         repeatable=True, unless=_is_stale
     )  # only the leader knows when each executor last sent something
@@ -305,7 +305,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             await self._member.node.read_barrier(timeout=remaining_s(context))
         return self._view.response(request.options.stale, min(request.recent_count, MAX_RECENT))
 
-    @served
+    @rpc_handler
     @on_leader(repeatable=True, unless=_is_stale)  # only the leader knows which nodes are not connected to it
     async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
         """Return why a task is in its present state."""
@@ -314,7 +314,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             await self._member.node.read_barrier(timeout=remaining_s(context))
         return self._view.explanation(self._task(task_id), request.options.stale)
 
-    @served
+    @rpc_handler
     async def GetDemand(self, request: pb.GetDemandRequest, context: Context) -> pb.GetDemandResponse:
         """Return which tasks wait for a slot. Submitters see all owners: a pool that is a task has their role."""
         await self._member.forwarder.until_current(context)
@@ -341,7 +341,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
 
     # --- streams ------------------------------------------------------------------------------------------------
 
-    @served
+    @rpc_handler
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
         """Yield changes in log order, from this node's own state, and report when another node becomes the leader."""
         watched = subjects_in(request)
@@ -399,19 +399,19 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             message=message,
         )
 
-    @served
+    @rpc_handler
     async def Logs(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
         """Yield the captured output of one attempt."""
         async for response in self._logs.read(request, context):
             yield response
             del response  # see ``raftd.rpc.stream_limits``
 
-    @served
+    @rpc_handler
     async def StoreLogs(self, request: pb.StoreLogsRequest, context: Context) -> pb.StoreLogsResponse:
         """Store copies of the output of another node's attempts."""
-        return await self._logs.store(request, proved_caller().store_id)
+        return await self._logs.store(request, current_principal().store_id)
 
-    @served
+    @rpc_handler
     async def HandOverLogs(
         self, request: pb.HandOverLogsRequest, context: Context
     ) -> AsyncIterator[pb.HandOverLogsResponse]:
@@ -419,7 +419,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         async for response in self._logs.hand_over(request):
             yield response
 
-    @served
+    @rpc_handler
     async def Attach(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
         self, request_iterator: AsyncIterator[pb.AttachUp], context: Context
     ) -> None:

@@ -36,8 +36,8 @@ from raftd.errors import (
 )
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
-from raftd.rpc.grpc_status import Context, refuse, remaining_s
-from raftd.rpc.principal import check_still_allowed, proved_caller
+from raftd.rpc.grpc_status import Context, remaining_s, to_rejection
+from raftd.rpc.principal import current_principal, revalidate_principal
 from raftd.scheduler.reads.job_progress import spec_of
 from raftd.scheduler.rules.limits import filled_bytes, refuse_array, refuse_spec
 from raftd.scheduler.rules.request_ids import created_ms
@@ -185,7 +185,7 @@ class Submissions(MemberService):
         A client can send the age of its request id, so that the cluster can refuse an id that it may have forgotten. If
         this node's event loop was blocked, the request may have waited here. So add this time to the age.
         """
-        late_ms, has_name = round(self._member.node.late_ms), proved_caller().has_name
+        late_ms, has_name = round(self._member.node.late_ms), current_principal().has_name
         for request in requests:
             if not request.request_id:
                 request.request_id = secrets.token_hex(16)
@@ -214,7 +214,7 @@ class Submissions(MemberService):
         one, and its tasks would start earlier.
         """
         large = self._large if len(request.submissions) > CHECKS_AT_ONCE else nullcontext()
-        program = proved_caller().owner, request.submissions[0].program
+        program = current_principal().owner, request.submissions[0].program
         async with self._programs.setdefault(program, asyncio.Lock()):
             async with large:
                 size, submits, answers = await self._read(request)
@@ -249,7 +249,7 @@ class Submissions(MemberService):
                 if command.spec.cron:
                     command = replace(command, schedule=await self._new_schedule(command.spec))
             except RaftdError as error:
-                answers.append(encode_submit_reply(submission.request_id, refuse(error)))
+                answers.append(encode_submit_reply(submission.request_id, to_rejection(error)))
             else:
                 answers.append(None)
                 submits.append(command)
@@ -272,8 +272,8 @@ class Submissions(MemberService):
         clock = self._member.cluster_clock
         invitation = ownership.invitation_for_schedule(self._member.state, clock.now_ms())
         date_ms = max(0, clock.date_ms())
-        next_date_ms, caller = next(dates_after(spec.cron, spec.zone, date_ms)), proved_caller()
-        # If its attempt has ended meanwhile, ``check_still_allowed`` refuses the caller before the proposal.
+        next_date_ms, caller = next(dates_after(spec.cron, spec.zone, date_ms)), current_principal()
+        # If its attempt has ended meanwhile, ``revalidate_principal`` refuses the caller before the proposal.
         task = None if caller.attempt is None else self._member.state.tasks.get(caller.attempt.task_id)
         node = "" if task is None else task.attempts[-1].node
         return Schedule(date_ms, next_date_ms, invitation, submitted_by=caller.user, submitted_on=node)
@@ -323,7 +323,7 @@ class Submissions(MemberService):
             return reply
         offered = self._member.state.kinds
         unknown = next((kind for kind in kinds if kind not in offered), None)
-        return reply if unknown is None else refuse(self._member.registry.not_offered(unknown, offered))
+        return reply if unknown is None else to_rejection(self._member.registry.not_offered(unknown, offered))
 
     async def _propose(
         self, wanted: Sequence[Request], refused: Mapping[int, Rejection], size: int, timeout: float
@@ -387,7 +387,7 @@ class Submissions(MemberService):
             size = max(0, size - stored_bytes)
             done: list[Sequence[Reply]] = []
             for turn, read_count in _turns_of(self._member.state, wanted):
-                check_still_allowed()  # a caller can make a call wait for minutes, behind its own large ones
+                revalidate_principal()  # a caller can make a call wait for minutes, behind its own large ones
                 # Reads count like new tasks, so that many calls with many reads do not share one entry.
                 each_bytes = size / len(wanted) + 64 * min(read_count, MAX_TASKS) / len(turn)
                 proposing = [

@@ -29,7 +29,7 @@ from tests.support import wait_until
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(authorization, "CHECK_S", 0.02)
+    monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
 
 
 def become(cluster: ThreadedCluster, joined: str, name: str, role: str) -> None:
@@ -149,7 +149,7 @@ def test_a_withdrawn_token_is_not_valid_again_while_a_member_reads_its_log(
         def call(index: int, _: object) -> None:
             assert token is not None
             with suppress(RaftdError):
-                callers.check(callers.of_invitation(token))
+                callers.check(callers.authenticate_invitation(token))
                 allowed.append(index)
 
         callers = MemberCallers(member)

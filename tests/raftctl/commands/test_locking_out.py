@@ -34,7 +34,7 @@ TRUSTED = signer_of(CLUSTER_ID).certificate
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(authorization, "CHECK_S", 0.02)
+    monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
 
 
 def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:

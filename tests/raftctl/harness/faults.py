@@ -17,8 +17,8 @@ import grpc
 
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.authentication.token_auth import ClientInterceptor
-from raftd.rpc.grpc_status import Context, OwnCall
-from raftd.rpc.handlers import Continuation, MethodHandler, behaviour_of, with_behaviour, write_answers
+from raftd.rpc.grpc_status import Context, LocalContext
+from raftd.rpc.handlers import Continuation, MethodHandler, get_behaviour, with_behaviour, write_responses
 from raftd.services.forwarding import was_forwarded
 from raftd.services.member_service import ServingMember
 from raftd.services.scheduler.submissions import Submissions
@@ -171,9 +171,9 @@ class FaultyInterceptor(ClientInterceptor):
             async def handle(call: Call) -> Any:
                 requests = call.received(request) if handler.request_streaming else request
                 faulty = _FaultyContext(context, call)
-                answers = behaviour_of(handler)(requests, faulty)
+                answers = get_behaviour(handler)(requests, faulty)
                 if handler.response_streaming:
-                    return await write_answers(answers, faulty.write)
+                    return await write_responses(answers, faulty.write)
                 return await call.to_send(await answers)
 
             if not handler.request_streaming:
@@ -230,6 +230,6 @@ class FaultySubmissions(Submissions):
         try:
             return await self._faults.answer("Submit", handle)
         except CallFailed as failed:
-            if isinstance(cast("object", context), OwnCall):  # as ``Forwarder`` does
+            if isinstance(cast("object", context), LocalContext):  # as ``Forwarder`` does
                 raise failed.error() from None
             raise
