@@ -106,7 +106,7 @@ def _to_message(submission: m.Submission) -> pb.Submission:
     _add_needs(submission, message)
     if message.cron:
         message.zone = message.zone or cron.local_zone()
-        next(cron.dates_after(message.cron, message.zone, m.now_ms()))  # raises InvalidRequest
+        next(cron.fire_times(message.cron, message.zone, m.now_ms()))  # raises InvalidRequest
     return message
 
 

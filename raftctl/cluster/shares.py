@@ -11,7 +11,7 @@ from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, write
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftd.base import capacity
 from raftd.base.bounded_read import decode, read_small
-from raftd.base.config import labels_in
+from raftd.base.config import read_labels
 from raftd.errors import InvalidRequest
 from raftd.scheduler.state import resources
 from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL
@@ -46,7 +46,7 @@ def node_labels(
         RaftdError: the settings file has invalid labels.
     """
     # Pass on the labels of the settings file, because `--label` replaces all of them.
-    given = labels_in(directory.config_file) if record.options.config is not None else {}
+    given = read_labels(directory.config_file) if record.options.config is not None else {}
     down = {name for name in record.names if directory.running(name) is None}
     before = None if down == set(record.names) else _read(directory)
     shares = divide(before or Shares(_whole(given, directory, record), {}), record, down, starting)
@@ -94,8 +94,10 @@ def _read(directory: ClusterDirectory) -> Shares | None:
 
 
 def _whole(given: Mapping[str, str], directory: ClusterDirectory, record: ClusterRecord) -> Share:
-    kept_mib = sum(capacity.own_mib(record.slots_of(node), is_worker=node.worker) for node in record.nodes)
-    labels = capacity.with_offers(given, kept_mib)
+    kept_mib = sum(
+        capacity.overhead_mib(record.slots_of(node), is_worker=node.worker) for node in record.nodes
+    )
+    labels = capacity.with_resource_labels(given, kept_mib)
     try:
         resources.check_labels(labels.items())
     except InvalidRequest as error:

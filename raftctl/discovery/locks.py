@@ -11,7 +11,7 @@ from pathlib import Path
 
 from raftctl.discovery.choice import state_home
 from raftctl.errors import CliError
-from raftd.base.filesystem import LockHeld, NoLocks, lock_file
+from raftd.base.filesystem import LockHeld, LocksUnsupported, lock_file
 from raftd.errors import ExitCode
 
 POLL_S = 0.05
@@ -93,6 +93,6 @@ def trying(path: Path, operation: int) -> Iterator[bool]:
             held.callback(os.close, lock_file(str(path), flags, operation))
         except LockHeld:
             is_free = False
-        except (OSError, NoLocks):
+        except (OSError, LocksUnsupported):
             pass  # the file is missing, or its disk is broken: no node can run without this lock
         yield is_free

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftd.app.credentials import accept_invitation
-from raftd.app.startup_retry import keep_trying
+from raftd.app.startup_retry import retry_until
 from raftd.base.config import NodeConfig, parse_member
 from raftd.base.filesystem import RealFileSystem
 from raftd.codec.entries import encode_genesis
@@ -101,7 +101,7 @@ async def open_worker(
         log.info("created the data directory %s of worker %s, store id %016x", path, config.name, store_id)
     directory = WorkerDirectory.open(path, name=config.name, cluster_id=cluster_id, moved=moved)
     try:
-        await keep_trying(
+        await retry_until(
             lambda: accept_invitation(path, read_again(config.join_file, joined), wait_ms=0), until_ms
         )
     except BaseException:
@@ -121,7 +121,7 @@ def _found(config: NodeConfig, joined: JoinFile, runner: asyncio.Runner) -> None
     backup = _checked_backup(config, joined) if joined.backup else None
     runner.run(confirm_first_start(config, joined))
     log.info("all members are up: creating the data directory %s of %s", config.data_dir, config.name)
-    create_founder_dir(
+    create_bootstrap_dir(
         config.data_dir, joined.name, joined.cluster_id, joined.members, config.segment_bytes, backup
     )
 
@@ -138,7 +138,7 @@ def _checked_backup(config: NodeConfig, joined: JoinFile) -> RestoreSource:
     return backup
 
 
-def create_founder_dir(
+def create_bootstrap_dir(
     data_dir: Path,
     name: str,
     cluster_id: str,

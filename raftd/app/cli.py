@@ -29,7 +29,7 @@ from typer.core import TyperCommand, TyperOption
 from raftd import __version__
 from raftd.base import last_error
 from raftd.base.cli_options import build_options
-from raftd.base.config import HOW_TO_JOIN, SETTINGS, load
+from raftd.base.config import JOIN_HINT, SETTINGS, load
 from raftd.errors import (
     ConfigError,
     NameTaken,
@@ -149,7 +149,7 @@ def run(
         return
     try:
         if join_file is None:
-            raise ConfigError("a node needs its join file", try_=HOW_TO_JOIN)
+            raise ConfigError("a node needs its join file", try_=JOIN_HINT)
         joined = read(join_file, verify=True)
         settings = load(context.obj, os.environ, config, joined.node_settings(join_file), joined.nodes_dir)
         from raftd.app.process import serve

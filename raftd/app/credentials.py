@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 
-from raftd.app.startup_retry import keep_trying
+from raftd.app.startup_retry import retry_until
 from raftd.base.config import NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
@@ -116,7 +116,7 @@ async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = 
     if is_usable(own, trusted, datetime.now(UTC)) and token and owner_in(own).invitation == token.invitation:
         write_trusted(RealFileSystem(), data_dir, trusted)
     else:
-        await keep_trying(
+        await retry_until(
             lambda: _join(data_dir, own, invitation, TlsConfig(trusted)), boottime_ms() + wait_ms
         )
 
@@ -164,7 +164,7 @@ def _store_certificate(data_dir: str, own: bytes, credentials: WorkerCredentials
     return key + credentials.certificate
 
 
-async def keep_renewed(encryption: TlsConfig, renew: Callable[[], Awaitable[None]]) -> None:
+async def renewal_loop(encryption: TlsConfig, renew: Callable[[], Awaitable[None]]) -> None:
     """Call ``renew`` whenever a twelfth of the time of this node's certificate has passed. Runs until cancelled."""
     failure = ""
     while True:

@@ -29,7 +29,7 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from raftd.app.credentials import member_node
-from raftd.app.rollback_check import ask_members
+from raftd.app.rollback_check import poll_members
 from raftd.base.config import NodeConfig, parse_member
 from raftd.security.join_file import JoinFile
 from raftd.storage.errors import LostStore
@@ -69,7 +69,7 @@ async def confirm_first_start(config: NodeConfig, joined: JoinFile) -> None:
             log.info("the first start waits until all members are up: %s", reasons)
         reported = set(missing)
 
-    await ask_members(
+    await poll_members(
         config,
         member_node(config, own),
         members,

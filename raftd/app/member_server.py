@@ -9,7 +9,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from raftd.app.components import Fatal, NodeComponents
-from raftd.app.credentials import keep_renewed, read_member_file
+from raftd.app.credentials import read_member_file, renewal_loop
 from raftd.backup.create import Backups
 from raftd.base.config import NodeConfig, parse_member
 from raftd.blobs.cluster import ClusterBlobs
@@ -215,7 +215,7 @@ class MemberServer:
                 member.comparison.propose(),
                 network.find_moved(moved, lambda: not member.node.leader),
                 network.probe_peers_while(lambda: not member.node.leader),
-                keep_renewed(member.local.encryption, member.signing_keys.renew_own),
+                renewal_loop(member.local.encryption, member.signing_keys.renew_own),
                 self._confirm_removal(),
             )
             member.copies.load()

@@ -1,6 +1,6 @@
 """The process of a node: logging, signals, and exit codes.
 
-If a node cannot continue, for example because a write to its disk failed, any thread can call ``end_process``. It ends
+If a node cannot continue, for example because a write to its disk failed, any thread can call ``abort_process``. It ends
 the process at once, so that the node does not acknowledge anything that is not on its disk.
 """
 
@@ -105,7 +105,7 @@ async def _serve_worker(given: NodeConfig, joined: JoinFile, moved: bool) -> Non
     if await _is_stopped(finding, signals.first):
         return
     for tries_left in reversed(range(WORKER_TRIES)):
-        with worker_defaults.for_start(replace(finding.result(), name=name, ends_ms=ends_ms)) as config:
+        with worker_defaults.apply_defaults(replace(finding.result(), name=name, ends_ms=ends_ms)) as config:
             opening = asyncio.ensure_future(open_worker(config, joined, until_ms, moved=moved))
             if await _is_stopped(opening, signals.first):
                 return
@@ -133,7 +133,9 @@ async def _is_stopped(step: asyncio.Future[Any], stop_requested: asyncio.Future[
 
 def _with_offers(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
     """Add the labels for the memory, GPUs and Python of a node. Raises ConfigError if given ones are invalid."""
-    labels = capacity.with_offers(config.labels, capacity.own_mib(config.slots, is_worker=is_worker))
+    labels = capacity.with_resource_labels(
+        config.labels, capacity.overhead_mib(config.slots, is_worker=is_worker)
+    )
     try:
         check_labels(labels.items())
     except InvalidRequest as error:
@@ -195,7 +197,7 @@ async def _serve(
             handler.formatter.node = directory.identity.name
     gc.freeze()
     try:
-        server = build(config, directory, partial(end_process, config.error_file))
+        server = build(config, directory, partial(abort_process, config.error_file))
     except BaseException:
         directory.close()
         raise
@@ -225,7 +227,7 @@ async def _serve(
 _ending = threading.Lock()
 
 
-def end_process(error_file: Path | None, error: BaseException) -> None:
+def abort_process(error_file: Path | None, error: BaseException) -> None:
     """Report ``error`` and end this process at once.
 
     During a normal exit, other threads could still acknowledge something that is not on the disk.

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Mapping
 
 from raftd.app.credentials import member_node
-from raftd.app.rollback_check import ask_members
+from raftd.app.rollback_check import poll_members
 from raftd.base.config import NodeConfig
 from raftd.errors import Remedy
 from raftd.node.snapshots import committed_state, load_initial_state, registered_incarnations
@@ -22,7 +22,7 @@ from raftd.transport.channels import RemoteNode
 
 log = logging.getLogger(__name__)
 
-CONFIRM_S = 20.0
+CONFIRM_TIMEOUT_S = 20.0
 """How long to wait for the answers of all other members."""
 
 
@@ -53,8 +53,8 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
             log.info("this data directory is a copy; asking %s", ", ".join(reasons))
 
     try:
-        async with asyncio.timeout(CONFIRM_S):
-            await ask_members(
+        async with asyncio.timeout(CONFIRM_TIMEOUT_S):
+            await poll_members(
                 config,
                 local,
                 [RemoteNode(one.name, one.store_id, one.address) for one in committed.members],

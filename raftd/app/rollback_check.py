@@ -28,7 +28,7 @@ _GRACE_S = 0.5
 """How long calls may take to end when the server stops. Another member may be waiting for its answer."""
 
 
-async def ask_members(
+async def poll_members(
     config: NodeConfig,
     local: LocalNode,
     members: Sequence[RemoteNode],

@@ -21,12 +21,12 @@ from raftd.slot.syscalls import boottime_ms
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 0.5
+RETRY_DELAY_S = 0.5
 
 T = TypeVar("T")
 
 
-async def keep_trying(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
+async def retry_until(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
     """Repeat a step while it raises ``Unavailable``, and log why. Raise that error after this ``boottime_ms``."""
     reason = ""
     while True:
@@ -38,7 +38,7 @@ async def keep_trying(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
             if error.message != reason:
                 log.warning("waiting, because %s. If this lasts, %s", error.message, error.try_)
             reason = error.message
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(RETRY_DELAY_S)
 
 
 async def wait_for_network(config: NodeConfig, joined: JoinFile, until_ms: float = math.inf) -> NodeConfig:
@@ -52,7 +52,7 @@ async def wait_for_network(config: NodeConfig, joined: JoinFile, until_ms: float
         members = [address for _, address in read_again(config.join_file, joined).addresses]
         return replace(config, listen=f"{_own_host(members)}:{DEFAULT_PORT}")
 
-    return await keep_trying(lambda: asyncio.to_thread(look), until_ms)
+    return await retry_until(lambda: asyncio.to_thread(look), until_ms)
 
 
 def _check_own(address: str) -> None:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from raftd.base.addresses import node_port, split_address
 from raftd.base.config import NodeConfig
-from raftd.base.filesystem import LockHeld, NoLocks, RealFileSystem, lock_file
+from raftd.base.filesystem import LockHeld, LocksUnsupported, RealFileSystem, lock_file
 from raftd.errors import StorageError
 from raftd.slot.syscalls import boottime_ms
 from raftd.slot.work_dirs import remove_tree
@@ -29,7 +29,7 @@ from raftd.storage.directory import LOCK_FILE, take_lock
 
 log = logging.getLogger(__name__)
 
-OTHER_PORTS = range(20_000, 32_000, 2)
+FALLBACK_PORTS = range(20_000, 32_000, 2)
 """Where to look for free ports. Outgoing connections get higher ones."""
 
 SLURM_TIMEOUT_S = 20.0
@@ -39,7 +39,7 @@ SLURM_MARGIN_S = 10
 
 
 @contextmanager
-def for_start(config: NodeConfig) -> Iterator[NodeConfig]:
+def apply_defaults(config: NodeConfig) -> Iterator[NodeConfig]:
     """Yield the settings with free ports and a new temporary directory, if the user has not chosen others.
 
     Raises:
@@ -79,7 +79,7 @@ def _temporary_directory() -> Iterator[Path]:
 
 
 def _remove_if_unused(directory: Path) -> None:
-    with suppress(OSError, LockHeld, NoLocks):
+    with suppress(OSError, LockHeld, LocksUnsupported):
         # A worker writes its pid into the file after it has locked it. So an empty file belongs to one that starts.
         if directory.lstat().st_uid == os.getuid() and (directory / LOCK_FILE).stat().st_size:
             os.close(lock_file(str(directory / LOCK_FILE), os.O_RDONLY, fcntl.LOCK_SH))
@@ -89,7 +89,7 @@ def _remove_if_unused(directory: Path) -> None:
 def _free_address(usual: str) -> str:
     """Return this address if both of its ports are free, and otherwise one with other ports."""
     host, first = split_address(usual)
-    for port in (first, *random.sample(OTHER_PORTS, 100)):
+    for port in (first, *random.sample(FALLBACK_PORTS, 100)):
         if not _is_in_use(host, port) and not _is_in_use(host, node_port(port)):
             return f"{usual.rpartition(':')[0]}:{port}"
     return usual

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 
 from raftd.app.components import Fatal, NodeComponents
-from raftd.app.credentials import accept_invitation, keep_renewed, renew_worker
+from raftd.app.credentials import accept_invitation, renew_worker, renewal_loop
 from raftd.base.backoff import until_next_multiple_s
 from raftd.base.config import NodeConfig
 from raftd.base.durations import format_duration
@@ -41,7 +41,7 @@ CHECK_S = 1.0
 NO_LEADER_MS = 60_000
 """A worker that finds no leader waits at least this long before its idle timeout ends it."""
 
-LAST_OUTPUT_S = 8.0
+OUTPUT_DRAIN_S = 8.0
 """How long a temporary worker that must stop waits for readers of its output, and then for the copies. Slurm
 kills it 30 s after SIGTERM."""
 
@@ -99,7 +99,7 @@ class WorkerServer:
             started.push_async_callback(parts.caller.close)
             parts.keep_running(
                 self.members.run(),
-                keep_renewed(parts.local.encryption, self._renew_certificate),
+                renewal_loop(parts.local.encryption, self._renew_certificate),
                 self._follow_file(),
                 WorkerGarbageCollector(parts.blobs, self.executor.slots.tokens).run(),
             )
@@ -175,11 +175,11 @@ class WorkerServer:
     async def _save_output(self) -> None:
         """Give ``raftctl run`` and the members a last chance to get the output, before the directory is deleted."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(LAST_OUTPUT_S):
+            async with asyncio.timeout(OUTPUT_DRAIN_S):
                 while self._is_read:  # noqa:ASYNC110  # this is rare and short
                     await asyncio.sleep(CHECK_S / 10)
         try:
-            async with asyncio.timeout(LAST_OUTPUT_S):
+            async with asyncio.timeout(OUTPUT_DRAIN_S):
                 await self._copy_output()
         except TimeoutError:
             log.warning("the latest output of tasks is not on a majority of the members, and may be lost")

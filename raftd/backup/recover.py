@@ -21,12 +21,12 @@ from raftd.backup.create import Backups
 from raftd.backup.log_merge import ChosenLog, choose_log
 from raftd.backup.salvage_log import START
 from raftd.backup.salvage_store import StoreRemains, read_store
-from raftd.base.filesystem import DamagedFileSystem
+from raftd.base.filesystem import SalvageFileSystem
 from raftd.blobs.download import open_left
 from raftd.blobs.local import Frames
 from raftd.blobs.packs import Packs
 from raftd.codec.entries import decode_batch
-from raftd.codec.entry_summary import NO_OP, content_of
+from raftd.codec.entry_summary import NO_OP, summarize_entry
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import ConfigError, StorageError, UnknownFormat, WrongIdentity
 from raftd.node.snapshots import InitialState, committed_state
@@ -160,7 +160,7 @@ def recover(
         UnknownFormat: the directories are too old or too new for this version.
     """
     try:
-        return _recover(DamagedFileSystem(), directories, into, accept_loss, force)
+        return _recover(SalvageFileSystem(), directories, into, accept_loss, force)
     except OSError as error:
         raise StorageError(
             f"{error.filename or 'a data directory'} cannot be read: {error.strerror}"
@@ -168,7 +168,7 @@ def recover(
 
 
 def _recover(
-    fs: DamagedFileSystem, directories: Sequence[Path], into: Path | None, accept_loss: bool, force: bool
+    fs: SalvageFileSystem, directories: Sequence[Path], into: Path | None, accept_loss: bool, force: bool
 ) -> Recovery:
     identities: dict[str, Identity] = {}
     for directory in map(str, directories):
@@ -262,7 +262,7 @@ def _choose(stores: list[StoreRemains], accept_loss: bool) -> ChosenLog:
 
 
 def _other_logs(
-    fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, commit_index: int
+    fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, commit_index: int
 ) -> dict[str, queries.TaskCounts]:
     """Return ``Recovery.other_logs``."""
     found = {}
@@ -330,7 +330,7 @@ def _check_loss(stores: Sequence[StoreRemains], chosen: ChosenLog, failure: Entr
 
 
 def _apply(
-    fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, index: int
+    fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, index: int
 ) -> tuple[InitialState, EntryFailed | None]:
     """Return the state after the entry with this index. If an entry fails, return the state before it, and why."""
     try:
@@ -340,7 +340,7 @@ def _apply(
         return committed_state(_base(fs, stores, chosen), chosen.entries, failure.index - 1), failure
 
 
-def _base(fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog) -> InitialState:
+def _base(fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog) -> InitialState:
     """Return the state and the members before the chosen entries."""
     state, configuration = State(), Configuration(())
     trusted_first = sorted(stores, key=lambda store: store.has_wrong_state)
@@ -360,7 +360,7 @@ def _base(fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenL
 def _content(entry: Entry) -> str:
     """Return the commands in an entry, and whose work they submit."""
     try:
-        parts = [content_of(entry)]
+        parts = [summarize_entry(entry)]
         commands = decode_batch(entry.data).commands if entry.type is EntryType.NORMAL and entry.data else ()
     except UnknownFormat as error:
         return error.message
@@ -379,7 +379,7 @@ class _Blobs:
         missing: the keys of the blobs that none of the directories has.
     """
 
-    def __init__(self, fs: DamagedFileSystem, directories: Sequence[Path]) -> None:
+    def __init__(self, fs: SalvageFileSystem, directories: Sequence[Path]) -> None:
         self._directories = [directory / BLOBS_DIRECTORY for directory in directories]
         self._packs: list[Packs] = []
         for directory in self._directories:

@@ -15,7 +15,7 @@ class ExponentialBackoff(Generic[Time]):
         self._next: Time = first
         self._longest: Time = longest
 
-    def take(self) -> Time:
+    def next_delay(self) -> Time:
         """Return the pause after this failure."""
         pause, self._next = self._next, min(2 * self._next, self._longest)
         return pause

@@ -74,12 +74,12 @@ def gpus() -> tuple[str, ...]:
     return _ask_driver(_DRIVERS[variable])
 
 
-def own_mib(slots: int, *, is_worker: bool) -> int:
+def overhead_mib(slots: int, *, is_worker: bool) -> int:
     """Return about how much memory a node needs for itself and its idle slots."""
     return (50 if is_worker else 100) + 11 * slots
 
 
-def with_offers(labels: Mapping[str, str], kept_mib: int = 0) -> dict[str, str]:
+def with_resource_labels(labels: Mapping[str, str], kept_mib: int = 0) -> dict[str, str]:
     """Return the labels of a node, with this machine's ``gpus`` and ``mem`` (less ``kept_mib``) as defaults."""
     found = {"mem": f"{max(0, memory_mib() - kept_mib)}M", **labels}
     if "gpus" not in labels and (names := gpus()):

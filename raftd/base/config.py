@@ -292,7 +292,7 @@ SETTINGS = {
     if get_origin(field.type) is Annotated
 }
 
-HOW_TO_JOIN = (
+JOIN_HINT = (
     "raftd run --join-file FILE. To write the file, for a new cluster: raftctl cluster prepare NAME HOST:PORT...; "
     "for a new member: raftctl node add NAME; for workers: raftctl cluster invite NAME --role worker"
 )
@@ -432,7 +432,7 @@ def load(
     return config
 
 
-def labels_in(file: Path) -> dict[str, str]:
+def read_labels(file: Path) -> dict[str, str]:
     """Return the labels in a settings file. Raises ConfigError."""
     return cast(
         "dict[str, str]", SETTINGS["labels"].parse(f"{file}: labels", _read_file(file).get("labels", {}))

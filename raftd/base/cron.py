@@ -26,7 +26,7 @@ _SHORT_FORMS = {
 _EXAMPLE = "minute, hour, day, month and weekday, in quotes: --cron '30 2 * * *'"
 
 
-def dates_after(cron: str, zone: str, after_ms: int) -> Iterator[int]:
+def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
     """Yield the dates that are later than this one, in ascending order and without end.
 
     Raises:
@@ -52,7 +52,7 @@ def dates_after(cron: str, zone: str, after_ms: int) -> Iterator[int]:
     raise InvalidRequest(f"no date matches the cron expression {cron!r}", _EXAMPLE)
 
 
-def date_text(date_ms: int, zone: str) -> str:
+def format_date(date_ms: int, zone: str) -> str:
     """Return a date like ``2026-01-31 02:30 CET``; in UTC if this machine does not know the zone."""
     date = datetime.fromtimestamp(date_ms // 1000, UTC)
     with suppress(InvalidRequest):

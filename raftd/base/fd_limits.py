@@ -67,7 +67,7 @@ def wait_for_descriptor(work: Callable[[], T]) -> T:
                     "waiting for a free file descriptor: %s; close connections or raise `ulimit -n`", error
                 )
             has_waited = True
-            time.sleep(pause.take())
+            time.sleep(pause.next_delay())
         else:
             if has_waited:
                 log.warning("file descriptors are free again")

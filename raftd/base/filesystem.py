@@ -61,7 +61,7 @@ class LockHeld(Exception):
         self.pid = pid
 
 
-class NoLocks(Exception):
+class LocksUnsupported(Exception):
     """This disk has no file locks. Contains the system's error."""
 
 
@@ -117,7 +117,7 @@ class FileSystem(Protocol):
         """Return an identity that survives a rename, and that differs in every copy of the file or directory."""
 
     def lock(self, path: str) -> Lock:
-        """Lock a file for this process; create it if necessary. Raises ``LockHeld`` and ``NoLocks``."""
+        """Lock a file for this process; create it if necessary. Raises ``LockHeld`` and ``LocksUnsupported``."""
 
 
 class RealFile:
@@ -253,7 +253,7 @@ _DAMAGE = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
 """The errors of a damaged disk or file system."""
 
 
-class DamagedFileSystem(RealFileSystem):
+class SalvageFileSystem(RealFileSystem):
     """Reads what is left on a damaged disk. Every change fails, so that nothing can be damaged further."""
 
     def exists(self, path: str) -> bool:
@@ -305,7 +305,7 @@ class DamagedFileSystem(RealFileSystem):
 
 
 def lock_file(path: str, flags: int, operation: int) -> int:
-    """Open and lock a file. Return its descriptor. Raises ``LockHeld``, ``NoLocks`` and ``OSError``.
+    """Open and lock a file. Return its descriptor. Raises ``LockHeld``, ``LocksUnsupported`` and ``OSError``.
 
     ``raftctl`` takes a shared lock for a moment, to see whether a node runs. This must not make a starting node fail.
     So wait up to ``_LOCK_WAIT_S`` for an exclusive lock.
@@ -328,7 +328,7 @@ def _lock(path: str, flags: int, operation: int) -> int:
         raise LockHeld(int(holder) if holder.isdigit() else 0) from None
     except OSError as error:
         os.close(fd)
-        raise NoLocks(error.strerror) from error
+        raise LocksUnsupported(error.strerror) from error
     except BaseException:
         os.close(fd)
         raise

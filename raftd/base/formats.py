@@ -31,7 +31,7 @@ def release_name(number: int) -> str:
 RELEASE = release_number(__version__)
 """The number of this version."""
 
-FINISH_OLD_WORK = "finish that work with the old version, and start a new cluster with this one"
+TOO_OLD_HINT = "finish that work with the old version, and start a new cluster with this one"
 
 
 def check_format(what: str, number: int, version: str) -> None:
@@ -48,7 +48,7 @@ def check_format(what: str, number: int, version: str) -> None:
     if number < BASE_FORMAT:
         writer = f"raftd {version}" if version else "an earlier version"
         raise UnknownFormat(
-            f"{what} is from {writer}, and too old for raftd {__version__}", try_=FINISH_OLD_WORK
+            f"{what} is from {writer}, and too old for raftd {__version__}", try_=TOO_OLD_HINT
         )
     if number > FORMAT:
         raise UnknownFormat(

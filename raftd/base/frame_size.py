@@ -24,7 +24,7 @@ class AdaptiveFrameSize:
         """Return the size of the next frame."""
         return max(MIN_FRAME_BYTES, min(MAX_FRAME_BYTES, int(self._bytes_per_s(now_s) / FRAMES_PER_S)))
 
-    def sent(self, size_bytes: int, now_s: float) -> None:
+    def record(self, size_bytes: int, now_s: float) -> None:
         """Note that the connection has taken a frame."""
         self._sent_bytes, self._sent_at_s = self._bytes_per_s(now_s) + size_bytes, now_s
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
-LATENCIES_S = tuple(0.0005 * 2**power for power in range(15))
+LATENCY_BUCKETS_S = tuple(0.0005 * 2**power for power in range(15))
 """Limits for the latency of a disk or a network: 0.5 ms to 8 s. Each is twice as high as the one before."""
 
 

@@ -1,8 +1,8 @@
 """Tells slow work from stalled work. No limit on a transfer depends on its size or on its total time.
 
-Code that has received, verified or synced some bytes calls ``note_progress``. A context variable carries this to the
-``Watched`` work of which that code is a part, also from a thread, and to all work that waits for it. Between nodes, an
-empty message carries it (``with_reports``).
+Code that has received, verified or synced some bytes calls ``record_progress``. A context variable carries this to the
+``MonitoredTask`` work of which that code is a part, also from a thread, and to all work that waits for it. Between nodes, an
+empty message carries it (``with_keepalives``).
 
 For example, a client stores a blob through n1, which sends it to n2. While n2 syncs the file, it reports to n1. So n1
 starts no further copy, and reports to the client, which goes on waiting.
@@ -18,13 +18,13 @@ from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
-REPORT_S = 0.25
+KEEPALIVE_S = 0.25
 """How often a node tells a caller about progress."""
 
 _current: ContextVar[_Progress | None] = ContextVar("progress", default=None)
 
 
-def note_progress() -> None:
+def record_progress() -> None:
     """Note that the current work has moved on. Any thread may call this."""
     if (progress := _current.get()) is not None:
         progress.note()
@@ -39,16 +39,16 @@ class _Progress:
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
-        self.moved_at_s = now_s()
+        self.last_progress_s = now_s()
         self.waiting: list[_Progress] = []
 
     def note(self) -> None:
-        self.moved_at_s = self._now_s()
+        self.last_progress_s = self._now_s()
         for waiting in self.waiting:
             waiting.note()
 
 
-class Watched(Generic[T]):
+class MonitoredTask(Generic[T]):
     """Runs work in a task, and knows when it has last made progress."""
 
     def __init__(self, work: Coroutine[Any, Any, T]) -> None:
@@ -65,14 +65,14 @@ class Watched(Generic[T]):
             self._progress.waiting.append(waiting)
 
     @property
-    def moved_at_s(self) -> float:
+    def last_progress_s(self) -> float:
         """The event loop's time of the last progress, or of the start."""
-        return self._progress.moved_at_s
+        return self._progress.last_progress_s
 
     @property
     def idle_s(self) -> float:
         """The time since the last progress, or since the start."""
-        return self._loop.time() - self.moved_at_s
+        return self._loop.time() - self.last_progress_s
 
     async def wait(self, limit_s: float) -> bool:
         """Wait for at most this long. Return whether the work has ended."""
@@ -95,7 +95,7 @@ class SharedProgress:
         self._waiting: list[_Progress | None] = []
 
     @contextmanager
-    def joined(self) -> Iterator[Callable[[], None]]:
+    def join(self) -> Iterator[Callable[[], None]]:
         """Let the current work take part within the block. Yield the function that notes progress for all."""
         self._waiting.append(current := _current.get())
         try:
@@ -108,9 +108,9 @@ class SharedProgress:
             waiting.note()
 
 
-async def unless_stalled(work: Coroutine[Any, Any, T], limit_s: float) -> T:
+async def with_stall_timeout(work: Coroutine[Any, Any, T], limit_s: float) -> T:
     """Return the result of some work. Raises ``TimeoutError`` if it makes no progress for ``limit_s`` seconds."""
-    watched = Watched(work)
+    watched = MonitoredTask(work)
     try:
         while not await watched.wait(limit_s / 4):
             if watched.idle_s >= limit_s:
@@ -120,7 +120,7 @@ async def unless_stalled(work: Coroutine[Any, Any, T], limit_s: float) -> T:
         await watched.stop()
 
 
-async def with_reports(answers: AsyncGenerator[T, None], report: T) -> AsyncGenerator[T, None]:
+async def with_keepalives(answers: AsyncGenerator[T, None], report: T) -> AsyncGenerator[T, None]:
     """Yield the answers to a call. While the next one takes long but makes progress, yield ``report``."""
 
     async def next_answer() -> T | None:
@@ -128,12 +128,12 @@ async def with_reports(answers: AsyncGenerator[T, None], report: T) -> AsyncGene
 
     async with aclosing(answers):
         while True:
-            step = Watched(next_answer())
-            reported_s = step.moved_at_s
+            step = MonitoredTask(next_answer())
+            reported_s = step.last_progress_s
             try:
-                while not await step.wait(REPORT_S):
-                    if step.moved_at_s != reported_s:
-                        reported_s = step.moved_at_s
+                while not await step.wait(KEEPALIVE_S):
+                    if step.last_progress_s != reported_s:
+                        reported_s = step.last_progress_s
                         yield report
             finally:
                 await step.stop()

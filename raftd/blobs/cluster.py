@@ -41,7 +41,7 @@ from typing import BinaryIO, Protocol, TypeAlias, TypeVar
 from msgspec.structs import replace
 
 from raftd.base.frame_size import MAX_FRAME_BYTES
-from raftd.base.stall_detection import Watched, note_progress, unless_stalled
+from raftd.base.stall_detection import MonitoredTask, record_progress, with_stall_timeout
 from raftd.blobs.disk import FREE_SPACE
 from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Frames, LocalBlobs, Piece, in_groups, is_small
 from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
@@ -116,7 +116,7 @@ Drop: TypeAlias = Callable[[Sequence[str]], Awaitable[None]]
 class _Batch:
     """Small blobs of several callers that are stored together."""
 
-    storing: Watched[tuple[str, ...]] = field(init=False)
+    storing: MonitoredTask[tuple[str, ...]] = field(init=False)
     blobs: list[Blob] = field(default_factory=list)
     size_bytes: int = 0
 
@@ -125,7 +125,7 @@ class _Batch:
 class _Flight:
     """The transfer of a blob to this node, which all callers that need the blob share."""
 
-    transfer: Watched[None]
+    transfer: MonitoredTask[None]
     waiter_count: int = 0
 
 
@@ -238,7 +238,7 @@ class ClusterBlobs:
         batch = self._collecting
         if batch is None:
             batch = self._collecting = _Batch()
-            batch.storing = Watched(self._store_batch(batch))
+            batch.storing = MonitoredTask(self._store_batch(batch))
             # Retrieve the exception, so that asyncio does not log it if all callers were cancelled.
             batch.storing.task.add_done_callback(lambda done: done.cancelled() or done.exception())
         else:
@@ -332,7 +332,7 @@ class ClusterBlobs:
                     aclosing(counted(pieces)) as sent,
                 ):
                     await self._peers.push(name, [blob.ref for blob in group], sent)
-            note_progress()
+            record_progress()
         sent_bytes[name] = sum(blob.ref.size_bytes for blob in blobs)
 
     async def renew_on(self, name: str, refs: Sequence[BlobRef]) -> None:
@@ -389,7 +389,7 @@ class ClusterBlobs:
         """Call ``hold`` on any member. Raises ``RaftdError`` if it does not answer, or makes no progress."""
         limit_s = 2 * self._limits.timeout_s  # the member may itself wait for a holder that has stalled
         try:
-            return await unless_stalled(
+            return await with_stall_timeout(
                 self.hold(group) if name == self._name else self._peers.hold(name, group), limit_s
             )
         except TimeoutError:
@@ -485,7 +485,7 @@ class ClusterBlobs:
                 return await self.local.receive_group(pieces, pinned=self._name in group[0].holders)
 
         try:
-            return await unless_stalled(receive(), limit_s)
+            return await with_stall_timeout(receive(), limit_s)
         except TimeoutError:
             raise PeerUnreachable(f"{name} sent nothing for {limit_s:.3g} s") from None
 
@@ -527,7 +527,7 @@ class ClusterBlobs:
         """Wait for the transfer of a blob to this node. Start it unless another caller has done so."""
         flight = self._flights.get(digest)
         if flight is None:
-            flight = self._flights[digest] = _Flight(Watched(transfer()))
+            flight = self._flights[digest] = _Flight(MonitoredTask(transfer()))
             flight.transfer.task.add_done_callback(lambda _: self._forget(digest, flight))
         else:
             flight.transfer.share()

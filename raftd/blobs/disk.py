@@ -39,7 +39,7 @@ from typing import BinaryIO
 
 from raftd.base.digests import Hash
 from raftd.base.fd_limits import is_exhausted
-from raftd.base.stall_detection import note_progress
+from raftd.base.stall_detection import record_progress
 from raftd.blobs.download import Download
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
@@ -196,7 +196,7 @@ class Upload:
                     self._synced_bytes = self.received_bytes
             except OSError as error:
                 raise write_error("writing a blob", error) from error
-            note_progress()
+            record_progress()
 
     def commit(self, *, pinned: bool) -> BlobRef:
         """Verify the blob and store it durably.

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from raftd.base.digests import Hash
-from raftd.base.stall_detection import note_progress
+from raftd.base.stall_detection import record_progress
 from raftd.blobs.ref import FRAME_BYTES, BlobCorrupt, BlobUnreadable
 from raftd.errors import BlobNotFound
 
@@ -61,7 +61,7 @@ class Download:
             while frame := self._file.read(FRAME_BYTES):
                 found.update(frame)
                 self._left_bytes += len(frame)
-                note_progress()
+                record_progress()
             self._file.seek(0)
         except OSError as error:
             self._unreadable(self._digest, error)

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import NamedTuple, Self, TypeAlias, TypeVar
 
 from raftd.base.frame_size import AdaptiveFrameSize
-from raftd.base.stall_detection import note_progress
+from raftd.base.stall_detection import record_progress
 from raftd.blobs.disk import BlobStat, DiskBlobs, Upload
 from raftd.blobs.download import Download
 from raftd.blobs.packs import Packs, Place
@@ -187,7 +187,7 @@ class LocalBlobs:
         blobs: list[Blob] = []
         size_bytes = 0
         async for piece in pieces:
-            note_progress()
+            record_progress()
             for ref, data in piece.items():
                 if is_small(ref):
                     # Small blobs stay in memory until the group is complete.
@@ -296,13 +296,13 @@ class LocalBlobs:
                 piece[ref] = small.pop(ref)
                 size_bytes += ref.size_bytes
             yield piece
-            pace.sent(size_bytes, now_s())
+            pace.record(size_bytes, now_s())
         for blob in group:
             if blob.data is None:
                 async with aclosing(await self.open(blob)) as frames:
                     while frame := await frames.read(pace.frame_bytes(now_s())):
                         yield {blob.ref: frame}
-                        pace.sent(len(frame), now_s())
+                        pace.record(len(frame), now_s())
 
     async def path(self, digest: str) -> Path:
         """Verify a blob and return the path of a file with its bytes. Raises ``BlobNotFound`` if it is missing."""
@@ -383,7 +383,7 @@ async def _start_of(frames: AsyncIterator[bytes]) -> bytes:
     """Return all bytes of a small blob. Stop reading as soon as there are too many for that."""
     data = bytearray()
     async for frame in frames:
-        note_progress()
+        record_progress()
         data += frame
         if len(data) > SMALL_BYTES:
             break

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from raftd.base.stall_detection import Watched, note_progress
+from raftd.base.stall_detection import MonitoredTask, record_progress
 from raftd.errors import DiskFull, RaftdError, Unavailable
 from raftd.scheduler.reads.blob_replication import majority_of
 
@@ -65,7 +65,7 @@ class QuorumWrite:
         self._sent_bytes = sent_bytes
         self._limits = limits
         self._now_s = asyncio.get_running_loop().time
-        self._transfers: dict[str, Watched[None]] = {}
+        self._transfers: dict[str, MonitoredTask[None]] = {}
         self._kept_until_s: dict[str, float] = {}
         self._changed = asyncio.Event()
         self.failures: dict[str, str] = {}
@@ -123,7 +123,7 @@ class QuorumWrite:
         missing_count = majority_of(nodes) - len(expected.intersection(nodes))
         for name in [name for name in self._waiting if name in nodes][: max(0, missing_count)]:
             self._waiting.remove(name)
-            self._transfers[name] = Watched(self._store_and_renew(name))
+            self._transfers[name] = MonitoredTask(self._store_and_renew(name))
             self._transfers[name].task.add_done_callback(lambda _: self._changed.set())
 
     async def _stop_surplus(
@@ -151,7 +151,7 @@ class QuorumWrite:
                 self._confirmed(name, asked_s)
 
     def _confirmed(self, name: str, asked_s: float) -> None:
-        note_progress()
+        record_progress()
         self._kept_until_s[name] = asked_s + 3 * self._limits.renew_s
         self._changed.set()
 

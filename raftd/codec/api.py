@@ -304,7 +304,7 @@ def encode_submit_reply(request_id: str, reply: Reply) -> pb.SubmitReply:
     """Return the answer to a submission."""
     message = pb.SubmitReply(request_id=as_chosen(request_id))
     if isinstance(reply, Rejection):
-        message.refusal.CopyFrom(encode_refusal(reply))
+        message.refusal.CopyFrom(encode_rejection(reply))
         return message
     if not isinstance(reply, Accepted):
         raise TypeError(f"unexpected reply to a Submit: {reply!r}")
@@ -327,11 +327,13 @@ def encode_purge_reply(reply: Reply) -> pb.PurgeResponse:
         raise TypeError(f"unexpected reply to a Purge: {reply!r}")
     return pb.PurgeResponse(
         purged_count=reply.count,
-        refused=[pb.PurgeReply(id=name, refusal=encode_refusal(refused)) for name, refused in reply.refused],
+        refused=[
+            pb.PurgeReply(id=name, refusal=encode_rejection(refused)) for name, refused in reply.refused
+        ],
     )
 
 
-def encode_refusal(refused: Rejection) -> pb.Refusal:
+def encode_rejection(refused: Rejection) -> pb.Refusal:
     """Return the message for a refusal by the state machine."""
     return _REFUSAL.to_message(refused)
 
@@ -372,7 +374,7 @@ def _encode_needs(needs: Needs) -> pb.Needs:
     return _NEEDS.to_message(needs, limits={name: min(most, MAX_RUNNING) for name, most in needs.limits})
 
 
-def encode_end(task: Task, small_blobs: Mapping[str, bytes]) -> pb.TaskEnd:
+def encode_task_end(task: Task, small_blobs: Mapping[str, bytes]) -> pb.TaskEnd:
     """Return the message about the end of a task, for the client that waits for it.
 
     Args:

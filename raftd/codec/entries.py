@@ -14,7 +14,7 @@ import msgspec
 
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT, check_format, release_name
-from raftd.codec.released_formats import check_known
+from raftd.codec.released_formats import check_compatible
 from raftd.errors import UnknownFormat
 from raftd.raft.membership import ChangeKind, ConfChange, MemberChange
 from raftd.scheduler.state.commands import (
@@ -29,7 +29,7 @@ from raftd.scheduler.state.model import Record, encode
 T = TypeVar("T")
 
 
-class Undecodable(UnknownFormat):
+class UndecodableEntry(UnknownFormat):
     """An entry that this version cannot read although it knows the format. That is a bug of the node that wrote it."""
 
     def __init__(self, what: str) -> None:
@@ -68,7 +68,7 @@ def encode_batch(batch: Batch) -> bytes:
         ValueError: a number needs more than 64 bits, or a command uses something that the format of the entry does not
             have (``Header.format``).
     """
-    check_known(batch.commands, batch.header.format)
+    check_compatible(batch.commands, batch.header.format)
     try:
         return encode(batch)
     except OverflowError as error:
@@ -85,7 +85,7 @@ def decode_batch(data: bytes) -> Batch:
         batch = _BATCH.decode(data)
     except msgspec.DecodeError:
         _check_format(_decode(_BATCH_HEADER, data, "the data of this entry").header)
-        raise Undecodable("a command in this entry") from None
+        raise UndecodableEntry("a command in this entry") from None
     _check_format(batch.header)
     return batch
 
@@ -132,7 +132,7 @@ def encode_conf_change(changes: Sequence[MembershipChange], number: int = FORMAT
             something that the format does not have.
     """
     _check_changes(changes)
-    check_known(changes, number)
+    check_compatible(changes, number)
     try:
         return encode(_Changes(number, tuple(changes)))
     except OverflowError as error:
@@ -152,7 +152,7 @@ def decode_conf_change(data: bytes) -> tuple[MembershipChange, ...]:
     try:
         _check_changes(found.changes)
     except ValueError:
-        raise Undecodable("the data of a membership change") from None
+        raise UndecodableEntry("the data of a membership change") from None
     return found.changes
 
 
@@ -175,4 +175,4 @@ def _decode(decoder: msgspec.msgpack.Decoder[Any], data: bytes, what: str) -> An
     try:
         return decoder.decode(data)
     except msgspec.DecodeError:
-        raise Undecodable(what) from None
+        raise UndecodableEntry(what) from None

@@ -16,7 +16,7 @@ NAMED = 3
 """The content of an entry names at most this many tasks for each command."""
 
 
-def content_of(entry: Entry) -> str:
+def summarize_entry(entry: Entry) -> str:
     """Return a few words about the content of a log entry, for example ``submit, occupy t17 t18``."""
     if entry.type is EntryType.CONFIGURATION:
         return "first members"

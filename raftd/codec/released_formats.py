@@ -28,7 +28,7 @@ DIRECTORY = Path(__file__).parent / "formats"
 
 
 @cache
-def released(number: int) -> Mapping[str, Sequence[str]]:
+def released_schema(number: int) -> Mapping[str, Sequence[str]]:
     """Return the records and enums of a released format by name.
 
     Each field or value is described by a text that begins with its name and a space.
@@ -37,23 +37,23 @@ def released(number: int) -> Mapping[str, Sequence[str]]:
     return found
 
 
-def check_known(commands: Sequence[object], number: int) -> None:
+def check_compatible(commands: Sequence[object], number: int) -> None:
     """Refuse commands that nodes which only know this format would not understand.
 
     Raises:
         ValueError: a command uses something newer.
     """
-    if number < FORMAT and (newer := next(newer_parts(commands, number), None)):
+    if number < FORMAT and (newer := next(newer_features(commands, number), None)):
         raise ValueError(
             f"{newer} is newer than format {number}, which the cluster uses until all nodes have been upgraded"
         )
 
 
-def newer_parts(value: object, number: int) -> Iterator[str]:
+def newer_features(value: object, number: int) -> Iterator[str]:
     """Yield the names of all newer records, enum values, and fields without their default in a value."""
     if isinstance(value, tuple):
         for part in value:
-            yield from newer_parts(part, number)
+            yield from newer_features(part, number)
     elif isinstance(value, SetSettings):
         known = _names(Settings, number)
         yield from (
@@ -64,11 +64,11 @@ def newer_parts(value: object, number: int) -> Iterator[str]:
             yield f"{type(value).__name__}.{value.name}"
     elif isinstance(value, Struct):
         kind = type(value)
-        if kind.__name__ not in released(number):
+        if kind.__name__ not in released_schema(number):
             yield kind.__name__
             return
         for name in _names(kind, number):
-            yield from newer_parts(getattr(value, name), number)
+            yield from newer_features(getattr(value, name), number)
         for name, default in _newer_fields(kind, number):
             if getattr(value, name) != default:
                 yield f"{kind.__name__}.{name}"
@@ -76,7 +76,7 @@ def newer_parts(value: object, number: int) -> Iterator[str]:
 
 @cache
 def _names(kind: type, number: int) -> tuple[str, ...]:
-    return tuple(text.partition(" ")[0] for text in released(number).get(kind.__name__, ()))
+    return tuple(text.partition(" ")[0] for text in released_schema(number).get(kind.__name__, ()))
 
 
 @cache

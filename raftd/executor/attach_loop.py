@@ -292,7 +292,7 @@ class AttachLoop:
                 continue
             if self._clock() - began_ms > 10 * self._config.reconnect_max_ms:
                 pause.reset()
-            jittered_ms = pause.take() * random.uniform(0.5, 1.0)
+            jittered_ms = pause.next_delay() * random.uniform(0.5, 1.0)
             await _until_first_ends(asyncio.sleep(jittered_ms / 1000), self._leaders.changed(leader))
 
     def _log_failure(self, leader: Leader, error: RaftdError) -> None:

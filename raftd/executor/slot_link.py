@@ -395,7 +395,7 @@ async def _retry(work: Callable[[], Awaitable[Done]], what: str, timeout_s: floa
         try:
             return await work()
         except RaftdError as error:
-            delay_s = pause.take()
+            delay_s = pause.next_delay()
             give_up = min(give_up, loop.time() + timeout_s)  # a slow transfer may have taken longer than that
             if not error.retryable or loop.time() + delay_s > give_up:
                 raise

@@ -429,7 +429,7 @@ class Supervisor:
 
     def _start_later(self, index: int) -> None:
         if not self._closing:
-            self._start_at_ms[index] = syscalls.boottime_ms() + self._start_pauses[index].take()
+            self._start_at_ms[index] = syscalls.boottime_ms() + self._start_pauses[index].next_delay()
 
     def _start_killing(self, slot: SlotProcess, cause: Cause) -> None:
         if not slot.dying:
@@ -481,7 +481,7 @@ class Supervisor:
         if left != self._survivors:
             self._kill_pause.reset()
         self._survivors = left
-        self._next_kill_ms = syscalls.boottime_ms() + self._kill_pause.take()
+        self._next_kill_ms = syscalls.boottime_ms() + self._kill_pause.next_delay()
         self._reap()
         for slot in dying:
             if slot.status is not None and not slot.tree & left:

@@ -191,7 +191,7 @@ class SupervisorClient:
             log.error("the supervisor has died with all its slots; starting a new one")
             if loop.time() - born > _LONG_LIFE_S:
                 pause.reset()
-            await asyncio.sleep(pause.take())
+            await asyncio.sleep(pause.next_delay())
 
     def _launch(self, loop: asyncio.AbstractEventLoop) -> None:
         config = self._config

@@ -156,7 +156,7 @@ class BlobRepairer:
                 self._pause.reset()
             if up != seen or loop.time() >= again_at_s:
                 self._tried, self._inputs = set(), set()
-                seen, again_at_s = up, loop.time() + self._pause.take()
+                seen, again_at_s = up, loop.time() + self._pause.next_delay()
             if leads:
                 with suppress(RaftdError):  # this node has lost its leadership or its quorum
                     await self._spread_inputs(up)

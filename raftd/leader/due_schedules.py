@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from itertools import islice, takewhile
 
-from raftd.base.cron import dates_after
+from raftd.base.cron import fire_times
 from raftd.errors import InvalidRequest
 from raftd.scheduler.rules.schedules import MAX_MERGED, WRONG_CLOCK_MS, has_open_run
 from raftd.scheduler.state.commands import Cancel, Fire
@@ -47,12 +47,12 @@ def _fire(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
     cron, zone, last_ms = task.spec.cron, task.spec.zone, schedule.last_date_ms
 
     def next_ms(after_ms: int) -> int:
-        return next(dates_after(cron, zone, after_ms))
+        return next(fire_times(cron, zone, after_ms))
 
     try:
         if _is_ahead(schedule, date_ms):
             return Fire(task.id, last_ms, date_ms, next_ms(date_ms), is_reset=True)
-        passed = takewhile(lambda one_ms: one_ms <= date_ms, dates_after(cron, zone, last_ms))
+        passed = takewhile(lambda one_ms: one_ms <= date_ms, fire_times(cron, zone, last_ms))
         times_ms = list(islice(passed, MAX_MERGED + 1))
         if not times_ms:
             return None

@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from raftd.base.histogram import LATENCIES_S, Histogram
+from raftd.base.histogram import LATENCY_BUCKETS_S, Histogram
 from raftd.node.member_context import MemberContext
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import NodeId
@@ -65,7 +65,7 @@ class Measurements:
         del self._sent[message.sender]
         measured = self.round_trips_s.get(message.sender)
         if measured is None:
-            measured = self.round_trips_s[message.sender] = Histogram(LATENCIES_S)
+            measured = self.round_trips_s[message.sender] = Histogram(LATENCY_BUCKETS_S)
         measured.add(self._now_s() - sent_s)
 
     # --- tasks --------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftd.codec.entries import Undecodable, decode_batch, decode_conf_change, decode_genesis, to_core
+from raftd.codec.entries import UndecodableEntry, decode_batch, decode_conf_change, decode_genesis, to_core
 from raftd.errors import UnknownFormat
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.proposals import Proposer
@@ -115,7 +115,7 @@ class Applier:
             return self._apply(entry)
         except Exception as error:
             # With another version or with more memory, the entry can be applied. So it must not be left out.
-            if isinstance(error, UnknownFormat | MemoryError) and not isinstance(error, Undecodable):
+            if isinstance(error, UnknownFormat | MemoryError) and not isinstance(error, UndecodableEntry):
                 raise
             raise EntryFailed(entry.index, error) from error
 

@@ -163,7 +163,7 @@ class DiskFailover:
         if state.ticks < self._next_tick or state.role is not raft.Role.LEADER:
             return
         if successor := self.successor():
-            self._next_tick = state.ticks + self._pause_elections.take() * state.config.election_ticks
+            self._next_tick = state.ticks + self._pause_elections.next_delay() * state.config.election_ticks
             if successor in self._tried:
                 self._tried.clear()  # Every voter was tried; start again.
             self._tried.add(successor)

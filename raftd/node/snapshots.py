@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.config import NodeConfig
-from raftd.codec.entries import Undecodable, decode_genesis, registrations
+from raftd.codec.entries import UndecodableEntry, decode_genesis, registrations
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, UnknownFormat
 from raftd.node.applier import Applier, OfflineCore
@@ -283,7 +283,7 @@ class Snapshots:
                 error.message,
             )
             if receiver in self._resend_pauses:
-                await asyncio.sleep(self._resend_pauses[receiver].take())
+                await asyncio.sleep(self._resend_pauses[receiver].next_delay())
             else:  # the first failure is retried at once
                 self._resend_pauses[receiver] = ExponentialBackoff(RESEND_FIRST_S, RESEND_LONGEST_S)
         finally:
@@ -468,7 +468,7 @@ def registered_incarnations(entries: Iterable[Entry]) -> dict[NodeId, int]:
     for entry in entries:
         if entry.type is EntryType.NORMAL and entry.data:
             with suppress(
-                Undecodable
+                UndecodableEntry
             ):  # if this entry is committed, applying it raises an error with its index
                 for store_id, incarnation in registrations(entry.data):
                     found[store_id] = max(incarnation, found.get(store_id, 0))

@@ -18,7 +18,7 @@ from typing import cast
 from google.protobuf.message import Message
 
 from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES
-from raftd.base.stall_detection import with_reports
+from raftd.base.stall_detection import with_keepalives
 from raftd.blobs.local import GROUP_COUNT, Piece, in_groups, is_small
 from raftd.blobs.ref import check_blob_name, check_digest
 from raftd.codec.api import task_name
@@ -81,7 +81,7 @@ def _reporting(report: Message) -> Callable[[Handler], Handler]:
     def decorate(handler: Handler) -> Handler:
         @functools.wraps(handler)
         async def reporting(self: object, request: object, context: Context) -> AsyncIterator[Message]:
-            async with aclosing(with_reports(handler(self, request, context), report)) as answers:
+            async with aclosing(with_keepalives(handler(self, request, context), report)) as answers:
                 async for answer in answers:
                     yield answer
 
@@ -142,7 +142,7 @@ class BlobsService(MemberService, BlobsServicer):
             await anext(requests, None)
         answers = self._put_copies(decode_piece(first), requests if first.has_more else None)
         async with aclosing(
-            with_reports(answers, pb.PutCopiesResponse()) if first.has_more else answers
+            with_keepalives(answers, pb.PutCopiesResponse()) if first.has_more else answers
         ) as sent:
             async for answer in sent:
                 yield answer
@@ -247,7 +247,7 @@ class BlobsService(MemberService, BlobsServicer):
                 while frame := await frames.read(frame_bytes()):
                     yield pb.GetBlobResponse(size_bytes=size_bytes, data=frame)
                     size_bytes = 0
-                    pace.sent(len(frame), now_s())
+                    pace.record(len(frame), now_s())
         finally:
             self._download_count -= 1
 

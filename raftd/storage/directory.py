@@ -37,7 +37,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from raftd.base.bounded_read import decode
-from raftd.base.filesystem import FileSystem, Lock, LockHeld, NoLocks, RealFileSystem
+from raftd.base.filesystem import FileSystem, Lock, LockHeld, LocksUnsupported, RealFileSystem
 from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.scheduler.state.members import Member
@@ -425,7 +425,7 @@ def take_lock(fs: FileSystem, path: str) -> Lock:
         return fs.lock(f"{path}/{LOCK_FILE}")
     except LockHeld as held:
         raise DataDirectoryLocked(f"{path}/{LOCK_FILE}", held.pid) from None
-    except NoLocks as error:
+    except LocksUnsupported as error:
         raise NoFileLocks(path, str(error)) from error
 
 

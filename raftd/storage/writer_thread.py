@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Protocol
 
-from raftd.base.histogram import LATENCIES_S, Histogram
+from raftd.base.histogram import LATENCY_BUCKETS_S, Histogram
 from raftd.raft.types import Entry, HardState, Snapshot, entry_bytes
 from raftd.storage.errors import StorageFull
 from raftd.storage.snapshot_files import SnapshotWriter
@@ -163,7 +163,7 @@ class StorageThread:
         self._completed = 0
         self._groups = 0
         self._last_s = self._max_s = 0.0
-        self.fsyncs_s = Histogram(LATENCIES_S)
+        self.fsyncs_s = Histogram(LATENCY_BUCKETS_S)
         self._closing = False
 
     def start(self) -> None:

@@ -154,7 +154,7 @@ class Discovery:
             if idle_rounds == 1:
                 asked = ", ".join(one.address for one in self._to_ask())
                 log.info("waiting, because none of %s answers and knows a leader", asked)
-            await asyncio.sleep(pause.take() * random.uniform(0.5, 1.0))
+            await asyncio.sleep(pause.next_delay() * random.uniform(0.5, 1.0))
 
     def _to_ask(self) -> list[RemoteNode]:
         """Return all members in random order, with the leader last.

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import grpc
 from google.protobuf.message import Message
 
-from raftd.base.stall_detection import note_progress, unless_stalled
+from raftd.base.stall_detection import record_progress, with_stall_timeout
 from raftd.codec.state_digest import DIGEST, StateDigest
 from raftd.errors import PeerUnreachable, WrongIdentity
 from raftd.pb import admin_pb2, consensus_pb2, scheduler_pb2
@@ -108,12 +108,12 @@ class PeerCalls:
             async for answer in self._caller.stream(
                 remote, HAND_OVER_LOGS, request.SerializeToString(), Purpose.LOGS, None
             ):
-                note_progress()
+                record_progress()
                 last = answer
             return scheduler_pb2.HandOverLogsResponse.FromString(last).lacking_count
 
         try:
-            return await unless_stalled(ask(), HAND_OVER_STALL_S)
+            return await with_stall_timeout(ask(), HAND_OVER_STALL_S)
         except TimeoutError:
             raise PeerUnreachable(f"{remote.name} does not answer") from None
         except CallFailed as failed:

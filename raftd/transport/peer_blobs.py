@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import grpc
 
-from raftd.base.stall_detection import SharedProgress, note_progress
+from raftd.base.stall_detection import SharedProgress, record_progress
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
@@ -71,7 +71,7 @@ class GrpcPeerBlobs:
 
     async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
         """Send a group to a node. Return when that node has verified it and has it on disk."""
-        with self._pushes[node].joined() as note:
+        with self._pushes[node].join() as note:
             await self._push(node, refs, pieces, note)
             note()
 
@@ -101,7 +101,7 @@ class GrpcPeerBlobs:
         """Yield those blobs of a group that a node has."""
         request = pb.GetCopiesRequest(digests=digests).SerializeToString()
         async with aclosing(self._answers(node, GET_COPIES, request)) as answers:
-            with self._pulls[node].joined() as note:
+            with self._pulls[node].join() as note:
                 async for answer in answers:
                     note()
                     yield decode_piece(pb.Copies.FromString(answer))
@@ -113,7 +113,7 @@ class GrpcPeerBlobs:
         )
         failures: dict[str, str] = {}
         async for answer in self._answers(node, HOLD, request.SerializeToString()):
-            note_progress()
+            record_progress()
             failures.update(pb.HoldResponse.FromString(answer).failures)
         return failures
 

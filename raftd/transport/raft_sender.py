@@ -144,7 +144,7 @@ class RaftSender:
             self._queued_bytes = 0
             self._batch_due.clear()
             self._on_unreachable(self.remote.store_id)
-            await asyncio.sleep(pause.take())
+            await asyncio.sleep(pause.next_delay())
 
     async def _send_until_ended(self, channel: grpc.aio.Channel) -> CallFailed:
         """Open a stream and send batches. Return the status with which the stream has ended."""

@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import NoReturn
 
-from raftd.app.bootstrap import create_founder_dir
+from raftd.app.bootstrap import create_bootstrap_dir
 from raftd.app.member_server import MemberServer
 from raftd.base.config import NodeConfig
 from raftd.node import proposals
@@ -36,7 +36,7 @@ async def main(directory: Path, listen: str, entries: int) -> None:
     (joined,) = join_file.prepare("growth", [listen], allow=())
     config = NodeConfig(directory, listen=listen, slots=1, join_file=directory.with_suffix(".join"))
     join_file.write(config.join_file, joined, replace=True)
-    create_founder_dir(directory, joined.name, joined.cluster_id, joined.members, config.segment_bytes)
+    create_bootstrap_dir(directory, joined.name, joined.cluster_id, joined.members, config.segment_bytes)
     server = MemberServer(config, DataDirectory.open(str(directory)), _end)
     await server.start()
     while not server.member.node.leads:

@@ -76,7 +76,7 @@ def node(
 
 def founded(path: Path) -> DataDirectory:
     """Create and open the data directory of ``node(path)``."""
-    bootstrap.create_founder_dir(path / "data", "n1", f"{CLUSTER:x}", [MEMBER], 65536)
+    bootstrap.create_bootstrap_dir(path / "data", "n1", f"{CLUSTER:x}", [MEMBER], 65536)
     return DataDirectory.open(str(path / "data"), segment_bytes=65536)
 
 
@@ -119,7 +119,7 @@ def test_every_founder_gets_the_same_first_entry(tmp_path: Path) -> None:
     members = ("n1=1@127.0.0.1:1", "n2=ff@127.0.0.1:2", "n3=3@[::1]:3")
     entries = []
     for name in ("n1", "n2", "n3"):
-        bootstrap.create_founder_dir(tmp_path / name, name, "c1", members, 65536)
+        bootstrap.create_bootstrap_dir(tmp_path / name, name, "c1", members, 65536)
         directory = DataDirectory.open(str(tmp_path / name), segment_bytes=65536)
         entries.append(directory.recovered.entries)
         directory.close()

@@ -16,9 +16,9 @@ from typing import Any
 import grpc
 import pytest
 
-from raftd.app.bootstrap import create_founder_dir, create_joining_dir
+from raftd.app.bootstrap import create_bootstrap_dir, create_joining_dir
 from raftd.app.components import NodeComponents
-from raftd.app.credentials import keep_renewed
+from raftd.app.credentials import renewal_loop
 from raftd.app.member_server import MemberServer
 from raftd.base.config import NodeConfig
 from raftd.base.formats import FORMAT
@@ -63,7 +63,7 @@ def founded(path: Path, founders: int, **changes: Any) -> NodeConfig:
     """Return the settings of n1 in a new cluster of this many nodes. The other nodes are never started."""
     ports = free_ports(founders)
     members = [f"n{number}={number}@127.0.0.1:{port}" for number, port in enumerate(ports, 1)]
-    create_founder_dir(path / "data", "n1", "c1", members, SEGMENT_BYTES)
+    create_bootstrap_dir(path / "data", "n1", "c1", members, SEGMENT_BYTES)
     file = write_join_file(path / "n1.join", CLUSTER, "n1", members)
     listen = f"127.0.0.1:{ports[0]}"
     changes.setdefault("slots", 1)
@@ -410,7 +410,7 @@ async def test_a_certificate_is_renewed_after_a_failure(failure: Exception) -> N
             raise failures.pop()
         encryption.renew(new)
 
-    renewing = asyncio.create_task(keep_renewed(encryption, renew))
+    renewing = asyncio.create_task(renewal_loop(encryption, renew))
     await eventually(lambda: encryption.own == new or renewing.done(), 20, "the new certificate")
     assert not renewing.done()
     renewing.cancel()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.app.bootstrap import create_founder_dir
+from raftd.app.bootstrap import create_bootstrap_dir
 from raftd.app.relocation_check import confirm_copy
 from raftd.codec.entries import encode_conf_change
 from raftd.raft.types import Entry, EntryType, HardState
@@ -35,7 +35,7 @@ def move(
     ``changes`` become entry 2 of its log.
     """
     path = machines.config(number).data_dir
-    create_founder_dir(path, f"n{number}", f"{CLUSTER:x}", machines.founders, SEGMENT_BYTES)
+    create_bootstrap_dir(path, f"n{number}", f"{CLUSTER:x}", machines.founders, SEGMENT_BYTES)
     original = DataDirectory.open(str(path), segment_bytes=SEGMENT_BYTES)
     if changes:
         entry = Entry(1, 2, EntryType.CONF_CHANGE, encode_conf_change(changes))

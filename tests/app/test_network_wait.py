@@ -42,7 +42,7 @@ async def test_unknown_names_are_waited_for(
         return real("127.0.0.1", *more, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    monkeypatch.setattr(startup_retry, "PAUSE_S", 0.01)
+    monkeypatch.setattr(startup_retry, "RETRY_DELAY_S", 0.01)
     file = tmp_path / "workers.join"
     write_join_file(file, 0xC1, "workers", ["n1=1@m1:1"], role=WORKER)
     config = load(flags, {}, None, read(file).node_settings(file), tmp_path)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.app.worker_defaults import SLURM_MARGIN_S, ends_ms, for_start, with_suffix
+from raftd.app.worker_defaults import SLURM_MARGIN_S, apply_defaults, ends_ms, with_suffix
 from raftd.base.config import NodeConfig, check_name, load
 from raftd.errors import ConfigError
 from raftd.security.join_file import WORKER, read
@@ -59,13 +59,13 @@ def test_a_directory_is_deleted_after_an_error_and_that_of_a_killed_worker_by_th
     tmp_path: Path, temporary: Path
 ) -> None:
     config = settings(tmp_path, name="w1")
-    with pytest.raises(KeyError), for_start(config) as first:  # noqa:PT012  # the error must pass through the block
+    with pytest.raises(KeyError), apply_defaults(config) as first:  # noqa:PT012  # the error must pass through the block
         used = first.data_dir.parent
         killed, starting = (used.with_name(f"{used.name}{number}") for number in (1, 2))
         for other, pid in ((killed, "17\n"), (starting, "")):
             other.mkdir()
             (other / "lock").write_text(pid)
-        with for_start(config) as second:
+        with apply_defaults(config) as second:
             assert {*temporary.iterdir()} == {used, starting, second.data_dir.parent}
         raise KeyError
     assert [*temporary.iterdir()] == [starting]
@@ -74,17 +74,17 @@ def test_a_directory_is_deleted_after_an_error_and_that_of_a_killed_worker_by_th
 def test_the_directory_of_another_machine_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = settings(tmp_path)
     monkeypatch.setattr(socket, "gethostname", lambda: "lab-worker-1")
-    with for_start(config) as other:
+    with apply_defaults(config) as other:
         directory = other.data_dir.parent
     directory.mkdir()
     (directory / "lock").write_text("17\n")  # a network file system may not show that it is locked
     monkeypatch.setattr(socket, "gethostname", lambda: "lab")
-    with for_start(config):
+    with apply_defaults(config):
         assert directory.exists()
 
 
 def test_a_given_directory_is_not_temporary(tmp_path: Path) -> None:
-    with for_start(settings(tmp_path, data_dir=tmp_path / "own")) as config:
+    with apply_defaults(settings(tmp_path, data_dir=tmp_path / "own")) as config:
         assert (config.temporary, config.data_dir) == (False, tmp_path / "own")
 
 
@@ -93,7 +93,7 @@ def test_other_ports_are_taken_only_if_the_user_has_chosen_none(tmp_path: Path) 
     address = f"127.0.0.1:{port}"
     with socket.create_server(("127.0.0.1", port + 1)):
         for flags in ({}, {"listen": address}, {"advertise": "somewhere:7411"}):
-            with for_start(replace(settings(tmp_path, **flags), listen=address)) as config:
+            with apply_defaults(replace(settings(tmp_path, **flags), listen=address)) as config:
                 assert (config.listen == address) == bool(flags)
 
 

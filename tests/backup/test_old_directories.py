@@ -9,7 +9,7 @@ import pytest
 
 from raftd.backup import recover
 from raftd.base.filesystem import RealFileSystem
-from raftd.base.formats import BASE_FORMAT, FINISH_OLD_WORK
+from raftd.base.formats import BASE_FORMAT, TOO_OLD_HINT
 from raftd.errors import UnknownFormat
 from raftd.storage.directory import LOCK_FILE, DataDirectory, WorkerDirectory
 from raftd.storage.identity import Identity, write_identity
@@ -35,5 +35,5 @@ def test_an_old_directory_is_refused(use: Callable[[Path], object], tmp_path: Pa
     before = tree_of(tmp_path)
     with pytest.raises(UnknownFormat, match=r"raftd 0\.3\.0") as refused:
         use(tmp_path)
-    assert refused.value.try_ == FINISH_OLD_WORK
+    assert refused.value.try_ == TOO_OLD_HINT
     assert tree_of(tmp_path) == before

@@ -16,7 +16,7 @@ import pytest
 from raftd.app import bootstrap
 from raftd.backup.archive import check_backup
 from raftd.backup.recover import Recovery, recover
-from raftd.base.filesystem import DamagedFileSystem, RealFileSystem, RealReadableFile
+from raftd.base.filesystem import RealFileSystem, RealReadableFile, SalvageFileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.packs import Packs
 from raftd.blobs.ref import SMALL_BYTES, ref_of
@@ -65,7 +65,7 @@ class KilledCluster:
             for index, one in enumerate(commands, 2)
         ]
         for number, store in enumerate(self.stores, 1):
-            bootstrap.create_founder_dir(store, f"n{number}", cluster_id, members, SEGMENT_BYTES)
+            bootstrap.create_bootstrap_dir(store, f"n{number}", cluster_id, members, SEGMENT_BYTES)
             directory = DataDirectory.open(str(store), segment_bytes=SEGMENT_BYTES)
             for entry in self.entries:
                 directory.log.append(HardState(1, 0, entry.index - 1), [entry], sync=True)
@@ -339,7 +339,7 @@ class BadBlock(RealReadableFile):
 def test_blocks_that_cannot_be_read_are_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").write_bytes(b"-" * 10_000)
     monkeypatch.setattr("raftd.base.filesystem.RealReadableFile", BadBlock)
-    assert DamagedFileSystem().read(str(tmp_path / "file")) == b"-" * 4096 + b"\xff" * 4096 + b"-" * 1808
+    assert SalvageFileSystem().read(str(tmp_path / "file")) == b"-" * 4096 + b"\xff" * 4096 + b"-" * 1808
 
 
 def test_files_that_cannot_be_opened_do_not_prevent_a_recovery(

@@ -45,7 +45,7 @@ def found(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") ->
     """Create the store of a member from a backup, and return its directory."""
     data = backup.parent / "new" / name / "data"
     source = RestoreSource(epoch, checksum or checksum_of(backup), backup)
-    bootstrap.create_founder_dir(data, name, "c2", MEMBERS, SEGMENT_BYTES, source)
+    bootstrap.create_bootstrap_dir(data, name, "c2", MEMBERS, SEGMENT_BYTES, source)
     return data
 
 

@@ -58,7 +58,7 @@ def test_member_restores_a_corrupt_backup_only_if_its_join_file_accepts_the_loss
 
     def restore(*, accept_loss: bool) -> None:
         source = RestoreSource.parse(str(RestoreSource(1, checksum_of(path), path, accept_loss)), tmp_path)
-        bootstrap.create_founder_dir(
+        bootstrap.create_bootstrap_dir(
             tmp_path / "data", "n1", "c2", ("n1=b1@127.0.0.1:7001",), 1 << 18, source
         )
 

@@ -95,26 +95,26 @@ def test_variables_come_before_the_driver(
 ) -> None:
     install(tmp_path / "nvidia-smi", r"printf '0\n1\n2\n'")
     os.environ.update(variables)
-    assert capacity.with_offers({}).get("gpus") == names
+    assert capacity.with_resource_labels({}).get("gpus") == names
 
 
 def test_given_labels_come_before_the_machine() -> None:
     os.environ[NVIDIA] = "0"
     given = {"mem": "1G", "gpus": "", "zone": "a"}
-    assert capacity.with_offers(given, 100) == given
+    assert capacity.with_resource_labels(given, 100) == given
 
 
 def test_a_node_does_not_offer_the_memory_that_it_needs() -> None:
     os.environ["SLURM_MEM_PER_NODE"] = "400"
-    assert capacity.with_offers({}, capacity.own_mib(2, is_worker=False))["mem"] == "278M"
-    assert capacity.with_offers({}, 500)["mem"] == "0M"
+    assert capacity.with_resource_labels({}, capacity.overhead_mib(2, is_worker=False))["mem"] == "278M"
+    assert capacity.with_resource_labels({}, 500)["mem"] == "0M"
 
 
 def test_gpus_that_do_not_fit_into_a_label_are_left_out_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     os.environ[NVIDIA] = ",".join(UUIDS)
-    label = capacity.with_offers({})["gpus"]
+    label = capacity.with_resource_labels({})["gpus"]
     assert len(label) <= MAX_TEXT_CHARS
     assert label.split(",") == [one[:12] for one in UUIDS[:19]]
     assert "30 GPUs" in caplog.text

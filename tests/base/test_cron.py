@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.cron import date_text, dates_after, local_zone
+from raftd.base.cron import fire_times, format_date, local_zone
 from raftd.errors import InvalidRequest
 
 BERLIN = "Europe/Berlin"
@@ -34,7 +34,7 @@ def test_the_dates_are_the_same_from_each_minute_of_a_night_on_which_clocks_chan
     expected = [ms(f"{night}T{time}Z") for time in in_utc.split()]
     end_ms = ms(f"{night}T03:00Z")
     for now_ms in range(ms(f"{night}T00:00Z") - 1_800_000, end_ms, 60_000):
-        found = takewhile(lambda date_ms: date_ms < end_ms, dates_after(cron, BERLIN, now_ms))
+        found = takewhile(lambda date_ms: date_ms < end_ms, fire_times(cron, BERLIN, now_ms))
         assert list(found) == [date_ms for date_ms in expected if date_ms > now_ms]
 
 
@@ -51,21 +51,21 @@ def test_the_dates_are_the_same_from_each_minute_of_a_night_on_which_clocks_chan
 )
 def test_bad_input_is_refused_with_an_example(cron: str, zone: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        next(dates_after(cron, zone, ms("2027-01-01T00:00Z")))
+        next(fire_times(cron, zone, ms("2027-01-01T00:00Z")))
     assert ("--cron" if zone == "UTC" else "--zone") in caught.value.try_
 
 
 def test_the_short_forms_of_crontab_work() -> None:
     now_ms = ms("2027-02-02T10:10Z")
     dates_ms = [
-        next(dates_after(f"@{word}", "UTC", now_ms)) for word in ("hourly", "daily", "weekly", "monthly")
+        next(fire_times(f"@{word}", "UTC", now_ms)) for word in ("hourly", "daily", "weekly", "monthly")
     ]
     assert dates_ms == [ms(f"2027-{date}:00Z") for date in ("02-02T11", "02-03T00", "02-07T00", "03-01T00")]
 
 
 def test_a_date_is_shown_in_its_zone_if_this_machine_knows_it() -> None:
-    assert date_text(ms("2027-07-01T00:30Z"), BERLIN) == "2027-07-01 02:30 CEST"
-    assert date_text(ms("2027-07-01T00:30:02Z"), "Mars/Olympus") == "2027-07-01 00:30:02 UTC"
+    assert format_date(ms("2027-07-01T00:30Z"), BERLIN) == "2027-07-01 02:30 CEST"
+    assert format_date(ms("2027-07-01T00:30:02Z"), "Mars/Olympus") == "2027-07-01 00:30:02 UTC"
 
 
 def test_the_local_zone_is_a_name_or_a_link_to_a_zone(

@@ -7,6 +7,6 @@ from raftd.base.backoff import ExponentialBackoff
 
 def test_a_pause_doubles_up_to_its_limit_until_it_is_reset() -> None:
     pause = ExponentialBackoff(1, 5)
-    assert [pause.take() for _ in range(5)] == [1, 2, 4, 5, 5]
+    assert [pause.next_delay() for _ in range(5)] == [1, 2, 4, 5, 5]
     pause.reset()
-    assert pause.take() == 1
+    assert pause.next_delay() == 1

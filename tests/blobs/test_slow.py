@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES, AdaptiveFrameSize
-from raftd.base.stall_detection import SharedProgress, note_progress, unless_stalled, with_reports
+from raftd.base.stall_detection import SharedProgress, record_progress, with_keepalives, with_stall_timeout
 from raftd.blobs.cluster import LIMITS
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import PeerUnreachable
@@ -128,11 +128,11 @@ async def test_a_hold_may_take_long_but_must_not_stall(scene: Scene) -> None:
 async def test_a_caller_gets_reports_only_while_there_is_progress(scene: Scene) -> None:
     async def answers() -> AsyncGenerator[str, None]:
         for _ in range(3):
-            await asyncio.to_thread(note_progress)
+            await asyncio.to_thread(record_progress)
             await sleep(10)
         yield "done"
 
-    assert [answer async for answer in with_reports(answers(), "")] == ["", "", "", "done"]
+    assert [answer async for answer in with_keepalives(answers(), "")] == ["", "", "", "done"]
 
 
 @simulated
@@ -140,14 +140,14 @@ async def test_a_transfer_that_waits_for_others_on_its_connection_has_not_stalle
     connection = SharedProgress()
 
     async def transfer(*frames_s: float) -> None:
-        with connection.joined() as note:
+        with connection.join() as note:
             for frame_s in frames_s:
                 await sleep(frame_s)
                 note()
 
-    await asyncio.gather(unless_stalled(transfer(14), 5), transfer(4, 4, 4))
+    await asyncio.gather(with_stall_timeout(transfer(14), 5), transfer(4, 4, 4))
     with pytest.raises(TimeoutError):
-        await unless_stalled(transfer(14), 5)
+        await with_stall_timeout(transfer(14), 5)
 
 
 @pytest.mark.parametrize(("bytes_per_s", "frame_bytes"), [(250e3, MIN_FRAME_BYTES), (100e6, MAX_FRAME_BYTES)])
@@ -156,7 +156,7 @@ def test_frames_begin_small_and_grow_only_on_a_fast_connection(bytes_per_s: floa
     for _ in range(60):
         sizes.append(pace.frame_bytes(now_s))
         now_s += sizes[-1] / bytes_per_s
-        pace.sent(sizes[-1], now_s)
+        pace.record(sizes[-1], now_s)
     assert (sizes[0], max(sizes), pace.frame_bytes(now_s + 10)) == (
         MIN_FRAME_BYTES,
         frame_bytes,

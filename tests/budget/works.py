@@ -19,7 +19,7 @@ from raftctl import Client, RaftExecutor, Submission
 from raftctl.client.models import ArrayRange
 from raftctl.client.program import modules
 from raftctl.discovery.endpoints import Endpoints
-from raftd.app.bootstrap import create_founder_dir
+from raftd.app.bootstrap import create_bootstrap_dir
 from raftd.app.member_server import MemberServer
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.executor import executor
@@ -53,7 +53,7 @@ async def _start_member(name: str) -> MemberServer:
         slots=1,
         allow=(ALLOW_ALL,),
     )
-    create_founder_dir(path, name, f"{CLUSTER_ID:x}", founders, SEGMENT_BYTES)
+    create_bootstrap_dir(path, name, f"{CLUSTER_ID:x}", founders, SEGMENT_BYTES)
     server = MemberServer(config, DataDirectory.open(str(path), segment_bytes=SEGMENT_BYTES), _fail)
     await asyncio.sleep(0)  # the others open their ports
     await server.start()

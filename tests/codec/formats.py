@@ -90,5 +90,9 @@ def previous_format() -> Iterator[None]:
 
 
 def _clear_caches() -> None:
-    for function in (released_formats.released, released_formats._names, released_formats._newer_fields):
+    for function in (
+        released_formats.released_schema,
+        released_formats._names,
+        released_formats._newer_fields,
+    ):
         function.cache_clear()

@@ -13,7 +13,7 @@ from hypothesis import given
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
-from raftd.codec.released_formats import DIRECTORY, newer_parts
+from raftd.codec.released_formats import DIRECTORY, newer_features
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, UseFormat
 from raftd.scheduler.state.replicated import State
@@ -31,16 +31,16 @@ def test_what_is_newer_than_a_format_is_found() -> None:
         OK = 1
         LATER = 9
 
-    assert list(newer_parts((Cancel(1), Condition.OK), OLD)) == []
+    assert list(newer_features((Cancel(1), Condition.OK), OLD)) == []
     later = (UseFormat(FORMAT), Cancel(1, by="ada"), Condition.LATER)
-    assert list(newer_parts(later, OLD)) == ["UseFormat", "Cancel.by", "Condition.LATER"]
+    assert list(newer_features(later, OLD)) == ["UseFormat", "Cancel.by", "Condition.LATER"]
 
 
 @previous_format()
 def test_new_settings_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftd.codec.released_formats._NAMES", ("max_queue", "later"))
     changes = SetSettings((("max_queue", 5), ("later", 1), ("of no version", 1)))
-    assert list(newer_parts(changes, OLD)) == ["the setting later"]
+    assert list(newer_features(changes, OLD)) == ["the setting later"]
 
 
 @previous_format()
@@ -64,7 +64,7 @@ def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length
         for index in range(2, length + 2):
             entry = historian.entry(machine.state)
             if isinstance(entry, Batch):
-                known = tuple(one for one in entry.commands if not any(newer_parts(one, number)))
+                known = tuple(one for one in entry.commands if not any(newer_features(one, number)))
                 entry = Batch(entry.header, tuple(one for one in known if not isinstance(one, UseFormat)))
             play(machine, index, entry)
         frozen = machine.state.freeze()
@@ -72,7 +72,7 @@ def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length
         jobs = tuple(job for chunk in frozen.jobs for job in chunk.values())
         blobs = tuple(blob for chunk in frozen.blobs for blob in chunk.values())
         state = (frozen.head, frozen.nodes, jobs, tasks, blobs, frozen.blob_names, frozen.arrays)
-        assert list(newer_parts(state, number)) == []
+        assert list(newer_features(state, number)) == []
 
 
 def changes(before: dict[str, list[str]], now: dict[str, list[str]]) -> list[str]:

@@ -14,7 +14,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd.codec.entries import decode_batch, decode_conf_change, decode_genesis
-from raftd.codec.released_formats import released
+from raftd.codec.released_formats import released_schema
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retry_digest
 from raftd.scheduler.rules.state_machine import StateMachine
@@ -25,7 +25,7 @@ from raftd.scheduler.state.tables import read_request
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher
 
 LOGS = Path(__file__).parent / "fixtures" / "0.4.0" / "logs"
-SCHEMA = released(6)
+SCHEMA = released_schema(6)
 FAST_GROUPS = ("directed", "workflows", "random")
 SLOW_GROUP = "limits"
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.cron import dates_after
+from raftd.base.cron import fire_times
 from raftd.leader.due_schedules import due
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules import schedules
@@ -44,7 +44,7 @@ NOON = ms("2027-01-04T12:00Z")
 
 def new_schedule(cron: str, date_ms: int = NOON, invitation: str = "", **fields: Any) -> Submit:
     spec = TaskSpec("noop", cron=cron, **fields)
-    first = Schedule(date_ms, next(dates_after(cron, spec.zone, date_ms)), invitation)
+    first = Schedule(date_ms, next(fire_times(cron, spec.zone, date_ms)), invitation)
     return replace(submission("schedule", spec), schedule=first, payload_holders=("n1",))
 
 

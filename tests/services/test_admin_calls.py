@@ -13,7 +13,7 @@ import pytest
 from msgspec import structs
 
 from raftd.codec.entries import encode_batch, encode_conf_change
-from raftd.codec.entry_summary import content_of
+from raftd.codec.entry_summary import summarize_entry
 from raftd.pb import admin_pb2 as pb
 from raftd.raft.types import Entry, EntryType
 from raftd.scheduler.state.commands import (
@@ -136,7 +136,7 @@ def test_the_content_of_an_entry_is_described_in_a_few_words() -> None:
         (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), few)), "cancel t17 t18, forget node w1"),
         (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), many)), "cancel (11), forget node w1"),
     ):
-        assert content_of(Entry(7, 20, kind, data)) == words
+        assert summarize_entry(Entry(7, 20, kind, data)) == words
 
 
 async def test_members_are_changed_through_any_node(tmp_path: Path) -> None:
@@ -294,5 +294,5 @@ async def test_a_change_whose_answer_was_lost_is_not_repeated(tmp_path: Path) ->
         code, trailing = await failure_of(asked)
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.ABORTED, "outcome_unknown")
         assert "request id" not in trailing["raftd-try"], "a change has no request id"
-        contents = [content_of(entry) for entry in leader.member.node.last_entries(100)]
+        contents = [summarize_entry(entry) for entry in leader.member.node.last_entries(100)]
         assert contents.count("set settings") == 1

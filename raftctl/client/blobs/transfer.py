@@ -154,7 +154,7 @@ class Transfers:
         async def frames() -> AsyncIterator[pb.PutRequest]:
             while data := file.read(pace.frame_bytes(now_s())):
                 yield pb.PutRequest(data=data)
-                pace.sent(len(data), now_s())
+                pace.record(len(data), now_s())
 
         def on_answer() -> None:
             self._on_moved()

@@ -333,7 +333,7 @@ class NamedMap:
                 raise
             except (errors.Unavailable, errors.QueueFull, errors.Overloaded) as error:
                 self._warn(error.message)
-            await asyncio.sleep(pause.take())
+            await asyncio.sleep(pause.next_delay())
 
     def _warn(self, why: str | None) -> None:
         """Say once why the map waits. None means that the cluster has answered again."""

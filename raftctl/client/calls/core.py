@@ -329,7 +329,7 @@ class CallCore:
         if refused := [call for reply in response.replies if (call := self._take_reply(reply)) is not None]:
             self._queue_again(self._calls, refused)
             self._window = max(self._in_cluster_count, 1)
-            self._send_calls_at_s = now_s + self._pause.take()
+            self._send_calls_at_s = now_s + self._pause.next_delay()
             self._do(Wake(self._send_calls_at_s))
         elif response.ended or response.replies:
             self._pause.reset()

@@ -336,7 +336,7 @@ class Calls:
             else:
                 self.heard()
                 return answer
-            await asyncio.sleep(pause.take())
+            await asyncio.sleep(pause.next_delay())
 
     async def _in_turn(self, transfer: Callable[[], Awaitable[T]]) -> T:
         """Transfer a blob, but at most BLOBS_AT_ONCE at the same time. Otherwise they could be slow and time out."""

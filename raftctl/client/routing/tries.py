@@ -122,7 +122,7 @@ class Tries:
             self._rounds_left -= 1
             if not self._rounds_left:
                 raise most_useful
-            await asyncio.sleep(min(self.left_s, self._pause.take() * random.uniform(0.5, 1.0)))
+            await asyncio.sleep(min(self.left_s, self._pause.next_delay() * random.uniform(0.5, 1.0)))
             self._failed.clear()
             self.probe_s = min(2 * self.probe_s, limits.LONGEST_TRY_S)
             self.answer_s = min(2 * self.answer_s, limits.LONGEST_TRY_S)

@@ -293,7 +293,7 @@ async def _print_attempt(
         except (errors.LogsGone, errors.Unavailable) as error:
             missing = error.message  # perhaps the attempt has not begun yet
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(pause.take()):
+            async with asyncio.timeout(pause.next_delay()):
                 await watch.until_ended(number)
         # If the attempt has ended after a request that failed, its output may be there now. So ask again.
         if had_ended or (not missing and watch.outcome(number) is not AttemptOutcome.RUNNING):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from raftd.codec.entry_summary import content_of
+from raftd.codec.entry_summary import summarize_entry
 from raftd.monitoring.raft_events import RaftEvent
 from raftd.pb import admin_pb2 as pb
 from raftd.rpc.grpc_status import Context, rpc_handler
@@ -56,7 +56,7 @@ class RaftCalls(MemberService):
         """Return the last entries of the log."""
         entries = self._member.node.last_entries(min(request.entry_count, MAX_ENTRIES))
         status = self._member.node.status()
-        describe = (lambda _: "") if request.only_terms else content_of
+        describe = (lambda _: "") if request.only_terms else summarize_entry
         return pb.ReadLogResponse(
             node=self._member.local.name,
             entries=[pb.LogRow(index=one.index, term=one.term, content=describe(one)) for one in entries],

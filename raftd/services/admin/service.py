@@ -344,7 +344,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
                 piece = io.BytesIO(data)
                 while frame := piece.read(pace.frame_bytes(now_s())):
                     yield pb.BackupResponse(data=frame)
-                    pace.sent(len(frame), now_s())
+                    pace.record(len(frame), now_s())
 
     async def _backup(self, request: pb.BackupRequest) -> AsyncGenerator[bytes, None]:
         try:

@@ -174,7 +174,7 @@ class OutputCalls(MemberService):
                 # The scheduler has given the task to a node, which may not have begun it yet.
                 if not request.follow or attempt.outcome is not None:
                     raise
-            await asyncio.sleep(pause.take())
+            await asyncio.sleep(pause.next_delay())
             attempt = await self._find(task_id, attempt.number, context)
 
     def _open(self, task_id: int, number: int) -> AttemptLogs:

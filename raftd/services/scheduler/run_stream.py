@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import SMALL_BYTES
-from raftd.codec.api import encode_end, encode_refusal
+from raftd.codec.api import encode_rejection, encode_task_end
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.change_feed import AwaitedTasks
 from raftd.pb import scheduler_pb2 as pb
@@ -143,7 +143,7 @@ class RunStream:
         """
         if request_id:
             gone = TaskNotFound(f"{task_id} was accepted before, and its record has been deleted")
-            self.answer([pb.SubmitReply(request_id=request_id, refusal=encode_refusal(to_rejection(gone)))])
+            self.answer([pb.SubmitReply(request_id=request_id, refusal=encode_rejection(to_rejection(gone)))])
         else:
             self._missing.append(task_id)
             self._more.set()
@@ -253,7 +253,7 @@ class RunStream:
         results = await self._blobs.read(small) if small else {}
         response = pb.RunResponse(
             replies=self._replies,
-            ended=[encode_end(ownership.shown(task), results) for task in ended],
+            ended=[encode_task_end(ownership.shown(task), results) for task in ended],
             running=self._running,
             missing=self._missing,
             answers=self._answers,
@@ -376,7 +376,7 @@ class Runs:
                 # Submit each request alone, so that an invalid one does not refuse the tasks of other clients.
                 alone = await asyncio.gather(*(self._replies([one]) for one in requests))
                 return [reply for replies in alone for reply in replies]
-            refusal = encode_refusal(to_rejection(error))
+            refusal = encode_rejection(to_rejection(error))
             submissions = [one for _, request in requests for one in request.submit.submissions]
             return [pb.SubmitReply(request_id=one.request_id, refusal=refusal) for one in submissions]
 

@@ -21,7 +21,7 @@ from raftd.codec.api import (
     encode_job,
     encode_page,
     encode_purge_reply,
-    encode_refusal,
+    encode_rejection,
     encode_task,
 )
 from raftd.errors import EVICTED, InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
@@ -454,7 +454,7 @@ def _named(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:
 
 def _affected(name: str, reply: Reply) -> pb.Affected:
     if isinstance(reply, Rejection):
-        return pb.Affected(id=name, refusal=encode_refusal(reply))
+        return pb.Affected(id=name, refusal=encode_rejection(reply))
     if not isinstance(reply, Affected):
         raise TypeError(f"unexpected reply to a command for {name}: {reply!r}")
     state = pb.TaskState.ValueType(0 if reply.state is None else reply.state.public_state)

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from raftd.base.cron import dates_after
+from raftd.base.cron import fire_times
 from raftd.blobs.ref import SMALL_BYTES
 from raftd.codec.api import (
     decode_graph,
@@ -272,7 +272,7 @@ class Submissions(MemberService):
         clock = self._member.cluster_clock
         invitation = ownership.invitation_for_schedule(self._member.state, clock.now_ms())
         date_ms = max(0, clock.date_ms())
-        next_date_ms, caller = next(dates_after(spec.cron, spec.zone, date_ms)), current_principal()
+        next_date_ms, caller = next(fire_times(spec.cron, spec.zone, date_ms)), current_principal()
         # If its attempt has ended meanwhile, ``revalidate_principal`` refuses the caller before the proposal.
         task = None if caller.attempt is None else self._member.state.tasks.get(caller.attempt.task_id)
         node = "" if task is None else task.attempts[-1].node

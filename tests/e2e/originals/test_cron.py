@@ -9,7 +9,7 @@ from itertools import islice
 
 import pytest
 
-from raftd.base.cron import date_text, dates_after
+from raftd.base.cron import fire_times, format_date
 from raftd.errors import InvalidRequest
 
 ZONE = "Europe/Berlin"
@@ -82,11 +82,11 @@ LISTED = [
 
 
 def text_of(times_s: Iterable[int]) -> str:
-    return ", ".join(date_text(time_s // 60 * 60_000, ZONE) for time_s in times_s)
+    return ", ".join(format_date(time_s // 60 * 60_000, ZONE) for time_s in times_s)
 
 
 def our_times(fields: str, start: str) -> str:
-    dates_ms = dates_after(fields, ZONE, int(datetime.fromisoformat(start).timestamp()) * 1000)
+    dates_ms = fire_times(fields, ZONE, int(datetime.fromisoformat(start).timestamp()) * 1000)
     return text_of(date_ms // 1000 for date_ms in islice(dates_ms, COUNT))
 
 

@@ -131,7 +131,7 @@ def test_the_leader_checks_the_expression_too(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "raftd.base.cron.dates_after", lambda *_: iter([0])
+        "raftd.base.cron.fire_times", lambda *_: iter([0])
     )  # the leader has imported it by name
     with Client(cluster.endpoints) as client, pytest.raises(InvalidRequest, match="day-of-month"):
         client.submit(Submission("noop", cron="0 0 30 2 *"))

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.endpoints import Endpoints
-from raftd.app.bootstrap import create_founder_dir, create_joining_dir, create_worker_dir
+from raftd.app.bootstrap import create_bootstrap_dir, create_joining_dir, create_worker_dir
 from raftd.app.credentials import accept_invitation
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.measured import Measured, Usage
@@ -220,7 +220,7 @@ class ThreadedCluster:
         for store_id, (name, address) in enumerate(self._addresses.items(), 1):
             config = self._config(name, address)
             write_join_file(config.join_file, CLUSTER_ID, name, self._founders)
-            create_founder_dir(config.data_dir, name, f"{CLUSTER_ID:x}", self._founders, SEGMENT_BYTES)
+            create_bootstrap_dir(config.data_dir, name, f"{CLUSTER_ID:x}", self._founders, SEGMENT_BYTES)
             self.nodes[name] = Node(config, store_id)
         # n1 starts last. Otherwise it would find the ports of the others closed, and wait before it tries again.
         for node in reversed(self.nodes.values()):
