@@ -101,7 +101,7 @@ async def test_a_learner_that_does_not_get_the_log_is_not_promoted(learner: Prog
 async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(member_changes, "REVALIDATION_INTERVAL_S", 0)
+    monkeypatch.setattr(member_changes, "CHECK_S", 0)
     monkeypatch.setattr(member_changes, "COPY_AGAIN_S", 0)
     state = State()
     state.members = (

@@ -17,7 +17,7 @@ MUTANTS = (
     Mutant(
         "believe a follower that its caller is still allowed",
         "the leader asks again about a forwarded caller, because the follower may have missed a withdrawal",
-        (Edit(NODE_PORT, "if caller is not node:", "if False:"),),
+        (Edit(NODE_PORT, "if principal is not node:", "if False:"),),
         checks=(TESTS,),
         tests=("tests/services/test_gate.py",),
     ),
