@@ -29,7 +29,7 @@ from raftd.security.tls import TlsConfig, node_address
 from raftd.transport.admission import Stores
 from raftd.transport.channels import LocalNode
 from raftd.transport.partitions import FaultTable
-from raftd.wire import MAX_MESSAGE_BYTES
+from raftd.wire.stream import MAX_MESSAGE_BYTES
 
 SCHEDULER = scheduler_pb2.DESCRIPTOR.services_by_name["Scheduler"].full_name
 ADMIN = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name

@@ -13,7 +13,7 @@ from msgspec import Struct
 from raftd import __version__
 from raftd.security import tls
 from raftd.security.tls import TlsConfig
-from raftd.wire import MAX_MESSAGE_BYTES
+from raftd.wire.stream import MAX_MESSAGE_BYTES
 
 RECONNECT_MAX_MS = 500
 """The longest pause before connecting again. gRPC's default is 120 s, too long after a partition has healed."""

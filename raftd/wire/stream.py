@@ -21,6 +21,9 @@ from grpc.aio import AioRpcError
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 
+MAX_MESSAGE_BYTES = 8 * 1024 * 1024
+"""The gRPC message size limit. raftd's own messages are smaller: for example, 1 MiB of log entries."""
+
 WRITE_FAILED = "Internal error from Core"
 """gRPC's text for a failed write. The status code does not identify it: other nodes also use INTERNAL."""
 

@@ -76,7 +76,7 @@ from raftd.services.blobs import BlobsService
 from raftd.services.member_service import ServingMember
 from raftd.services.scheduler import attempt_list
 from raftd.services.scheduler import service as task_calls
-from raftd.wire import MAX_MESSAGE_BYTES
+from raftd.wire.stream import MAX_MESSAGE_BYTES
 from tests.generated.values import Values, set_in
 from tests.scheduler import invariants
 from tests.scheduler.histories import SMALL, Entry, Historian, play, reread

@@ -18,7 +18,7 @@ from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.models import Submission
 from raftctl.client.program.surroundings import ProgramSurroundings
 from raftd.pb import scheduler_pb2 as pb
-from raftd.wire import MAX_MESSAGE_BYTES
+from raftd.wire.stream import MAX_MESSAGE_BYTES
 
 # `raftctl submit --file` appends the position of the task in the file, such as ``-3``, to its own request id.
 _ID = re.compile(r"([0-9a-f]{12})-[0-9a-f]{20}(?:-\d+)?")
