@@ -17,11 +17,11 @@ from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
 from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
-from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatch
-from raftd.executor.executor import END_RESERVE_MS, Executor
+from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatcher
+from raftd.executor.executor import SHUTDOWN_MARGIN_MS, Executor
 from raftd.node.member_directory import MemberView
 from raftd.output.replicas import Outbox
-from raftd.output.replicator import OutputCopier
+from raftd.output.replicator import OutputReplicator
 from raftd.raft.types import LostEntries
 from raftd.rpc.server import RpcServer
 from raftd.scheduler.state.members import Member
@@ -75,7 +75,7 @@ class NodeComponents:
         files = DiskBlobs(blobs, spare_bytes=0 if identity.worker else SPARE_BYTES)  # a worker has no log
         self.blobs = LocalBlobs(files, Packs(RealFileSystem(), str(blobs / "packs")))
 
-    def executor(self, role: str, leaders: LeaderWatch, blobs: BlobStore) -> Executor:
+    def executor(self, role: str, leaders: LeaderWatcher, blobs: BlobStore) -> Executor:
         """Make the executor, which runs attempts for the current leader."""
         config, local = self.config, self.local
         return Executor(
@@ -134,11 +134,11 @@ class NodeComponents:
 
     async def serve(
         self, host: RpcServer, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
-    ) -> OutputCopier:
+    ) -> OutputReplicator:
         """Answer calls, and copy the output of this node's attempts to members."""
         self.started.push_async_callback(host.stop, SERVER_GRACE_S)
         await host.start()
-        copier = OutputCopier(
+        copier = OutputReplicator(
             Outbox(executor.logs),
             lambda: [RemoteNode(one.name, one.store_id, one.address) for one in members() if one.voter],
             self.caller,
@@ -149,7 +149,9 @@ class NodeComponents:
 
     async def execute(self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run the tasks that the leader sends. ``leave``: see ``Executor.stop``."""
-        self.started.push_async_callback(executor.stop, max(self.config.stop_grace_ms, END_RESERVE_MS), leave)
+        self.started.push_async_callback(
+            executor.stop, max(self.config.stop_grace_ms, SHUTDOWN_MARGIN_MS), leave
+        )
         await executor.start()
 
     def serve_metrics(self, executor: Executor, of_member: Callable[[], Metrics] = lambda: ()) -> None:
@@ -160,7 +162,7 @@ class NodeComponents:
         server = MetricsServer(
             self.config.metrics,
             lambda: (*executor_metrics(executor), *of_member()),
-            lambda: machine_metrics(self.config.data_dir, self.blobs, self.local.encryption.own),
+            lambda: machine_metrics(self.config.data_dir, self.blobs, self.local.tls.own),
         )
         self.started.callback(server.close)
         self.keep_running(server.run())

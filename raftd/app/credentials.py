@@ -95,7 +95,7 @@ def client_variables(config: NodeConfig, local: LocalNode) -> dict[str, str]:
     store id, a task can also call its own node if that is a worker.
     """
     directory = str(config.data_dir.absolute())
-    write_trusted(RealFileSystem(), directory, local.encryption.trusted)
+    write_trusted(RealFileSystem(), directory, local.tls.trusted)
     return {"RAFTCTL_OWN_NODE": f"{hex_id(local.store_id)} {local.address} {directory}/{TRUSTED_FILE}"}
 
 
@@ -141,7 +141,7 @@ async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: Tls
 
 async def renew_worker(data_dir: str, caller: PeerClient, members: Sequence[Member], token: str) -> None:
     """Let one of these members sign a new certificate for this worker, and use it. ``token`` is of its invitation."""
-    encryption = caller.local.encryption
+    encryption = caller.local.tls
     if len(encryption.keys) == 1:
         token = ""  # members need it only while the signing key is replaced
     failure: RaftdError = PeerUnreachable("no member is known")

@@ -33,7 +33,7 @@ from raftd.node.raft_node import RaftNode
 from raftd.node.slow_elections import SlowVotes
 from raftd.node.snapshots import Snapshots, load_initial_state
 from raftd.node.startup import load_core
-from raftd.output.replicas import CopyStore
+from raftd.output.replicas import ReplicaStore
 from raftd.raft.ready import Transition
 from raftd.raft.types import NodeId
 from raftd.rpc.server import RpcServer, Services
@@ -50,7 +50,7 @@ from raftd.services.scheduler.service import SchedulerService
 from raftd.storage.directory import DataDirectory
 from raftd.storage.writer_thread import StorageThread
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_client import PeerCalls
+from raftd.transport.member_client import GrpcMemberClient
 from raftd.transport.network import Network
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 from raftd.transport.snapshot_sender import SnapshotSender
@@ -108,7 +108,7 @@ class MemberServer:
         config, parts, members, clock = self._config, self._parts, self._members, SystemClock()
         cluster_clock = ClusterClock(clock)
         applier = Applier(self._machine, cluster_clock, self._initial.applied)
-        calls = PeerCalls(parts.caller, members.remote)
+        calls = GrpcMemberClient(parts.caller, members.remote)
         raw, view = load_core(config, self._directory, self._initial, self._on_transition)
         node = RaftNode(
             raw=raw,
@@ -162,7 +162,7 @@ class MemberServer:
             raft_events=self._raft_events,
             history=ChangeFeed(),
             awaited=AwaitedTasks(member.applier),
-            copies=CopyStore(config.data_dir / "copies"),
+            copies=ReplicaStore(config.data_dir / "copies"),
             signing_keys=SigningKeys(member, joined),
         )
 
@@ -180,8 +180,8 @@ class MemberServer:
         """Let the network and the applier call the parts that were made after them."""
         member = self.member
         self._network.on_unreachable = member.node.unreachable
-        self._network.on_ended = self._on_peer_ended
-        self._network.on_refused = self._own_membership.refused
+        self._network.on_exited = self._on_peer_ended
+        self._network.on_rejected = self._own_membership.refused
         self._on_cuts()
         member.faults.on_change(self._on_cuts)
         member.applier.on_new_term(self._raft_events.on_new_term)
@@ -213,9 +213,9 @@ class MemberServer:
                 BlobGarbageCollector(member, self._blob_calls.write_barrier).run(),
                 member.comparison.run(),
                 member.comparison.propose(),
-                network.find_moved(moved, lambda: not member.node.leader),
+                network.probe_relocated(moved, lambda: not member.node.leader),
                 network.probe_peers_while(lambda: not member.node.leader),
-                renewal_loop(member.local.encryption, member.signing_keys.renew_own),
+                renewal_loop(member.local.tls, member.signing_keys.renew_own),
                 self._confirm_removal(),
             )
             member.copies.load()

@@ -207,7 +207,7 @@ async def _serve(
     if signals.first.done():
         log.info("stopping")
         if not signals.quit.done():
-            grace = asyncio.ensure_future(server.executor.attach.give_grace())
+            grace = asyncio.ensure_future(server.executor.attach.stop_gracefully())
             await asyncio.wait(
                 (grace, signals.second, signals.quit, finished), return_when=asyncio.FIRST_COMPLETED
             )

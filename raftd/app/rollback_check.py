@@ -17,7 +17,7 @@ from raftd.errors import RaftdError, StoreRemoved, WaitsForMembers, WrongIdentit
 from raftd.services.startup import WaitingServer
 from raftd.storage.start_history import Start
 from raftd.transport.channels import LocalNode, RemoteNode
-from raftd.transport.member_client import StartReport, ask_latest_start
+from raftd.transport.member_client import StartReport, fetch_latest_start
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient
 
@@ -109,8 +109,8 @@ async def _ask(caller: PeerClient, remote: RemoteNode, server: WaitingServer) ->
     """
     # Ask twice. When the first answer arrives, the member has read the messages that an earlier start of this store had
     # sent to it, even if its machine was suspended until now.
-    await ask_latest_start(caller, remote, _ANSWER_S)
-    answer = await ask_latest_start(caller, remote, _ANSWER_S)
+    await fetch_latest_start(caller, remote, _ANSWER_S)
+    answer = await fetch_latest_start(caller, remote, _ANSWER_S)
     if remote.store_id == caller.local.store_id and not server.was_called_by_itself:
         raise WrongIdentity(f"the address of this node, {remote.address}, leads to another process")
     return answer

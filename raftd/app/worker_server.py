@@ -29,8 +29,8 @@ from raftd.slot.syscalls import boottime_ms
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.key_files import read_own, read_trusted
 from raftd.transport.admission import LogOnce
-from raftd.transport.leader_discovery import Discovery
-from raftd.transport.member_client import member_reports
+from raftd.transport.leader_discovery import LeaderDiscovery
+from raftd.transport.member_client import watch_members
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 
 log = logging.getLogger(__name__)
@@ -72,8 +72,8 @@ class WorkerServer:
         self._token = self._joined.token
         """The token of the invitation in its certificate. The file may get another one."""
         self._has_later_keys = asyncio.Event()
-        self.members = Discovery(
-            partial(member_reports, parts.caller), self._addresses, directory.nodes(), directory.remember
+        self.members = LeaderDiscovery(
+            partial(watch_members, parts.caller), self._addresses, directory.nodes(), directory.remember
         )
         peers = GrpcPeerBlobs(parts.caller, self.members.remote)
         asked = RemoteDirectory(self.members, peers)
@@ -99,7 +99,7 @@ class WorkerServer:
             started.push_async_callback(parts.caller.close)
             parts.keep_running(
                 self.members.run(),
-                renewal_loop(parts.local.encryption, self._renew_certificate),
+                renewal_loop(parts.local.tls, self._renew_certificate),
                 self._follow_file(),
                 WorkerGarbageCollector(parts.blobs, self.executor.slots.tokens).run(),
             )
@@ -155,8 +155,8 @@ class WorkerServer:
     async def _copy_output(self) -> None:
         """Wait until the members have all output. Keep no complete output for clients any more: it is not copied."""
         for output in self.executor.logs.unread:
-            output.give_up()
-        await self._copier.until_on_majority()
+            output.drop_client()
+        await self._copier.replicate_to_quorum()
 
     async def _leave(self) -> None:
         """Copy the output, and then tell the leader that this worker has stopped.
@@ -170,7 +170,7 @@ class WorkerServer:
         else:
             await self._copier.finish()
         if self._hand_over:
-            await self.executor.give_up_lease()
+            await self.executor.release_lease()
 
     async def _save_output(self) -> None:
         """Give ``raftctl run`` and the members a last chance to get the output, before the directory is deleted."""
@@ -195,7 +195,7 @@ class WorkerServer:
         If all members get new addresses at once, only a new file can tell this worker.
         """
         self._joined = read_again(self._config.join_file, self._joined)
-        if is_later(self._joined.signing_certificates.encode(), self._parts.local.encryption.trusted):
+        if is_later(self._joined.signing_certificates.encode(), self._parts.local.tls.trusted):
             self._has_later_keys.set()
         return [address for _, address in self._joined.addresses]
 
@@ -207,7 +207,7 @@ class WorkerServer:
                 joined = self._joined
                 await accept_invitation(path, joined)
                 self._token = joined.token
-                self._parts.local.encryption.renew(read_own(path), read_trusted(path))
+                self._parts.local.tls.renew(read_own(path), read_trusted(path))
             except RaftdError as error:
                 failures.once(
                     logging.WARNING, f"cannot get a certificate of the new signing key: {error.message}"

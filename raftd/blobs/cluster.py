@@ -208,7 +208,7 @@ class ClusterBlobs:
                 await self.local.unpin(blob)
         return blob.ref
 
-    def being_stored(self, task_id: int) -> tuple[int, int]:
+    def upload_progress(self, task_id: int) -> tuple[int, int]:
         """Return how many bytes of what a task is storing were sent to a majority, and how many there are in all."""
         wanted = majority_of(self.directory.voters())
         stores = [store for store, its_task in self._stores.items() if its_task == task_id]

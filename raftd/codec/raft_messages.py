@@ -24,7 +24,7 @@ from raftd.wire.proto_mapper import ProtoMapper
 ANNOUNCEMENT = ProtoMapper(InstallSnapshot, pb.InstallSnapshot)
 """Converts the message that is sent before the data of a snapshot."""
 
-_MIRRORS: dict[str, ProtoMapper[Any, Any]] = {
+_MAPPERS: dict[str, ProtoMapper[Any, Any]] = {
     "request_vote": ProtoMapper(RequestVote, pb.RequestVote),
     "request_vote_reply": ProtoMapper(RequestVoteReply, pb.RequestVoteReply),
     "append_entries": ProtoMapper(AppendEntries, pb.AppendEntries),
@@ -34,13 +34,13 @@ _MIRRORS: dict[str, ProtoMapper[Any, Any]] = {
 }
 """For each field of ``RaftMessage``, what converts its messages."""
 
-_FIELDS = {mirror.record: field for field, mirror in _MIRRORS.items()}
+_FIELDS = {mirror.record: field for field, mirror in _MAPPERS.items()}
 
 
 def encode_message(message: Message) -> pb.RaftMessage:
     """Return a message as it is sent on the stream. It must not be an ``InstallSnapshot``."""
     field = _FIELDS[type(message)]
-    return pb.RaftMessage(**{field: _MIRRORS[field].to_message(message)})
+    return pb.RaftMessage(**{field: _MAPPERS[field].to_message(message)})
 
 
 def decode_message(encoded: pb.RaftMessage) -> Message:
@@ -48,5 +48,5 @@ def decode_message(encoded: pb.RaftMessage) -> Message:
     field = encoded.WhichOneof("message")
     if field is None:
         raise UnknownFormat("this version does not know the type of a message between members")
-    message: Message = _MIRRORS[field].from_message(getattr(encoded, field))
+    message: Message = _MAPPERS[field].from_message(getattr(encoded, field))
     return message

@@ -35,7 +35,7 @@ from raftd.executor.config import (
     Clock,
     ExecutorConfig,
     Leader,
-    LeaderWatch,
+    LeaderWatcher,
     NextIncarnation,
 )
 from raftd.executor.slot_core import SlotCore
@@ -60,7 +60,7 @@ MAX_ENDED_PER_MESSAGE = 256
 _MESSAGE_BYTES = 1024 * 1024
 """When the results in a message have reached this size, further ended attempts are reported in the next message. So a
 heartbeat need not wait long."""
-MAX_OPEN_REPORTS = 4
+MAX_INFLIGHT_REPORTS = 4
 """While the leader has not answered this many messages with ended attempts, further ends wait, at most until the next
 heartbeat. A busy leader reads one message in a turn of its event loop, so a heartbeat would wait behind all of them."""
 _FIRST_PAUSE_MS = 20
@@ -80,7 +80,7 @@ class AttachLoop:
     Args:
         set_lease: passes a deadline to the supervisor, in milliseconds since the machine was booted.
         out_of_memory: returns whether the kernel has just killed processes on this machine for lack of memory.
-        being_stored: see ``BlobStore``.
+        upload_progress: see ``BlobStore``.
 
     Attributes:
         attached_to: the name of the leader that has accepted this executor; empty if there is none.
@@ -93,13 +93,13 @@ class AttachLoop:
         config: ExecutorConfig,
         incarnation: int,
         next_incarnation: NextIncarnation,
-        leaders: LeaderWatch,
+        leaders: LeaderWatcher,
         transport: AttachTransport,
         attempts: SlotCore,
         clock: Clock,
         set_lease: Callable[[int], None],
         out_of_memory: Callable[[], bool] = lambda: False,
-        being_stored: Callable[[int], tuple[int, int]] = lambda _: (0, 0),
+        upload_progress: Callable[[int], tuple[int, int]] = lambda _: (0, 0),
     ) -> None:
         self.incarnation = incarnation
         self.attached_to: str = ""
@@ -114,7 +114,7 @@ class AttachLoop:
         self._clock = clock
         self._set_lease = set_lease
         self._out_of_memory = out_of_memory
-        self._being_stored = being_stored
+        self._being_stored = upload_progress
         self._lease = Lease(clock, config.lease_ms)
         self._heartbeat_ms = config.heartbeat_ms
         self._unrecorded: dict[FencingToken, AttemptEnded] = {}
@@ -183,7 +183,7 @@ class AttachLoop:
         self._attempts.shut_down(f"node {self._config.name} is shutting down", limit_ms)
         self._wake.set()
 
-    async def give_grace(self) -> None:
+    async def stop_gracefully(self) -> None:
         """Shut down, and wait until each attempt has ended or has used its grace period. The lease is still renewed."""
         self.shut_down()
         if left_ms := self._attempts.grace_left_ms:
@@ -200,7 +200,7 @@ class AttachLoop:
         self.shut_down(limit_ms)
         await self._wait_until(lambda: self.is_idle)
 
-    def give_up_lease(self) -> None:
+    def release_lease(self) -> None:
         """Tell the leader that this worker has stopped, after ``leave``. ``run`` returns when that is recorded."""
         self._is_stopped = True
         self._wake.set()
@@ -213,7 +213,7 @@ class AttachLoop:
     # --- the loop ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run until cancelled, or until the leader has answered ``give_up_lease``.
+        """Run until cancelled, or until the leader has answered ``release_lease``.
 
         Raises:
             OldCopy, StoreTwice: this data directory is an old copy, or there is a copy of it elsewhere.
@@ -284,7 +284,7 @@ class AttachLoop:
                 if self._config.role == "worker" and isinstance(error, NameTaken | StoreRemoved):
                     raise
                 self._log_failure(leader, error)
-                self._leaders.failed(leader)
+                self._leaders.report_failure(leader)
             except Exception:  # after a bug in one session, log it and open the next session
                 log.exception("the stream to %s has failed", leader[0])
             if self._leaders.leader() != leader:
@@ -363,7 +363,7 @@ class AttachLoop:
             message = await stream.receive()
             self._on_message(message)
             if message.renewal is not None:
-                self._leaders.worked(leader)
+                self._leaders.report_success(leader)
 
     async def _send(self, stream: AttachStream) -> None:
         """Report ended attempts as soon as the leader has room, and send heartbeats at regular intervals."""
@@ -401,7 +401,7 @@ class AttachLoop:
     def _can_report(self) -> bool:
         """Whether ended attempts must be reported, and the leader has room for them."""
         # The ends of one message have the same time.
-        return self._report_due and len(set(self._sent_at_ms.values())) < MAX_OPEN_REPORTS
+        return self._report_due and len(set(self._sent_at_ms.values())) < MAX_INFLIGHT_REPORTS
 
     def _progress(self) -> tuple[AttemptProgress, ...]:
         self._progressed = False

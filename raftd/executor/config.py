@@ -117,7 +117,7 @@ class BlobStore(Protocol):
         """
         ...
 
-    def being_stored(self, task_id: int) -> tuple[int, int]:
+    def upload_progress(self, task_id: int) -> tuple[int, int]:
         """Return how many bytes of what a task is storing were sent, and how many there are in all."""
         ...
 
@@ -183,7 +183,7 @@ Leader: TypeAlias = tuple[str, str]
 """A leader's name and its address."""
 
 
-class LeaderWatch(Protocol):
+class LeaderWatcher(Protocol):
     """Tells the executor which node leads."""
 
     def leader(self) -> Leader | None:
@@ -194,12 +194,12 @@ class LeaderWatch(Protocol):
         """Wait until ``leader()`` differs from ``seen``, and return it."""
         ...
 
-    def failed(self, leader: Leader, /) -> None:
+    def report_failure(self, leader: Leader, /) -> None:
         """Note that this leader could not be reached or did not renew the lease.
 
         A worker takes no part in Raft, so it now searches for another leader. A member ignores this call: Raft tells it
         which node leads.
         """
 
-    def worked(self, leader: Leader, /) -> None:
+    def report_success(self, leader: Leader, /) -> None:
         """Note that this leader has renewed the lease, which proves that it is the leader."""

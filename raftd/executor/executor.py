@@ -22,11 +22,11 @@ from raftd.executor.config import (
     AttachTransport,
     BlobStore,
     ExecutorConfig,
-    LeaderWatch,
+    LeaderWatcher,
     NextIncarnation,
 )
 from raftd.executor.oom_monitor import OomMonitor
-from raftd.executor.slot_link import Results
+from raftd.executor.slot_link import BlobTransfers
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SupervisorClient
 from raftd.output.store import OutputStore
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 SIGNALS = ("INT", "TERM", "HUP", "QUIT", "USR1", "USR2")
 """The signals that a user can send to a program."""
 
-END_RESERVE_MS = 1_000
+SHUTDOWN_MARGIN_MS = 1_000
 """The part of the shutdown time that is left for the last reports and for the supervisor's end."""
 
 _GIVE_UP_S = 3.0
@@ -67,7 +67,7 @@ class Executor:
         *,
         incarnation: int,
         next_incarnation: NextIncarnation,
-        leaders: LeaderWatch,
+        leaders: LeaderWatcher,
         transport: AttachTransport,
         blobs: BlobStore,
         fatal: Callable[[BaseException], None],
@@ -80,7 +80,7 @@ class Executor:
             unread_limit_bytes=config.node.unread_output_bytes,
         )
         memory = OomMonitor(boottime_ms)
-        transfers = Results(blobs, config.fetch_timeout_ms)
+        transfers = BlobTransfers(blobs, config.fetch_timeout_ms)
         self._pool = SlotPool(config, boottime_ms, transfers, self.logs, memory)
         self.slots = self._pool.core
         self.supervisor = self._pool.control = SupervisorClient(config, self._pool)
@@ -94,7 +94,7 @@ class Executor:
             boottime_ms,
             self.supervisor.set_lease,
             memory.killed_recently,
-            blobs.being_stored,
+            blobs.upload_progress,
         )
         self._attaching: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
@@ -126,7 +126,7 @@ class Executor:
         """
         try:
             async with asyncio.timeout(grace_ms / 1000):
-                kill_after_ms = min(self.config.node.stop_grace_ms, max(0, grace_ms - END_RESERVE_MS))
+                kill_after_ms = min(self.config.node.stop_grace_ms, max(0, grace_ms - SHUTDOWN_MARGIN_MS))
                 await self.attach.leave(kill_after_ms)
         except TimeoutError:
             log.warning("node %s stops before it could report the ends of all attempts", self.config.name)
@@ -136,7 +136,7 @@ class Executor:
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
-        await self.supervisor.stop(END_RESERVE_MS / 1000)
+        await self.supervisor.stop(SHUTDOWN_MARGIN_MS / 1000)
         self._pool.close()
 
     @property
@@ -144,10 +144,10 @@ class Executor:
         """Whether this executor is connected to a leader, or is looking for one."""
         return self._attaching is not None and not self._attaching.done()
 
-    async def give_up_lease(self) -> None:
+    async def release_lease(self) -> None:
         """Tell the leader that this worker has stopped, and wait a short time until that is recorded."""
         if self._attaching is not None and self.attach.is_idle:
-            self.attach.give_up_lease()
+            self.attach.release_lease()
             await asyncio.wait((self._attaching,), timeout=_GIVE_UP_S)
         if self.is_attaching:
             log.warning(

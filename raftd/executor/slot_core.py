@@ -105,7 +105,7 @@ class SlotPort(Protocol):
     def set_added(self, slot: int, wanted: bool) -> None:
         """Keep a process running for an added slot, or end that process."""
 
-    def begin_output(self, attempt: AttemptState) -> None:
+    def capture_output(self, attempt: AttemptState) -> None:
         """From now on, the output of the slot belongs to this attempt. This can happen twice, if it was taken back."""
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:
@@ -354,7 +354,7 @@ class SlotCore:
         self._crash(self._slots[index], outcome, reason)
         self._port.continue_slot(index)
 
-    def on_slot_ended(self, index: int, outcome: AttemptOutcome, reason: str) -> None:
+    def on_slot_exited(self, index: int, outcome: AttemptOutcome, reason: str) -> None:
         """Handle the end of a slot's process and of everything below it. Another process will take its place.
 
         If an attempt ran, it gets this outcome. raftd has read all reports and all output.
@@ -509,7 +509,7 @@ class SlotCore:
         if slot.sent:
             attempt = slot.sent[0]
             attempt.started_at_ms = self._port.now_ms()
-            self._port.begin_output(attempt)
+            self._port.capture_output(attempt)
             # It can be stopped before raftd reads the report of the one before it. Keep the timer of that stop.
             if attempt.assignment.run_timeout_ms and attempt.stop_outcome is None:
                 self._start_timer(attempt, attempt.assignment.run_timeout_ms, lambda: self._time_out(attempt))

@@ -40,7 +40,7 @@ _PAUSE_S = 0.002
 """How long to let the reports of a busy slot wait: handling 40 together takes half the time of handling each alone."""
 
 
-class LinkOwner(Protocol):
+class LinkHandler(Protocol):
     """Handles what arrives from a slot process; ``slot_pool.SlotPool`` implements it."""
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
@@ -50,7 +50,7 @@ class LinkOwner(Protocol):
         """
         ...
 
-    def output_of(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
+    def current_output(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
         """Return the output of the attempt that runs in this process; None if none runs.
 
         With ``pipes``, also return None if the attempt has another kind or program than these pipes.
@@ -70,7 +70,7 @@ class SlotLink:
         queue: the attempts that the process has not begun.
     """
 
-    def __init__(self, pipes: SlotPipes, owner: LinkOwner) -> None:
+    def __init__(self, pipes: SlotPipes, owner: LinkHandler) -> None:
         self.slot = pipes.slot
         self.serial = pipes.serial
         self.pid = pipes.pid
@@ -154,7 +154,7 @@ class SlotLink:
         for pipe in self._output_pipes:
             pipe.drain()
 
-    def read_rest(self) -> None:
+    def drain(self) -> None:
         """Handle all frames and read all output that the process has left. The process must have ended."""
         self.read()
         self.drain_output()
@@ -203,7 +203,7 @@ class _OutputPipe:
     """
 
     def __init__(
-        self, link: SlotLink, owner: LinkOwner, fd: int, stream: str, pipes: OutputPipes | None = None
+        self, link: SlotLink, owner: LinkHandler, fd: int, stream: str, pipes: OutputPipes | None = None
     ) -> None:
         self.pipes = pipes
         self._link = link
@@ -246,10 +246,10 @@ class _OutputPipe:
         if self._link.read():
             # The slot has also sent frames, perhaps the report that the attempt has ended. Then the output in the pipe
             # may belong to the next attempt. Do not read it yet: the event loop calls this method again, and then
-            # ``output_of`` returns the right attempt.
+            # ``current_output`` returns the right attempt.
             return
-        output = self._owner.output_of(self._link, self.pipes)
-        if output is not None and output.wait_for_room(self._resume_reading):
+        output = self._owner.current_output(self._link, self.pipes)
+        if output is not None and output.pause_if_full(self._resume_reading):
             self._loop.remove_reader(self.fd)
             return
         is_dropped = self.pipes is not None if output is None else output.is_over_limit(self._stream)
@@ -275,7 +275,7 @@ class _OutputPipe:
 
     def _read(self, size: int) -> None:
         """Read this many bytes, which must be in the pipe."""
-        output = self._owner.output_of(self._link, self.pipes) if size else None
+        output = self._owner.current_output(self._link, self.pipes) if size else None
         while size > 0:
             data = os.read(self.fd, min(size, _OUTPUT_BYTES))
             size -= len(data)
@@ -295,7 +295,7 @@ _RETRY_MAX_S = 1.0
 Done = TypeVar("Done")
 
 
-class Results:
+class BlobTransfers:
     """Transfers results and blobs for the slots, with retries.
 
     Args:

@@ -20,10 +20,10 @@ from raftd.executor.config import Clock, ExecutorConfig
 from raftd.executor.idle_interpreters import IdleInterpreters
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_core import SlotCore, SlotPort
-from raftd.executor.slot_link import Results, SlotLink
+from raftd.executor.slot_link import BlobTransfers, SlotLink
 from raftd.executor.slot_states import AttemptState
-from raftd.executor.stall_monitor import StallWatch
-from raftd.executor.supervisor import Cause
+from raftd.executor.stall_monitor import StallMonitor
+from raftd.executor.supervisor import ExitCause
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput, OutputStore, last_line, last_lines
 from raftd.scheduler.state.attach import AttemptEnded
@@ -88,7 +88,12 @@ class SlotPool(SlotPort):
     """
 
     def __init__(
-        self, config: ExecutorConfig, clock: Clock, results: Results, logs: OutputStore, memory: OomMonitor
+        self,
+        config: ExecutorConfig,
+        clock: Clock,
+        results: BlobTransfers,
+        logs: OutputStore,
+        memory: OomMonitor,
     ) -> None:
         self._config = config
         self._clock = clock
@@ -104,7 +109,7 @@ class SlotPool(SlotPort):
         self.core = SlotCore(self, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
         self.control: SlotControl
         self.attach: AttachLoop
-        self.stalls = StallWatch(config.stall_timeouts_ms, self._stall_candidates, self._stop_stalled)
+        self.stalls = StallMonitor(config.stall_timeouts_ms, self._stall_candidates, self._stop_stalled)
 
     def end_interpreters(self, program: str) -> bool:
         """Begin to end the idle interpreters of a program. Return whether it still has any, idle or not."""
@@ -132,13 +137,13 @@ class SlotPool(SlotPort):
         """Connect to a new slot process; it sends ``SlotReady`` when it accepts attempts."""
         self._links[pipes.slot] = SlotLink(pipes, self)
 
-    def on_exited(self, slot: int, serial: int, status: int, cause: Cause) -> None:
+    def on_exited(self, slot: int, serial: int, status: int, cause: ExitCause) -> None:
         """Handle the end of a slot's process tree."""
         link = self._links.get(slot)
         if link is None or link.serial != serial:
             return
-        link.read_rest()
-        if cause is Cause.EXPIRED:
+        link.drain()
+        if cause is ExitCause.EXPIRED:
             if (attempt := self.core.current(slot)) is not None:
                 log.warning("killed t%d: the lease expired", attempt.assignment.task_id)
             self._disconnect(link, AttemptOutcome.LOST, "the lease expired")
@@ -151,13 +156,13 @@ class SlotPool(SlotPort):
 
     def _disconnect_all(self, why: str) -> None:
         for link in list(self._links.values()):
-            link.read_rest()
+            link.drain()
             self._disconnect(link, AttemptOutcome.CRASHED, why)
 
     def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
         """End the attempt that ran in a slot process, after the process and everything below it has ended."""
         crashed = self.core.current(link.slot)
-        self.core.on_slot_ended(link.slot, outcome, reason)
+        self.core.on_slot_exited(link.slot, outcome, reason)
         del self._links[link.slot]
         link.close()
         self._results.cancel_transfers(link)
@@ -177,10 +182,10 @@ class SlotPool(SlotPort):
         reason = self._with_last_line(link, f"{process} ended: {words}")
         return AttemptOutcome.CRASHED, self._memory.explain(reason, sigkill=is_sigkill(status))
 
-    # --- called by the connections to the slots (slot_link.LinkOwner) -----------------------------------------------
+    # --- called by the connections to the slots (slot_link.LinkHandler) -----------------------------------------------
 
-    def output_of(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
-        """See ``LinkOwner.output_of``."""
+    def current_output(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
+        """See ``LinkHandler.current_output``."""
         attempt = self.core.current(link.slot)
         if attempt is None:
             return None
@@ -189,7 +194,7 @@ class SlotPool(SlotPort):
         return self._outputs.get(attempt) if is_own else None
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
-        """See ``LinkOwner.on_frames``."""
+        """See ``LinkHandler.on_frames``."""
         ended_count = 0
         for frame in frames:
             if isinstance(frame, EndReport):
@@ -235,11 +240,11 @@ class SlotPool(SlotPort):
         if report.has_output:
             link.drain_output()
         if report.result == "stdout":
-            output = self.output_of(link)
+            output = self.current_output(link)
             tail = b"" if output is None else output.tail(STDOUT)
             report.result, report.data = "inline", tail[-self._config.inline_result_bytes :]
         if report.traceback_bytes is not None and report.result == "inline":
-            output = self.output_of(link)
+            output = self.current_output(link)
             room = min(_SHOWN_OUTPUT_BYTES, self._config.inline_result_bytes - len(report.data))
             if output is not None and room > 0:
                 stderr = output.tail(STDERR)
@@ -250,12 +255,12 @@ class SlotPool(SlotPort):
         if report.outcome == "failed":
             report.reason = self._memory.explain(report.reason, sigkill=report.sigkill)
         # Do this last: the reason must contain the program's own last line, and not this one.
-        if report.killed and (output := self.output_of(link)) is not None:
+        if report.killed and (output := self.current_output(link)) is not None:
             output.write(STDERR, f"raftd: {report.killed}\n".encode())
 
     def _with_last_line(self, link: SlotLink, reason: str) -> str:
         """Append the last line of the attempt's stderr to the reason, because it usually explains a failure."""
-        output = self.output_of(link)
+        output = self.current_output(link)
         line = "" if output is None else last_line(output.tail(STDERR))
         return f"{reason}: {line}" if line else reason
 
@@ -315,7 +320,7 @@ class SlotPool(SlotPort):
     def set_added(self, slot: int, wanted: bool) -> None:
         self.control.set_added(slot, wanted)
 
-    def begin_output(self, attempt: AttemptState) -> None:
+    def capture_output(self, attempt: AttemptState) -> None:
         if attempt in self._outputs:
             return
         assignment = attempt.assignment

@@ -19,7 +19,7 @@ _BUSY_SHARE = 0.001
 """An attempt has stalled if it uses less than this share of one CPU: a waiting process may still wake up sometimes."""
 
 
-class StallWatch:
+class StallMonitor:
     """Finds stalled attempts: all processes of an attempt wait, and have used no CPU time for a while.
 
     raftd does this, because a stalled process cannot check itself.

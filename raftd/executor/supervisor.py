@@ -52,7 +52,7 @@ from raftd.slot.syscalls import (
 
 _LAYOUT = struct.Struct("!BBHIIxxxxq")
 
-RECORD_BYTES = _LAYOUT.size
+MESSAGE_BYTES = _LAYOUT.size
 
 FDS_COUNT = 5
 """The number of descriptors in a ``SPAWNED`` record. They have the order of ``supervisor_client.SlotPipes``."""
@@ -100,10 +100,10 @@ class Op(IntEnum):
     """A slot's process tree is gone; ``value`` is the wait status of the slot process."""
 
 
-class Cause(IntEnum):
+class ExitCause(IntEnum):
     """Why a slot process ended."""
 
-    ITSELF = 0
+    EXITED = 0
     """The process exited by itself, or something other than the supervisor killed it."""
     KILLED = 1
     """raftd sent ``KILL``."""
@@ -133,7 +133,7 @@ class SupervisorMessage:
         serial: int = 0,
         pid: int = 0,
         value: int = 0,
-        cause: Cause = Cause.ITSELF,
+        cause: ExitCause = ExitCause.EXITED,
     ) -> None:
         self.op = op
         self.slot = slot
@@ -143,14 +143,14 @@ class SupervisorMessage:
         self.cause = cause
 
     def encode(self) -> bytes:
-        """Return the record as ``RECORD_BYTES`` bytes."""
+        """Return the record as ``MESSAGE_BYTES`` bytes."""
         return _LAYOUT.pack(self.op, self.cause, self.slot, self.serial, self.pid, self.value)
 
 
 def decode(data: bytes) -> SupervisorMessage:
     """Parse the bytes of ``SupervisorMessage.encode``. An invalid record is a bug and raises."""
     op, cause, slot, serial, pid, value = _LAYOUT.unpack(data)
-    return SupervisorMessage(Op(op), slot, serial, pid, value, Cause(cause))
+    return SupervisorMessage(Op(op), slot, serial, pid, value, ExitCause(cause))
 
 
 class SlotProcess:
@@ -186,7 +186,7 @@ class SlotProcess:
         self.lease_ms = 0
         self.outlived = False
         self.dying = False
-        self.cause = Cause.ITSELF
+        self.cause = ExitCause.EXITED
         self.tree = {pid}
 
 
@@ -283,7 +283,7 @@ class Supervisor:
     def _receive(self) -> None:
         while not self._closing:
             try:
-                data = self._control.recv(RECORD_BYTES - len(self._inbox))
+                data = self._control.recv(MESSAGE_BYTES - len(self._inbox))
             except BlockingIOError:
                 return
             except ConnectionError:
@@ -292,7 +292,7 @@ class Supervisor:
                 self._close()
                 return
             self._inbox += data
-            if len(self._inbox) == RECORD_BYTES:
+            if len(self._inbox) == MESSAGE_BYTES:
                 record = decode(self._inbox)
                 self._inbox = b""
                 self._handle(record)
@@ -313,14 +313,14 @@ class Supervisor:
             self._start_at_ms.pop(record.slot, None)
             for slot in self._slots:
                 if slot.index == record.slot:
-                    self._start_killing(slot, Cause.KILLED)
+                    self._start_killing(slot, ExitCause.KILLED)
         else:
             for slot in self._slots:
                 if slot.serial == record.serial and slot.status is None:
                     if record.op is Op.TERM:
                         send_signal((slot.pid,), signal.SIGTERM)
                     elif record.op is Op.KILL:
-                        self._start_killing(slot, Cause.KILLED)
+                        self._start_killing(slot, ExitCause.KILLED)
                     elif record.op is Op.SLOT_LEASE:
                         slot.lease_ms = record.value
 
@@ -350,7 +350,7 @@ class Supervisor:
         self._start_at_ms.clear()
         self._poll.unregister(self._control)
         for slot in self._slots:
-            self._start_killing(slot, Cause.CLOSED)
+            self._start_killing(slot, ExitCause.CLOSED)
 
     # --- the lock, and processes of an earlier supervisor -----------------------------------------------------------
 
@@ -431,7 +431,7 @@ class Supervisor:
         if not self._closing:
             self._start_at_ms[index] = syscalls.boottime_ms() + self._start_pauses[index].next_delay()
 
-    def _start_killing(self, slot: SlotProcess, cause: Cause) -> None:
+    def _start_killing(self, slot: SlotProcess, cause: ExitCause) -> None:
         if not slot.dying:
             slot.dying = True
             slot.cause = cause
@@ -449,7 +449,7 @@ class Supervisor:
             for slot in self._slots:
                 if slot.pid == pid and slot.status is None:
                     slot.status = status
-                    self._start_killing(slot, Cause.ITSELF)
+                    self._start_killing(slot, ExitCause.EXITED)
 
     def _check_lease(self) -> None:
         now = syscalls.boottime_ms()
@@ -459,7 +459,7 @@ class Supervisor:
                 slot.outlived = True
         for slot in self._slots:
             if slot.outlived and now >= slot.lease_ms:
-                self._start_killing(slot, Cause.EXPIRED)
+                self._start_killing(slot, ExitCause.EXPIRED)
 
     def _kill_dying(self) -> None:
         """Send SIGKILL to the process trees of all dying slots, and report the slots whose trees are gone."""
@@ -504,7 +504,7 @@ class Supervisor:
             return
         # A slot exits with status 0 to be replaced after a task. Only other quick exits are start failures.
         quick = slot.status != 0 and syscalls.boottime_ms() - slot.spawned_at_ms < _QUICK_DEATH_MS
-        if slot.cause is Cause.ITSELF and quick:
+        if slot.cause is ExitCause.EXITED and quick:
             self._start_later(slot.index)
         else:
             self._start_pauses[slot.index].reset()

@@ -24,7 +24,7 @@ from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import INHERITED_LIMIT
 from raftd.errors import Unavailable
 from raftd.executor.config import ExecutorConfig
-from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, SupervisorMessage, decode
+from raftd.executor.supervisor import FDS_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
 from raftd.slot import syscalls
 
 log = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ class SlotListener(Protocol):
     def on_spawned(self, pipes: SlotPipes) -> None:
         """Handle the start of a slot process."""
 
-    def on_exited(self, slot: int, serial: int, status: int, cause: Cause) -> None:
+    def on_exited(self, slot: int, serial: int, status: int, cause: ExitCause) -> None:
         """Handle the end of a slot process; its process tree is gone.
 
         Args:
@@ -75,7 +75,7 @@ class SlotListener(Protocol):
         """
 
 
-def mark_of(config: ExecutorConfig) -> int:
+def process_mark(config: ExecutorConfig) -> int:
     """Return the mark of everything that this node's supervisors start (see ``kernel.mark_process``).
 
     It depends on the store id and on the inode of the data directory, so a copy of the directory has another mark.
@@ -200,7 +200,7 @@ class SupervisorClient:
         with theirs:
             command = [
                 sys.executable, "-m", "raftd.executor.supervisor",
-                str(theirs.fileno()), str(config.node.data_dir.absolute()), str(mark_of(config)),
+                str(theirs.fileno()), str(config.node.data_dir.absolute()), str(process_mark(config)),
                 str(config.node.slots), str(config.node.slot_nice), str(INHERITED_LIMIT),
                 str(int(syscalls.counts_sleep())),
             ]  # fmt: skip
@@ -252,7 +252,7 @@ class SupervisorClient:
         assert self._sock is not None
         while True:
             try:
-                data, fds, _, _ = socket.recv_fds(self._sock, RECORD_BYTES - len(self._inbox), FDS_COUNT)
+                data, fds, _, _ = socket.recv_fds(self._sock, MESSAGE_BYTES - len(self._inbox), FDS_COUNT)
             except BlockingIOError:
                 return
             except ConnectionError:
@@ -264,7 +264,7 @@ class SupervisorClient:
                 self._on_closed()
                 return
             self._inbox += data
-            if len(self._inbox) == RECORD_BYTES:
+            if len(self._inbox) == MESSAGE_BYTES:
                 record, fds = decode(self._inbox), self._fds
                 self._inbox, self._fds = b"", []
                 self._on_record(record, fds)

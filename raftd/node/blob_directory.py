@@ -14,7 +14,7 @@ from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.model import BlobRecord, BlobRef, Health
 from raftd.scheduler.state.replicated import State
-from raftd.transport.leader_discovery import Discovery
+from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 
 ASK_TIMEOUT_S = 5.0
@@ -80,7 +80,7 @@ class AppliedDirectory:
 class RemoteDirectory:
     """The blob directory for a worker, which has no log: every question goes to a member."""
 
-    def __init__(self, known: Discovery, calls: GrpcPeerBlobs) -> None:
+    def __init__(self, known: LeaderDiscovery, calls: GrpcPeerBlobs) -> None:
         self._members = known
         self._calls = calls
         self._next_voters: Sequence[str] = ()

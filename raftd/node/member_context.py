@@ -52,7 +52,7 @@ class MemberContext:
 
 
 class MemberLeaderWatch:
-    """The leader's name and address, for the executor of a member (``raftd.executor.config.LeaderWatch``)."""
+    """The leader's name and address, for the executor of a member (``raftd.executor.config.LeaderWatcher``)."""
 
     def __init__(self, member: MemberContext) -> None:
         self._member = member
@@ -71,8 +71,8 @@ class MemberLeaderWatch:
             await self._member.node.leader_changed()
         return leader
 
-    def failed(self, leader: Leader, /) -> None:
+    def report_failure(self, leader: Leader, /) -> None:
         """Do nothing: Raft notices a leader that does not respond."""
 
-    def worked(self, leader: Leader, /) -> None:
+    def report_success(self, leader: Leader, /) -> None:
         """Do nothing. A worker notes here that this node really leads, but a member knows that from Raft."""

@@ -60,7 +60,7 @@ class Received:
 
 
 class MemberCalls(Protocol):
-    """Asks other members (``raftd.transport.member_client.PeerCalls``). All methods raise ``RaftdError``."""
+    """Asks other members (``raftd.transport.member_client.GrpcMemberClient``). All methods raise ``RaftdError``."""
 
     async def read_index(self, leader: raft.NodeId, timeout_s: float) -> int:
         """Return the index that this node must have applied so that its state is up to date."""

@@ -7,24 +7,24 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 
 from raftd.errors import RaftdError
-from raftd.output.replicas import CopyStore, in_batches, own_outputs
-from raftd.output.replicator import ANSWER_S, STORE_LOGS
-from raftd.output.store import Key, OutputStore
+from raftd.output.replicas import ReplicaStore, in_batches, own_outputs
+from raftd.output.replicator import STORE_LOGS, STORE_TIMEOUT_S
+from raftd.output.store import AttemptKey, OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import CallFailed, PeerClient, Purpose
+from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed
 
 log = logging.getLogger(__name__)
 
 
-class HandOver:
+class OutputHandoff:
     """The hand-over during one change of the members. It remembers the answers, so a repetition sends only the rest."""
 
-    def __init__(self, logs: OutputStore, copies: CopyStore, caller: PeerClient) -> None:
+    def __init__(self, logs: OutputStore, copies: ReplicaStore, caller: PeerClient) -> None:
         self._logs = logs
         self._copies = copies
         self._caller = caller
-        self._is_stored: dict[RemoteNode, dict[Key, bool]] = {}
+        self._is_stored: dict[RemoteNode, dict[AttemptKey, bool]] = {}
 
     async def run(
         self, voters: Sequence[RemoteNode], wanted_count: int
@@ -37,7 +37,7 @@ class HandOver:
         )
         answers = [self._is_stored.setdefault(voter, {}) for voter in voters]
 
-        def is_lacking(key: Key) -> bool:
+        def is_lacking(key: AttemptKey) -> bool:
             return sum(one.get(key, False) for one in answers) < wanted_count
 
         for voter, is_stored in zip(voters, answers, strict=True):
@@ -49,7 +49,7 @@ class HandOver:
                     is_stored.pop(key, None)
                 try:
                     incomplete = await self._send(voter, await asyncio.to_thread(batch.read))
-                except (RaftdError, CallFailed, OSError) as error:
+                except (RaftdError, RpcFailed, OSError) as error:
                     log.warning("cannot hand over output to %s: %s", voter.name, error)
                     break
                 is_stored.update({key: key not in incomplete for key in keys})
@@ -57,10 +57,10 @@ class HandOver:
             lacking_count=unread_count + sum(is_lacking(one.key) for one in lacking)
         )
 
-    async def _send(self, voter: RemoteNode, batch: bytes) -> set[Key]:
+    async def _send(self, voter: RemoteNode, batch: bytes) -> set[AttemptKey]:
         """Send a batch, and return its attempts of which the voter still lacks output."""
         if not batch:
             return set()
         request = pb.StoreLogsRequest(batch=batch, is_handed_over=True).SerializeToString()
-        answer = await self._caller.unary(voter, STORE_LOGS, request, ANSWER_S, Purpose.LOGS)
+        answer = await self._caller.unary(voter, STORE_LOGS, request, STORE_TIMEOUT_S, Purpose.LOGS)
         return {(one.task_id, one.number) for one in pb.StoreLogsResponse.FromString(answer).incomplete}

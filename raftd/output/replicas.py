@@ -1,7 +1,7 @@
 """Copies of output: other nodes store the output of ended attempts, in case the node that ran an attempt is lost.
 
 Output is copied in batches. A batch is a line of JSON, which lists pieces of the output of many attempts, followed by
-the bytes of all these pieces. ``Outbox`` makes the batches. ``CopyStore`` keeps each batch in one file, because a file
+the bytes of all these pieces. ``Outbox`` makes the batches. ``ReplicaStore`` keeps each batch in one file, because a file
 for each attempt would take several times as much CPU time.
 """
 
@@ -21,7 +21,16 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from raftd.errors import InvalidRequest, LogsGone
-from raftd.output.store import KEPT_BYTES, KEPT_COUNT, AttemptLogs, Kept, Key, OutputStore, Place, Segment
+from raftd.output.store import (
+    MAX_ATTEMPTS,
+    MAX_BYTES,
+    AttemptKey,
+    Kept,
+    OutputReader,
+    OutputStore,
+    Place,
+    Segment,
+)
 
 PIECE_BYTES = 256 * 1024
 BATCH_BYTES = 1024 * 1024
@@ -87,7 +96,7 @@ class OutputBatch:
 class Output(NamedTuple):
     """Where the output of an ended attempt is on this node's disk. ``ended_ns`` is 0 for a copy."""
 
-    key: Key
+    key: AttemptKey
     kept: Kept
     place: Place
     ended_ns: int = 0
@@ -99,9 +108,9 @@ def own_outputs(logs: OutputStore, after_ns: int = 0) -> Iterator[Output]:
         yield Output(key, ended.kept, partial(logs.place, key), ended.ended_ns)
 
 
-def in_batches(outputs: Iterable[Output], copied_ns: int = 0) -> Iterator[OutputBatch]:
+def in_batches(outputs: Iterable[Output], watermark_ns: int = 0) -> Iterator[OutputBatch]:
     """Cut output into pieces, and yield them in batches."""
-    batch = OutputBatch(copied_ns)
+    batch = OutputBatch(watermark_ns)
     for output in outputs:
         places = [
             (stream, segment, offset)
@@ -141,19 +150,19 @@ class Outbox:
         """Whether this node has no output of ended attempts."""
         return not self._logs.latest_ended_ns
 
-    def copied_ns(self, store_id: int) -> int | None:
+    def watermark_ns(self, store_id: int) -> int | None:
         """Return the highest ``ended_ns`` up to which a node has all output, or None if it has everything."""
         if store_id not in self._copied:
             try:
                 self._copied[store_id] = self._file(store_id).stat().st_mtime_ns
             except OSError:  # sending output twice is harmless
                 self._copied[store_id] = 0
-        copied_ns = self._copied[store_id]
-        return copied_ns if copied_ns < self._logs.latest_ended_ns else None
+        watermark_ns = self._copied[store_id]
+        return watermark_ns if watermark_ns < self._logs.latest_ended_ns else None
 
-    def batches(self, copied_ns: int) -> Iterator[OutputBatch]:
+    def batches(self, watermark_ns: int) -> Iterator[OutputBatch]:
         """Yield the output of all attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
-        return in_batches(own_outputs(self._logs, copied_ns), copied_ns)
+        return in_batches(own_outputs(self._logs, watermark_ns), watermark_ns)
 
     def confirm(self, store_id: int, batch: OutputBatch) -> None:
         """Record that the node with this store id has received a batch."""
@@ -182,13 +191,13 @@ class Copy:
     is_complete: bool = False
 
 
-def attempts_in(batch: bytes) -> set[Key]:
+def batch_attempts(batch: bytes) -> set[AttemptKey]:
     """Return the attempts whose output is in a batch. Raises ``InvalidRequest``."""
     line = batch[: batch.find(b"\n") + 1]
     return {(piece.task_id, piece.attempt) for piece in _parse(line, len(batch))}
 
 
-def part_of(batch: bytes, attempts: set[Key]) -> bytes:
+def filter_batch(batch: bytes, attempts: set[AttemptKey]) -> bytes:
     """Return a batch with only the output of these attempts. Raises ``InvalidRequest``."""
     end = batch.find(b"\n") + 1
     kept = []
@@ -203,21 +212,23 @@ def _encode(pieces: list[tuple[Piece, bytes]]) -> bytes:
     return b"".join((msgspec.json.encode([one for one, _ in pieces]), b"\n", *(data for _, data in pieces)))
 
 
-class CopyStore:
+class ReplicaStore:
     """Stores copies of output from other nodes. Output that arrives twice is stored only once.
 
     Args:
         directory: the directory of the files. Their names are numbers; later batches have higher numbers. Batches
             that were handed over have negative numbers, and count as the oldest.
-        kept_count, kept_bytes: how many copies, and how many bytes, are kept. The oldest batch is removed first.
+        max_attempts, max_bytes: how many copies, and how many bytes, are kept. The oldest batch is removed first.
     """
 
-    def __init__(self, directory: Path, kept_count: int = KEPT_COUNT, kept_bytes: int = KEPT_BYTES) -> None:
+    def __init__(self, directory: Path, max_attempts: int = MAX_ATTEMPTS, max_bytes: int = MAX_BYTES) -> None:
         self._directory = directory
-        self._kept_count = kept_count
-        self._kept_bytes = kept_bytes
-        self._copies: dict[Key, Copy] = {}
-        self._batches: OrderedDict[int, tuple[int, set[Key]]] = OrderedDict()  # their sizes and attempts
+        self._kept_count = max_attempts
+        self._kept_bytes = max_bytes
+        self._copies: dict[AttemptKey, Copy] = {}
+        self._batches: OrderedDict[int, tuple[int, set[AttemptKey]]] = (
+            OrderedDict()
+        )  # their sizes and attempts
         self._total_bytes = 0
         self._latest = 0  # the number of the latest batch, without its sign
 
@@ -247,7 +258,7 @@ class CopyStore:
             OSError: the disk is full or fails.
         """
         if is_handed_over:
-            batch = part_of(batch, self._fitting(batch))
+            batch = filter_batch(batch, self._fitting(batch))
         line = batch[: batch.find(b"\n") + 1]
         pieces = _parse(line, len(batch))
         if all(self._has(piece) for piece in pieces):
@@ -256,10 +267,10 @@ class CopyStore:
         # otherwise nothing would ever delete it.
         await asyncio.shield(self._write_and_add(batch, pieces, len(line), is_oldest=is_handed_over))
 
-    def _fitting(self, batch: bytes) -> set[Key]:
+    def _fitting(self, batch: bytes) -> set[AttemptKey]:
         """Return the attempts of a batch for which there is room without removing anything."""
         line = batch[: batch.find(b"\n") + 1]
-        sizes: Counter[Key] = Counter()
+        sizes: Counter[AttemptKey] = Counter()
         for piece in _parse(line, len(batch)):
             sizes[piece.task_id, piece.attempt] += piece.size
         free_count = self._kept_count - len(self._copies)
@@ -288,7 +299,7 @@ class CopyStore:
         copy = self._copies.get((piece.task_id, piece.attempt))
         return copy is not None and (piece.stream, piece.start) in copy.places
 
-    def open(self, task_id: int, attempt: int) -> AttemptLogs:
+    def open(self, task_id: int, attempt: int) -> OutputReader:
         """Return the output of an attempt.
 
         Raises:
@@ -297,7 +308,7 @@ class CopyStore:
         copy = self._copies.get((task_id, attempt))
         if copy is None or not copy.is_complete:
             raise LogsGone(f"this node has no copy of the output of t{task_id}, attempt {attempt}")
-        return AttemptLogs((task_id, attempt), copy.kept, partial(self._place, copy), None)
+        return OutputReader((task_id, attempt), copy.kept, partial(self._place, copy), None)
 
     def outputs(self) -> Iterator[Output]:
         """Yield all complete copies."""

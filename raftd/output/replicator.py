@@ -18,7 +18,7 @@ from raftd.errors import PeerUnreachable, RaftdError
 from raftd.output.replicas import Outbox
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import CallFailed, PeerClient, Purpose
+from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ STORE_LOGS = "/raftd.v1.Scheduler/StoreLogs"
 CHECK_S = 1.0
 """How often to look for new output. All output that has arrived since then is sent together."""
 
-ANSWER_S = 10.0
+STORE_TIMEOUT_S = 10.0
 """How long another node may take to store 1 MiB."""
 
 RETRY_S = 5.0
@@ -37,7 +37,7 @@ FINISH_S = 2.0
 """How long a node that stops may take to copy its latest output."""
 
 
-def choose_holders(name: str, voters: Sequence[str]) -> list[str]:
+def choose_targets(name: str, voters: Sequence[str]) -> list[str]:
     """Return the voters that get copies of a node's output, so that the output is on a majority of the voters.
 
     The choice changes only if the voters change. Each voter sends its output to the next ones in the order of the
@@ -53,7 +53,7 @@ def choose_holders(name: str, voters: Sequence[str]) -> list[str]:
     return [*others[first:], *others[:first]][:count]
 
 
-class OutputCopier:
+class OutputReplicator:
     """Copies the output of this node's attempts to other nodes.
 
     If a node is down, it gets its copies later, and no other node gets them instead. Even then, at least one node with
@@ -87,55 +87,57 @@ class OutputCopier:
         """Copy output whenever another node lacks some, until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
-                for copied_ns, nodes in self._lacking():
-                    group.create_task(self._send(copied_ns, nodes))
+                for watermark_ns, nodes in self._lacking():
+                    group.create_task(self._send(watermark_ns, nodes))
                 await asyncio.sleep(until_next_multiple_s(self._check_s))
 
     async def finish(self) -> None:
         """Copy the latest output before this node stops. Give up after ``FINISH_S``."""
         with suppress(TimeoutError):
             async with asyncio.timeout(FINISH_S):
-                await asyncio.gather(*(self._send(copied_ns, nodes) for copied_ns, nodes in self._lacking()))
+                await asyncio.gather(
+                    *(self._send(watermark_ns, nodes) for watermark_ns, nodes in self._lacking())
+                )
 
-    async def until_on_majority(self) -> None:
+    async def replicate_to_quorum(self) -> None:
         """Wait until a majority of the voters has all output of this worker.
 
         A worker that ends for good cannot send copies later. So if a voter fails, all others get them.
         """
         while not self._outbox.is_empty:
             voters = self._voters()
-            if sum(self._outbox.copied_ns(one.store_id) is None for one in voters) > len(voters) // 2:
+            if sum(self._outbox.watermark_ns(one.store_id) is None for one in voters) > len(voters) // 2:
                 return
             now_s = asyncio.get_running_loop().time()
             lacking = self._lacking(of_all=any(now_s < at_s for at_s in self._retry_at_s.values()))
-            await asyncio.gather(*(self._send(copied_ns, nodes) for copied_ns, nodes in lacking))
+            await asyncio.gather(*(self._send(watermark_ns, nodes) for watermark_ns, nodes in lacking))
             await asyncio.sleep(0 if lacking else self._check_s / 10)
 
     def _lacking(self, *, of_all: bool = False) -> list[tuple[int, list[RemoteNode]]]:
-        """Return the nodes that lack output, grouped by ``Outbox.copied_ns``: the nodes of a group lack the same.
+        """Return the nodes that lack output, grouped by ``Outbox.watermark_ns``: the nodes of a group lack the same.
 
         Args:
-            of_all: whether to look at all voters, and not only at those of ``choose_holders``.
+            of_all: whether to look at all voters, and not only at those of ``choose_targets``.
         """
         if self._outbox.is_empty:
             return []
         voters = {voter.name: voter for voter in self._voters()}
         now_s = asyncio.get_running_loop().time()
         groups: dict[int, list[RemoteNode]] = {}
-        for name in voters if of_all else choose_holders(self._caller.local.name, list(voters)):
+        for name in voters if of_all else choose_targets(self._caller.local.name, list(voters)):
             store_id = voters[name].store_id
-            copied_ns = self._outbox.copied_ns(store_id)
+            watermark_ns = self._outbox.watermark_ns(store_id)
             is_ready = store_id not in self._busy and now_s >= self._retry_at_s.get(store_id, 0.0)
-            if copied_ns is not None and is_ready:
-                groups.setdefault(copied_ns, []).append(voters[name])
+            if watermark_ns is not None and is_ready:
+                groups.setdefault(watermark_ns, []).append(voters[name])
         return list(groups.items())
 
-    async def _send(self, copied_ns: int, nodes: list[RemoteNode]) -> None:
-        """Send all output after ``copied_ns`` to these nodes. If a node fails to store a batch, send it no more now."""
+    async def _send(self, watermark_ns: int, nodes: list[RemoteNode]) -> None:
+        """Send all output after ``watermark_ns`` to these nodes. If a node fails to store a batch, send it no more now."""
         busy = {node.store_id for node in nodes}
         self._busy |= busy
         try:
-            for batch in self._outbox.batches(copied_ns):
+            for batch in self._outbox.batches(watermark_ns):
                 if data := await asyncio.to_thread(batch.read):
                     request = pb.StoreLogsRequest(batch=data).SerializeToString()
                     stored = await asyncio.gather(*(self._store(node, request) for node in nodes))
@@ -157,9 +159,9 @@ class OutputCopier:
     async def _store(self, node: RemoteNode, request: bytes) -> bool:
         """Store a batch on another node. Return whether this succeeded."""
         try:
-            await self._caller.unary(node, STORE_LOGS, request, ANSWER_S, Purpose.LOGS)
-        except (RaftdError, CallFailed) as failure:
-            error = failure.error() if isinstance(failure, CallFailed) else failure
+            await self._caller.unary(node, STORE_LOGS, request, STORE_TIMEOUT_S, Purpose.LOGS)
+        except (RaftdError, RpcFailed) as failure:
+            error = failure.error() if isinstance(failure, RpcFailed) else failure
             self._postpone(node)
             if not isinstance(error, PeerUnreachable) and self._failures.get(node.store_id) != error.message:
                 self._failures[node.store_id] = error.message

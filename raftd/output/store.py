@@ -50,8 +50,8 @@ _ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07
 _MAX_LINE = 200
 _NEWEST = 2
 _MAX_LINE_BYTES = 4096
-KEPT_COUNT = 10_000
-KEPT_BYTES = 256 * 1024 * 1024
+MAX_ATTEMPTS = 10_000
+MAX_BYTES = 256 * 1024 * 1024
 CLIENT_TIMEOUT_S = 600.0
 """How long a program waits for a client that does not read its complete output.
 
@@ -59,7 +59,7 @@ If a client is stopped with Ctrl-Z, gRPC closes its connection after about 80 s,
 And a machine may sleep or be without a network for some minutes.
 """
 
-UNREAD_COUNT = 1_000
+MAX_UNREAD_OUTPUTS = 1_000
 UNREAD_COMPLETE = 4
 """After its end, an attempt's complete output waits for its client. At most 1,000 of them wait without a reader, and
 their size is at most four times the limit of a single one."""
@@ -69,7 +69,7 @@ RESERVED_BYTES = 1024 * 1024 * 1024
 
 _NAME = re.compile(r"t([0-9]+)\.([0-9]+)\.(stdout|stderr)(?:\.([0-9]+))?")
 
-Key = tuple[int, int]
+AttemptKey = tuple[int, int]
 """Task id and attempt number."""
 
 
@@ -240,7 +240,7 @@ class AttemptOutput:
         "key",
     )
 
-    def __init__(self, store: OutputStore, key: Key, limit_bytes: int) -> None:
+    def __init__(self, store: OutputStore, key: AttemptKey, limit_bytes: int) -> None:
         self.key = key
         self.ended = False
         self._store = store
@@ -267,7 +267,7 @@ class AttemptOutput:
         """Whether the program must wait for its client. See ``CompleteOutput``."""
         return False
 
-    def wait_for_room(self, callback: Callable[[], None]) -> bool:
+    def pause_if_full(self, callback: Callable[[], None]) -> bool:
         """Return whether raftd must not read more output now, so that the program waits. See ``CompleteOutput``.
 
         If so, call ``callback`` once, when this may have changed, or the attempt has ended.
@@ -366,7 +366,7 @@ class CompleteOutput(AttemptOutput):
     )
 
     def __init__(
-        self, store: OutputStore, key: Key, limit_bytes: int, found: Kept = MappingProxyType({})
+        self, store: OutputStore, key: AttemptKey, limit_bytes: int, found: Kept = MappingProxyType({})
     ) -> None:
         super().__init__(store, key, limit_bytes)
         self._confirmed = dict.fromkeys(STREAMS, 0)
@@ -395,14 +395,14 @@ class CompleteOutput(AttemptOutput):
         )
 
     @property
-    def is_read(self) -> bool:
+    def has_reader(self) -> bool:
         """Whether a client reads it now."""
         return self._reader_count > 0
 
     @property
     def is_awaited(self) -> bool:
         """Whether a client reads it now, or may come back to read it."""
-        return self.is_read or not self._is_released
+        return self.has_reader or not self._is_released
 
     @property
     def is_full(self) -> bool:
@@ -416,10 +416,10 @@ class CompleteOutput(AttemptOutput):
         """Return whether only a part of this stream is kept."""
         return not self._has_client and super().is_over_limit(stream)
 
-    def wait_for_room(self, callback: Callable[[], None]) -> bool:
-        """See ``AttemptOutput.wait_for_room``."""
+    def pause_if_full(self, callback: Callable[[], None]) -> bool:
+        """See ``AttemptOutput.pause_if_full``."""
         if self._is_released and self.is_full:
-            self.give_up()
+            self.drop_client()
         is_full = self.is_full
         if is_full:
             self._on_room.append(callback)
@@ -458,9 +458,9 @@ class CompleteOutput(AttemptOutput):
         """
         self._is_released = True
         if self.is_full:
-            self.give_up()
+            self.drop_client()
 
-    def give_up(self) -> None:
+    def drop_client(self) -> None:
         """Stop waiting for the client."""
         self._has_client = False
         for writer in self._writers.values():
@@ -486,7 +486,7 @@ class CompleteOutput(AttemptOutput):
 
     def _expect_client(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(self._store.client_timeout_s, self.give_up)
+        self._timer = loop.call_later(self._store.client_timeout_s, self.drop_client)
 
     def _writer(self, stream: str) -> SegmentWriter:
         is_new = stream not in self._writers
@@ -500,10 +500,10 @@ Place = Callable[[str, int], tuple[Path, int]]
 """Returns the file of a segment and its position in this file, given the stream and the start of the segment."""
 
 
-class AttemptLogs:
+class OutputReader:
     """Reads the output of one attempt, also while it runs; ``OutputStore.open`` creates it."""
 
-    def __init__(self, key: Key, kept: Kept, place: Place, output: AttemptOutput | None) -> None:
+    def __init__(self, key: AttemptKey, kept: Kept, place: Place, output: AttemptOutput | None) -> None:
         self._key = key
         self._kept = kept
         self._place = place
@@ -569,7 +569,7 @@ class OutputStore:
     Args:
         directory: the directory of the files.
         limit_bytes: how much of one stream of one attempt is kept.
-        kept_count, kept_bytes: how many ended attempts, and how many bytes of their output, are kept. The oldest output
+        max_attempts, max_bytes: how many ended attempts, and how many bytes of their output, are kept. The oldest output
             is removed first.
         unread_limit_bytes: how much of a complete output may wait for its client before the program waits, too.
         client_timeout_s: after this time without a reader, the client of a complete output is gone.
@@ -580,10 +580,10 @@ class OutputStore:
         self,
         directory: Path,
         limit_bytes: int,
-        kept_count: int = KEPT_COUNT,
-        kept_bytes: int = KEPT_BYTES,
+        max_attempts: int = MAX_ATTEMPTS,
+        max_bytes: int = MAX_BYTES,
         *,
-        unread_limit_bytes: int = KEPT_BYTES,
+        unread_limit_bytes: int = MAX_BYTES,
         client_timeout_s: float = CLIENT_TIMEOUT_S,
         free_bytes: Callable[[Path], int] = lambda path: shutil.disk_usage(path).free,
     ) -> None:
@@ -592,11 +592,13 @@ class OutputStore:
         self.client_timeout_s = client_timeout_s
         self._free_bytes = free_bytes
         self._limit = limit_bytes
-        self._kept_count = kept_count
-        self._kept_bytes = kept_bytes
-        self._running: dict[Key, AttemptOutput] = {}
-        self._ended: OrderedDict[Key, Ended] = OrderedDict()  # in the order of `ended_ns`
-        self._silent: OrderedDict[Key, None] = OrderedDict()  # ended attempts that have written nothing
+        self._kept_count = max_attempts
+        self._kept_bytes = max_bytes
+        self._running: dict[AttemptKey, AttemptOutput] = {}
+        self._ended: OrderedDict[AttemptKey, Ended] = OrderedDict()  # in the order of `ended_ns`
+        self._silent: OrderedDict[AttemptKey, None] = (
+            OrderedDict()
+        )  # ended attempts that have written nothing
         self._total_bytes = 0
         self._latest_ns = 0  # the latest modification time of all files
 
@@ -606,9 +608,9 @@ class OutputStore:
         If an attempt was still running when the node stopped, treat its output as if the attempt had ended just now.
         """
         self.directory.mkdir(0o700, parents=True, exist_ok=True)
-        found: dict[Key, dict[str, list[Segment]]] = {}
-        changed: dict[Key, int] = {}
-        complete: set[Key] = set()
+        found: dict[AttemptKey, dict[str, list[Segment]]] = {}
+        changed: dict[AttemptKey, int] = {}
+        complete: set[AttemptKey] = set()
         for entry in os.scandir(self.directory):
             place = _parse_name(entry.name)
             if place is not None:
@@ -639,7 +641,7 @@ class OutputStore:
         self._running[key] = output
         return output
 
-    def open(self, task_id: int, attempt: int) -> AttemptLogs:
+    def open(self, task_id: int, attempt: int) -> OutputReader:
         """Return the output of an attempt that runs or ran on this node.
 
         Raises:
@@ -655,9 +657,9 @@ class OutputStore:
             kept = self._ended[key].kept
         else:
             raise LogsGone(f"this node has no output of t{task_id}, attempt {attempt}")
-        return AttemptLogs(key, kept, partial(self.place, key), running)
+        return OutputReader(key, kept, partial(self.place, key), running)
 
-    def place(self, key: Key, stream: str, start: int) -> tuple[Path, int]:
+    def place(self, key: AttemptKey, stream: str, start: int) -> tuple[Path, int]:
         """Return the file of a segment, and its position in this file."""
         return self.path(key, stream, start), 0
 
@@ -694,12 +696,12 @@ class OutputStore:
 
         Give up the clients that do not read now, the oldest first, until the others are within the limits.
         """
-        waiting = [output for output in self.unread if not output.is_read]
+        waiting = [output for output in self.unread if not output.has_reader]
         total_bytes = sum(output.unread_bytes for output in waiting)
-        while len(waiting) > UNREAD_COUNT or total_bytes > UNREAD_COMPLETE * self.unread_limit_bytes:
+        while len(waiting) > MAX_UNREAD_OUTPUTS or total_bytes > UNREAD_COMPLETE * self.unread_limit_bytes:
             oldest = waiting.pop(0)
             total_bytes -= oldest.unread_bytes
-            oldest.give_up()
+            oldest.drop_client()
 
     def on_ended(self, output: AttemptOutput) -> None:
         """Keep the output of an attempt that has ended; ``AttemptOutput.end`` calls this."""
@@ -711,7 +713,7 @@ class OutputStore:
             return
         self._add(output.key, {stream: segments for stream, segments in output.kept.items() if segments})
 
-    def _add(self, key: Key, kept: Kept) -> None:
+    def _add(self, key: AttemptKey, kept: Kept) -> None:
         """Keep the output of an attempt that has ended, and make the last file of each stream read-only.
 
         These files get a later modification time than all others, even if the clock was set back. ``load`` sorts by
@@ -732,7 +734,7 @@ class OutputStore:
         """The highest ``ended_ns`` of all output; 0 if there is none."""
         return self._ended[next(reversed(self._ended))].ended_ns if self._ended else 0
 
-    def ended_after(self, ended_ns: int) -> list[tuple[Key, Ended]]:
+    def ended_after(self, ended_ns: int) -> list[tuple[AttemptKey, Ended]]:
         """Return the output with a higher ``ended_ns`` than this, in the order in which the attempts ended."""
         found = []
         for key in reversed(self._ended):
@@ -741,7 +743,7 @@ class OutputStore:
             found.append((key, self._ended[key]))
         return found[::-1]
 
-    def path(self, key: Key, stream: str, start: int) -> Path:
+    def path(self, key: AttemptKey, stream: str, start: int) -> Path:
         """Return the file of a segment: ``t17.2.stdout`` for the first one, ``t17.2.stdout.524288`` for a later one."""
         name = f"t{key[0]}.{key[1]}.{stream}"
         return self.directory / (f"{name}.{start}" if start else name)
@@ -750,7 +752,7 @@ class OutputStore:
         while self._ended and (len(self._ended) > self._kept_count or self._total_bytes > self._kept_bytes):
             self._remove(next(iter(self._ended)))
 
-    def _remove(self, key: Key) -> None:
+    def _remove(self, key: AttemptKey) -> None:
         ended = self._ended.pop(key, None)
         if ended is None:
             return
@@ -764,7 +766,7 @@ def _size_of(kept: Kept) -> int:
     return sum(segment.size for segments in kept.values() for segment in segments)
 
 
-def _parse_name(name: str) -> tuple[Key, str, int] | None:
+def _parse_name(name: str) -> tuple[AttemptKey, str, int] | None:
     """Parse a file name into attempt, stream and the position of the first byte; None for another kind of file."""
     match = _NAME.fullmatch(name)
     if match is None:

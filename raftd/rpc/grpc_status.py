@@ -23,7 +23,7 @@ from raftd import __version__, errors
 from raftd.scheduler.state.replies import Rejection
 from raftd.storage.errors import StorageFull
 from raftd.transport.channels import VERSION_KEY, Metadata, RemoteNode
-from raftd.transport.peer_client import ERROR_KEY, LEADER_KEY, TRY_KEY, CallFailed, call_failed
+from raftd.transport.peer_client import ERROR_KEY, HINT_KEY, LEADER_KEY, RpcFailed, wrap_rpc_error
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +79,7 @@ def trailing_metadata(error: errors.RaftdError) -> Metadata:
     """Return an error's trailing metadata: its code, its hint, and the leader if known."""
     pairs = [(ERROR_KEY, error.code)]
     if error.try_:
-        pairs.append((TRY_KEY, _header_text(error.try_)))
+        pairs.append((HINT_KEY, _header_text(error.try_)))
     if isinstance(error, errors.NotLeader) and error.address:
         pairs.append(leader_hint(RemoteNode(error.leader, 0, error.address)))
     return tuple(pairs)
@@ -168,8 +168,8 @@ async def _abort(context: Context, error: Exception) -> Never:
         # The RPC was already aborted, by its handler or by server shutdown.
         raise error
     if isinstance(error, grpc.aio.AioRpcError):
-        error = call_failed(error)
-    if isinstance(error, CallFailed):
+        error = wrap_rpc_error(error)
+    if isinstance(error, RpcFailed):
         await context.abort(error.code, error.details, error.trailing)
     if isinstance(error, errors.RaftdError):
         await abort_with(context, error)

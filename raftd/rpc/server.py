@@ -26,7 +26,7 @@ from raftd.rpc.authentication.certificate_auth import NodeInterceptor
 from raftd.rpc.authentication.token_auth import ClientInterceptor
 from raftd.rpc.authorization import CredentialVerifier
 from raftd.security.tls import TlsConfig, node_address
-from raftd.transport.admission import Stores
+from raftd.transport.admission import StoreDirectory
 from raftd.transport.channels import LocalNode
 from raftd.transport.partitions import FaultTable
 from raftd.wire.stream import MAX_MESSAGE_BYTES
@@ -92,7 +92,7 @@ class Services:
     scheduler: SchedulerServicer
     admin: AdminServicer
     blobs: BlobsServicer
-    stores: Stores
+    stores: StoreDirectory
     callers: CredentialVerifier
     consensus: ConsensusServicer | None = None
 
@@ -158,7 +158,7 @@ class RpcServer:
             self._always_serving.append(CONSENSUS)
         self._ports = Ports(
             listen,
-            local.encryption,
+            local.tls,
             self._add_services,
             ClientInterceptor(local, services.callers),
             NodeInterceptor(local, faults, services.stores, services.callers),

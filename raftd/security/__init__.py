@@ -2,5 +2,5 @@
 
 Nodes and clients both use this package. What a caller may do does not belong here but in ``raftd.rpc.permissions``.
 
-Read ``join_file`` first, then ``encryption``.
+Read ``join_file`` first, then ``tls``.
 """

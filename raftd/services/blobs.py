@@ -60,7 +60,7 @@ from raftd.scheduler.state.tables import as_task
 from raftd.services.forwarding import was_forwarded
 from raftd.services.member_service import MemberService, ServingMember, on_leader
 from raftd.transport.peer_blobs import decode_piece, decode_ref, encode_piece, encode_ref
-from raftd.transport.peer_client import CallFailed, Purpose
+from raftd.transport.peer_client import Purpose, RpcFailed
 
 log = logging.getLogger(__name__)
 
@@ -452,7 +452,7 @@ class BlobsService(MemberService, BlobsServicer):
         request = pb.DropCopiesRequest(digests=digests).SerializeToString()
         try:
             await self._member.caller.unary(leader, DROP_COPIES, request, DEFAULT_DEADLINE_S)
-        except CallFailed as failed:
+        except RpcFailed as failed:
             raise failed.error() from None
 
 

@@ -57,7 +57,9 @@ class ConsensusService(MemberService, ConsensusServicer):
     ) -> None:
         """Receive batches until the stream ends; see consensus.proto."""
         sender = current_principal()
-        self._admission.note(sender.node, sender.store_id, self._member.members.store_of(sender.node))
+        self._admission.log_if_unknown(
+            sender.node, sender.store_id, self._member.members.store_of(sender.node)
+        )
         # Read the known start first. The sender creates its headers later, from its data directory. So a header lacks
         # this start only if the directory is an old copy, and not because the header was delayed.
         known = self._latest_start(sender.node, sender.store_id)
@@ -94,12 +96,12 @@ class ConsensusService(MemberService, ConsensusServicer):
             known: the start that the sender had to show: the latest one when the call began.
         """
         if sender.store_id == self._member.local.store_id:
-            self._admission.refuse(
+            self._admission.reject(
                 f"{sender.node} uses the same store as this node, {hex_id(sender.store_id)}: one of the two data "
                 "directories is a copy"
             )
         if _lacks(header, known):
-            self._admission.refuse_copy(
+            self._admission.reject_stale_copy(
                 f"the data directory of {_describe(sender)} at {header.address} is an old copy, or was created again: "
                 f"it lacks a start that {self._member.local.name} knows (incarnation {known.incarnation})"
             )

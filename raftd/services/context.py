@@ -63,5 +63,5 @@ def old_certificate_ends_ms(local: LocalNode) -> int:
 
     The node renews it much earlier, so the renewal has failed for a long time.
     """
-    validity = validity_of(local.encryption.own)
+    validity = validity_of(local.tls.own)
     return int(validity.ends.timestamp() * 1000) if validity.is_overdue(datetime.now(UTC)) else 0

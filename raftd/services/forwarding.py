@@ -33,7 +33,7 @@ from raftd.node.raft_node import RaftNode
 from raftd.rpc.grpc_status import Context, LocalContext, leader_hint, remaining_s
 from raftd.rpc.principal import current_principal, revalidate_principal
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import BROKEN_KEY, ERROR_KEY, FORWARDED_KEY, CallFailed, PeerClient, Purpose
+from raftd.transport.peer_client import BROKEN_KEY, ERROR_KEY, FORWARDED_KEY, PeerClient, Purpose, RpcFailed
 
 log = logging.getLogger(__name__)
 
@@ -111,7 +111,7 @@ class Forwarder:
             OutcomeUnknown: the leader disappeared after it had received the call.
             Unavailable: the leader refuses calls from this node, because the node no longer belongs to the cluster.
             DeadlinePassed: the caller's deadline has passed.
-            CallFailed: the leader's error, passed on unchanged to a client.
+            RpcFailed: the leader's error, passed on unchanged to a client.
             RaftdError: any error that ``local`` raises. For an ``LocalContext``, also the leader's error.
         """
         loop = asyncio.get_running_loop()
@@ -130,7 +130,7 @@ class Forwarder:
                         # The cast is right: ``local`` is this node's handler of the same gRPC method, so the leader's
                         # answer has the type that ``local`` returns.
                         return cast("Response", await self._forward(request, context, leader))
-                    except CallFailed as failed:
+                    except RpcFailed as failed:
                         self._check_failure(
                             failed, leader, _method_of(request.DESCRIPTOR.full_name), repeatable
                         )
@@ -159,7 +159,7 @@ class Forwarder:
         Raises:
             NoLeader: no other node is known as the leader.
             PeerUnreachable: the leader cannot be reached.
-            CallFailed: the leader's error.
+            RpcFailed: the leader's error.
         """
         leader = self.leader()
         if leader is None:
@@ -191,7 +191,7 @@ class Forwarder:
         return method.response.FromString(answer)
 
     async def _unless_replaced(self, leader: RemoteNode, asking: Coroutine[Any, Any, bytes]) -> bytes:
-        """Return the leader's answer. Raise CallFailed if another node leads and the old leader does not answer."""
+        """Return the leader's answer. Raise RpcFailed if another node leads and the old leader does not answer."""
         answer = asyncio.create_task(asking)
         replaced = asyncio.create_task(self._replaced(leader))
         try:
@@ -203,7 +203,7 @@ class Forwarder:
         finally:
             answer.cancel()
             replaced.cancel()
-        raise CallFailed(grpc.StatusCode.UNAVAILABLE, "it does not answer, and another node leads now")
+        raise RpcFailed(grpc.StatusCode.UNAVAILABLE, "it does not answer, and another node leads now")
 
     async def _replaced(self, leader: RemoteNode) -> None:
         """Wait until another node leads."""
@@ -211,14 +211,14 @@ class Forwarder:
             await self._node.leader_changed()
 
     def _check_failure(
-        self, failed: CallFailed, leader: RemoteNode, method: _Method, repeatable: bool
+        self, failed: RpcFailed, leader: RemoteNode, method: _Method, repeatable: bool
     ) -> None:
         """Raise an error if the leader has not answered the call, or refuses all calls from this node.
 
         Do nothing if ``failed`` is the leader's answer to the call, for example "there is no task t17".
         """
         if failed.peer_refused:
-            raise failed.error_here(self._caller.local.name, leader.name) from None
+            raise failed.client_error(self._caller.local.name, leader.name) from None
         trailing = dict(failed.trailing)
         code = trailing.get(ERROR_KEY)
         if code in NOTHING_HAPPENED:

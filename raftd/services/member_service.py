@@ -18,7 +18,7 @@ from raftd.node.change_feed import AwaitedTasks, ChangeFeed
 from raftd.node.consistency_check import ConsistencyChecker
 from raftd.node.member_context import MemberContext
 from raftd.node.snapshots import Snapshots
-from raftd.output.replicas import CopyStore
+from raftd.output.replicas import ReplicaStore
 from raftd.rpc.grpc_status import Context, remaining_s
 from raftd.scheduler.state.commands import Command
 from raftd.scheduler.state.replies import Rejection, Reply
@@ -58,7 +58,7 @@ class ServingMember(MemberContext, ServingNode):
     raft_events: RaftEvents
     history: ChangeFeed
     awaited: AwaitedTasks
-    copies: CopyStore
+    copies: ReplicaStore
     signing_keys: SigningKeys
 
 

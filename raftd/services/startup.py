@@ -58,7 +58,7 @@ class WaitingServer(Ports):
         handlers = (_Handlers(self._answer, self._refuse),)
         super().__init__(
             listen,
-            local.encryption,
+            local.tls,
             lambda server: server.add_generic_rpc_handlers(handlers),
             ClientInterceptor(local, CredentialVerifier()),
             NodeInterceptor(local, faults, self, CredentialVerifier()),

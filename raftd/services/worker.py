@@ -23,7 +23,7 @@ from raftd.services.context import ServingNode
 from raftd.services.forwarding import was_forwarded
 from raftd.services.scheduler.local_attempts import OwnAttemptCalls, answer
 from raftd.transport.channels import hex_id
-from raftd.transport.leader_discovery import Discovery
+from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.wire.proto_mapper import parse_id
 
 
@@ -45,7 +45,9 @@ _RefusingServices = _refusing(SchedulerServicer, AdminServicer, BlobsServicer)
 class WorkerCalls(OwnAttemptCalls, CredentialVerifier, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
     """All services of a worker. ``members`` knows the members and the leader; ``renew`` gets a new certificate."""
 
-    def __init__(self, node: ServingNode, members: Discovery, renew: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, node: ServingNode, members: LeaderDiscovery, renew: Callable[[], Awaitable[None]]
+    ) -> None:
         super().__init__(node)
         self._node = node
         self._members = members
@@ -118,9 +120,9 @@ class WorkerCalls(OwnAttemptCalls, CredentialVerifier, _RefusingServices):  # ty
     ) -> admin_pb2.UpdateKeysResponse:
         """Get the present signing keys and a new certificate from a member; see admin.proto."""
         local = self._node.local
-        if local.encryption.trusted != request.certificates:
+        if local.tls.trusted != request.certificates:
             await self._renew()
-        if local.encryption.trusted != request.certificates:
+        if local.tls.trusted != request.certificates:
             raise Rejected(f"{local.name} got other signing keys than the leader has")
         return admin_pb2.UpdateKeysResponse()
 

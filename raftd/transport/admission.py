@@ -18,13 +18,13 @@ log = logging.getLogger(__name__)
 
 REASONS_KEPT = 64
 
-COPIED = (
+STALE_COPY_HINT = (
     "stop every raftd that uses this data directory or a copy of it: together, they may vote twice in an election. "
     "Then give the node a new data directory: raftctl node replace NODE"
 )
 
 
-class Stores(Protocol):
+class StoreDirectory(Protocol):
     """The stores (data directories of nodes) that this node knows, from its applied state."""
 
     def name_of(self, store_id: NodeId) -> str:
@@ -53,16 +53,16 @@ class LogOnce:
 class Admission:
     """Checks the senders of calls."""
 
-    def __init__(self, local: LocalNode, stores: Stores) -> None:
+    def __init__(self, local: LocalNode, stores: StoreDirectory) -> None:
         self._local = local
         self._stores = stores
         self._log = LogOnce()
 
-    def check(self, sender: CallerIdentity, *, means_store: bool) -> None:
+    def check(self, sender: CallerIdentity, *, require_store_id: bool) -> None:
         """Refuse a sender that does not belong to the cluster.
 
         Args:
-            means_store: whether the call must contain this node's store id. The id may be missing in a call that is
+            require_store_id: whether the call must contain this node's store id. The id may be missing in a call that is
                 meant for the leader, whichever node leads.
 
         Raises:
@@ -71,14 +71,14 @@ class Admission:
         """
         local, store_id, name = self._local, sender.store_id, sender.name
         if not name or store_id == NO_NODE:
-            self.refuse(f"a call to {local.name} does not name the node and the store that it comes from")
+            self.reject(f"a call to {local.name} does not name the node and the store that it comes from")
         if sender.cluster_id != local.cluster_id:
-            self.refuse(
+            self.reject(
                 f"{name} belongs to cluster {hex_id(sender.cluster_id)}, "
                 f"{local.name} to cluster {hex_id(local.cluster_id)}"
             )
-        if sender.receiver_store_id != local.store_id and (means_store or sender.receiver_store_id):
-            self.refuse(
+        if sender.receiver_store_id != local.store_id and (require_store_id or sender.receiver_store_id):
+            self.reject(
                 f"{name} calls store {hex_id(sender.receiver_store_id)}; "
                 f"this is {local.name}, store {hex_id(local.store_id)}"
             )
@@ -95,9 +95,9 @@ class Admission:
             )
         member = self._stores.name_of(store_id)
         if member and member != name:
-            self.refuse(f"{name} uses store {hex_id(store_id)}, which is the store of {member}")
+            self.reject(f"{name} uses store {hex_id(store_id)}, which is the store of {member}")
 
-    def note(self, name: str, store_id: NodeId, known: NodeId) -> None:
+    def log_if_unknown(self, name: str, store_id: NodeId, known: NodeId) -> None:
         """Log once if the sender's store belongs to no known member. ``known`` is that of the member of this name."""
         if self._stores.name_of(store_id):
             return
@@ -108,13 +108,13 @@ class Admission:
             f"knows, it is not a member{also}",
         )
 
-    def refuse(self, reason: str) -> Never:
+    def reject(self, reason: str) -> Never:
         """Refuse a sender; log each reason once."""
         self._raise(WrongIdentity(reason, try_="check which data directory each node uses"))
 
-    def refuse_copy(self, reason: str) -> Never:
+    def reject_stale_copy(self, reason: str) -> Never:
         """Refuse a sender because its data directory is an old copy."""
-        self._raise(OldCopy(reason, try_=COPIED))
+        self._raise(OldCopy(reason, try_=STALE_COPY_HINT))
 
     def _raise(self, error: RaftdError) -> Never:
         self._log.once(logging.ERROR, f"refused a peer: {error.message}")

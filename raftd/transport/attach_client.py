@@ -14,7 +14,7 @@ from raftd.codec.attach_messages import DOWN, UP
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.transport.channels import Metadata, RemoteNode
-from raftd.transport.peer_client import PeerClient, call_failed
+from raftd.transport.peer_client import PeerClient, wrap_rpc_error
 from raftd.wire.stream import Stream
 
 
@@ -39,14 +39,14 @@ class GrpcAttachStream:
         try:
             await self._stream.write(UP.to_message(message))
         except grpc.aio.AioRpcError as error:
-            raise call_failed(error).error() from None
+            raise wrap_rpc_error(error).error() from None
 
     async def receive(self) -> AttachDown:
         """Return the next message. Raises ``UnknownFormat`` if this version cannot read it."""
         try:
             message = await self._stream.read()
         except grpc.aio.AioRpcError as error:
-            raise call_failed(error).error() from None
+            raise wrap_rpc_error(error).error() from None
         self._check()
         return DOWN.from_message(message)
 
@@ -64,7 +64,7 @@ class GrpcAttachTransport:
 
     async def connect(self, leader_name: str, address: str) -> GrpcAttachStream:
         """Open a stream to the leader. Raises ``PeerUnreachable`` if it cannot be reached."""
-        leader, encryption = RemoteNode(leader_name, 0, address), self._caller.local.encryption
+        leader, encryption = RemoteNode(leader_name, 0, address), self._caller.local.tls
         check = partial(encryption.check_keys, *encryption.keys)
         channel = await self._caller.open_connected(leader, bulk=False)
         return GrpcAttachStream(channel, self._caller.metadata(leader), check)

@@ -53,7 +53,7 @@ class LocalNode(Struct, frozen=True):
     cluster_id: int
     store_id: int
     name: str
-    encryption: TlsConfig
+    tls: TlsConfig
     tokens: dict[str, str] = {}
     address: str = ""
     start: int = 0
@@ -73,7 +73,7 @@ def hex_id(number: int) -> str:
     return f"{number:016x}"
 
 
-def call_metadata(local: LocalNode, remote: RemoteNode) -> Metadata:
+def rpc_metadata(local: LocalNode, remote: RemoteNode) -> Metadata:
     """Return the metadata of a call from this node to another one. It has no token: the certificate is the proof."""
     pairs = [
         (CLUSTER, hex_id(local.cluster_id)),

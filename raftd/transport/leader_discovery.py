@@ -37,11 +37,11 @@ Leader = tuple[str, str]
 """A leader's name and address."""
 
 
-class Discovery:
+class LeaderDiscovery:
     """The members and the leader, as reported by members.
 
     Args:
-        reports: asks a member for the leader and the members (``member_calls.member_reports``).
+        reports: asks a member for the leader and the members (``member_calls.watch_members``).
         join: returns the addresses of members that the join file contains now.
         known: members that were stored during an earlier run.
         remember: stores the members for the next run; may block.
@@ -66,7 +66,7 @@ class Discovery:
         self._changed = asyncio.Event()
         self._wake = asyncio.Event()
 
-    # --- raftd.executor.config.LeaderWatch -------------------------------------------------------------------
+    # --- raftd.executor.config.LeaderWatcher -------------------------------------------------------------------
 
     def leader(self) -> Leader | None:
         """Return the newest leader that any member has named.
@@ -81,7 +81,7 @@ class Discovery:
             await self._changed.wait()
         return self._leader
 
-    def failed(self, leader: Leader) -> None:
+    def report_failure(self, leader: Leader) -> None:
         """Record that the leader did not respond.
 
         The member that has named this leader may soon name a new one. If it does not, the worker asks another member.
@@ -89,7 +89,7 @@ class Discovery:
         if leader == self._leader:
             self._mark_uncertain()
 
-    def worked(self, leader: Leader) -> None:
+    def report_success(self, leader: Leader) -> None:
         """Record that this leader has renewed this node's lease, which proves that it leads."""
         if leader == self._leader and not self._certain:
             self._mark_certain()

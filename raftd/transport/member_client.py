@@ -21,7 +21,7 @@ from raftd.raft.types import NodeId
 from raftd.scheduler.state.members import Member
 from raftd.security.tls import TlsConfig
 from raftd.transport.channels import RemoteNode, hex_id, open_channel
-from raftd.transport.peer_client import CallFailed, PeerClient, Purpose, call_failed
+from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed, wrap_rpc_error
 
 NODE_INFO = "/raftd.v1.Admin/NodeInfo"
 READ_INDEX = "/raftd.v1.Consensus/GetReadIndex"
@@ -34,7 +34,7 @@ HAND_OVER_STALL_S = 20.0
 """A member reports after each batch of output. This is longer than it waits for the receiver of one."""
 
 
-class PeerCalls:
+class GrpcMemberClient:
     """Calls other members (``raftd.node.protocols.MemberCalls``).
 
     Args:
@@ -116,7 +116,7 @@ class PeerCalls:
             return await with_stall_timeout(ask(), HAND_OVER_STALL_S)
         except TimeoutError:
             raise PeerUnreachable(f"{remote.name} does not answer") from None
-        except CallFailed as failed:
+        except RpcFailed as failed:
             raise failed.error() from None
 
     async def _ask(self, member: NodeId, method: str, request: Message, timeout_s: float) -> bytes:
@@ -125,8 +125,8 @@ class PeerCalls:
             raise PeerUnreachable(f"the address of store {member:016x} is not known")
         try:
             return await self._caller.unary(remote, method, request.SerializeToString(), timeout_s)
-        except CallFailed as failed:
-            raise failed.error_here(self._caller.local.name, remote.name) from None
+        except RpcFailed as failed:
+            raise failed.client_error(self._caller.local.name, remote.name) from None
 
 
 LATEST_START = "/raftd.v1.Consensus/GetLatestStart"
@@ -142,7 +142,7 @@ class StartReport:
     removed_stores: frozenset[int]
 
 
-async def ask_latest_start(caller: PeerClient, remote: RemoteNode, timeout_s: float) -> StartReport:
+async def fetch_latest_start(caller: PeerClient, remote: RemoteNode, timeout_s: float) -> StartReport:
     """Ask a member for the latest start of this node's store that it knows, and for the members.
 
     Raises:
@@ -155,7 +155,7 @@ async def ask_latest_start(caller: PeerClient, remote: RemoteNode, timeout_s: fl
     return StartReport(found.incarnation, found.start, members, frozenset(found.removed_stores))
 
 
-ASK_TIMEOUT_S = 5.0
+RPC_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,24 +177,24 @@ class MemberReport:
     removed_stores: frozenset[int]
 
 
-async def member_reports(caller: PeerClient, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
+async def watch_members(caller: PeerClient, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
     """Yield what a member knows about the leader and the members, at once and after every change.
 
     Raises:
         PeerUnreachable: no node answers there, or the network is cut (fault injection).
         RaftdError: the member refuses.
     """
-    keys = caller.local.encryption.keys
+    keys = caller.local.tls.keys
     async with await caller.open_connected(remote) as channel:
         call = AdminStub(channel).WatchMembers(
             admin_pb2.WatchMembersRequest(), metadata=caller.metadata(remote)
         )
         try:
             async for response in call:
-                caller.local.encryption.check_keys(*keys)
+                caller.local.tls.check_keys(*keys)
                 yield _report(response)
         except grpc.aio.AioRpcError as error:
-            raise call_failed(error).error() from None
+            raise wrap_rpc_error(error).error() from None
         finally:
             call.cancel()
 
@@ -222,9 +222,9 @@ async def join_cluster(
     request, metadata = admin_pb2.JoinRequest(public_key=public_key), (("authorization", f"Bearer {token}"),)
     async with open_channel(address, encryption) as channel:
         try:
-            answer = await AdminStub(channel).Join(request, metadata=metadata, timeout=ASK_TIMEOUT_S)
+            answer = await AdminStub(channel).Join(request, metadata=metadata, timeout=RPC_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            raise call_failed(error).error() from None
+            raise wrap_rpc_error(error).error() from None
     return WorkerCredentials(answer.certificate, answer.trusted)
 
 
@@ -238,8 +238,8 @@ async def renew_certificate(
     """
     request = admin_pb2.JoinRequest(public_key=public_key, token=token)
     try:
-        answer = await caller.unary(remote, JOIN, request.SerializeToString(), ASK_TIMEOUT_S)
-    except CallFailed as failed:
+        answer = await caller.unary(remote, JOIN, request.SerializeToString(), RPC_TIMEOUT_S)
+    except RpcFailed as failed:
         raise failed.error() from None
     found = admin_pb2.JoinResponse.FromString(answer)
     return WorkerCredentials(found.certificate, found.trusted)

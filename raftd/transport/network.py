@@ -25,7 +25,7 @@ from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import CONNECT_TIMEOUT_S
 from raftd.transport.raft_sender import RaftSender
 
-LEARNED_KEPT = 16
+MAX_LEARNED_PEERS = 16
 """This node remembers the addresses of this many senders that it does not know as members, so that it can answer them.
 
 If there are more, the one that has been silent for longest is forgotten.
@@ -66,9 +66,9 @@ class Network:
         """For each removed peer, the timer that stops sending to it. Until then, its queued messages are still sent."""
         self._closing: set[asyncio.Task[None]] = set()
         self.on_unreachable: Callable[[NodeId], None] = lambda _: None
-        self.on_refused: Callable[[NodeId, RaftdError], None] = lambda _, __: None
+        self.on_rejected: Callable[[NodeId, RaftdError], None] = lambda _, __: None
         """Called with the store id of a peer that refuses this node's messages, and with the reason."""
-        self.on_ended: Callable[[NodeId], None] = lambda _: None
+        self.on_exited: Callable[[NodeId], None] = lambda _: None
         """Called with the store id of a peer whose process has ended."""
 
     def remote(self, store_id: NodeId) -> RemoteNode | None:
@@ -112,7 +112,7 @@ class Network:
         self._learned[store_id] = remote
         self._learned.move_to_end(store_id)
         self._ensure_sender(remote)
-        while len(self._learned) > LEARNED_KEPT:
+        while len(self._learned) > MAX_LEARNED_PEERS:
             oldest, _ = self._learned.popitem(last=False)
             self._end(oldest)
 
@@ -155,7 +155,7 @@ class Network:
         self.on_unreachable(store_id)
 
     def _refused(self, store_id: NodeId, error: RaftdError) -> None:
-        self.on_refused(store_id, error)
+        self.on_rejected(store_id, error)
 
     def connection_lost(self, store_id: NodeId) -> None:
         """Find out whether the process of a peer has ended. Called when its stream to this node has ended.
@@ -175,7 +175,7 @@ class Network:
         for pause_s in REFUSAL_PAUSES_S:
             await asyncio.sleep(pause_s)
             if await is_refused(remote.address):
-                self.on_ended(remote.store_id)
+                self.on_exited(remote.store_id)
                 return
 
     async def probe_peers_while(
@@ -193,7 +193,7 @@ class Network:
                 for sender in self._senders.values():
                     sender.probe()
 
-    async def find_moved(self, moved: Sequence[RemoteNode], condition: Callable[[], bool]) -> None:
+    async def probe_relocated(self, moved: Sequence[RemoteNode], condition: Callable[[], bool]) -> None:
         """Contact these peers at their new addresses, but only when ``condition`` returns true. Runs until cancelled.
 
         Needed if several nodes got new addresses while they were down: the addresses in the log are then wrong for all

@@ -65,7 +65,7 @@ class FaultTable:
         self.refresh()
         return (peer, self._local) in self._cuts
 
-    def separates(self, peer: str) -> bool:
+    def is_partitioned(self, peer: str) -> bool:
         """Return whether one of the two directions is cut. Like a real connection, a call needs both."""
         return self.drops_to(peer) or self.drops_from(peer)
 

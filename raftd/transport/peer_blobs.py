@@ -16,7 +16,7 @@ from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import CONNECT_TIMEOUT_S, CallFailed, PeerClient, Purpose, call_failed
+from raftd.transport.peer_client import CONNECT_TIMEOUT_S, PeerClient, Purpose, RpcFailed, wrap_rpc_error
 from raftd.wire.stream import upload
 
 PUT_COPIES = "/raftd.v1.Blobs/PutCopies"
@@ -93,7 +93,7 @@ class GrpcPeerBlobs:
                 others = (encode_piece(piece) async for piece in pieces)
                 await upload(call, encode_piece(first, has_more=True), others, note)
         except grpc.aio.AioRpcError as error:
-            raise _failure(node, call_failed(error)) from None
+            raise _failure(node, wrap_rpc_error(error)) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"{node} was lost before it had the blobs") from None
 
@@ -124,7 +124,7 @@ class GrpcPeerBlobs:
             ) as answers:
                 async for answer in answers:
                     yield answer
-        except CallFailed as failed:
+        except RpcFailed as failed:
             raise _failure(node, failed) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"the connection to {node} was closed") from None
@@ -151,7 +151,7 @@ class GrpcPeerBlobs:
     async def _ask(self, node: str, method: str, request: bytes, timeout_s: float) -> bytes:
         try:
             return await self._caller.unary(self._known(node), method, request, timeout_s)
-        except CallFailed as failed:
+        except RpcFailed as failed:
             raise failed.error() from None
 
     def _known(self, node: str) -> RemoteNode:
@@ -161,7 +161,7 @@ class GrpcPeerBlobs:
         return remote
 
 
-def _failure(node: str, failed: CallFailed) -> RaftdError:
+def _failure(node: str, failed: RpcFailed) -> RaftdError:
     """Return the typed error. Add the node's name if the connection was lost: gRPC's text does not contain the name."""
     meant = failed.error()
     if isinstance(meant, PeerUnreachable) and node not in meant.message:

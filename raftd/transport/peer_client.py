@@ -28,13 +28,13 @@ from raftd.transport.channels import (
     LocalNode,
     Metadata,
     RemoteNode,
-    call_metadata,
     open_channel,
+    rpc_metadata,
 )
 from raftd.transport.partitions import FaultTable
 
 ERROR_KEY = "raftd-error"
-TRY_KEY = "raftd-try"
+HINT_KEY = "raftd-try"
 LEADER_KEY = "raftd-leader"
 FORWARDED_KEY = "raftd-forwarded"
 CALLER_KEY = "raftd-caller"
@@ -46,7 +46,7 @@ BROKEN_KEY = "raftd-broken"
 
 CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_MS / 1000
 
-UNUSED_S = 60.0
+IDLE_TIMEOUT_S = 60.0
 """A channel without a connection is closed if no call has used it for this long."""
 
 EXPLAIN_S = 0.5
@@ -73,7 +73,7 @@ Any status that is not listed here means that the other node could not be reache
 """
 
 
-class CallFailed(Exception):
+class RpcFailed(Exception):
     """A call to another node failed. The status can be passed on to the client unchanged.
 
     Attributes:
@@ -93,7 +93,7 @@ class CallFailed(Exception):
         """Whether the other node refuses every call of this node."""
         return any(key == PEER_REFUSED_KEY for key, _ in self.trailing)
 
-    def error_here(self, local: str, asked: str) -> RaftdError:
+    def client_error(self, local: str, asked: str) -> RaftdError:
         """Return the error for a client of node ``local``, which has forwarded the request to node ``asked``.
 
         If ``asked`` refuses every call from ``local``, the error advises the client to ask another node.
@@ -107,18 +107,18 @@ class CallFailed(Exception):
         pairs = dict(self.trailing)
         if ERROR_KEY not in pairs:
             return _GRPC_STATUSES.get(self.code, PeerUnreachable)(self.details or self.code.name)
-        error = from_code(pairs[ERROR_KEY], self.details, pairs.get(TRY_KEY, ""))
+        error = from_code(pairs[ERROR_KEY], self.details, pairs.get(HINT_KEY, ""))
         if isinstance(error, NotLeader):
             error.leader, _, error.address = pairs.get(LEADER_KEY, "").partition("=")
         return error
 
 
-def call_failed(error: grpc.aio.AioRpcError) -> CallFailed:
+def wrap_rpc_error(error: grpc.aio.AioRpcError) -> RpcFailed:
     """Convert an error of gRPC. Keep only the trailing metadata that raftd defines."""
     own = tuple(
         (key, str(value)) for key, value in error.trailing_metadata() or () if key.startswith("raftd-")
     )
-    return CallFailed(error.code(), error.details() or "", own)
+    return RpcFailed(error.code(), error.details() or "", own)
 
 
 class PeerClient:
@@ -135,7 +135,7 @@ class PeerClient:
 
     async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the shared channel for this purpose and node."""
-        own, keys = self.local.encryption.own, self.local.encryption.keys
+        own, keys = self.local.tls.own, self.local.tls.keys
         self._used_s[purpose, remote] = asyncio.get_running_loop().time()
         if (purpose, remote) not in self._channels:
             await self._close_unused()
@@ -155,7 +155,7 @@ class PeerClient:
 
     async def _close_unused(self) -> None:
         """Close the channels to nodes that are gone. Otherwise a member would keep some for each worker it ever had."""
-        before_s = asyncio.get_running_loop().time() - UNUSED_S
+        before_s = asyncio.get_running_loop().time() - IDLE_TIMEOUT_S
         for key in list(self._channels):
             kept = self._channels.get(key)
             if (
@@ -168,14 +168,14 @@ class PeerClient:
 
     def open(self, remote: RemoteNode, *, bulk: bool = False) -> grpc.aio.Channel:
         """Open a channel for one use, which the caller must close. ``bulk``: see ``channel_options``."""
-        return open_channel(remote.address, self.local.encryption, remote.store_id, bulk=bulk)
+        return open_channel(remote.address, self.local.tls, remote.store_id, bulk=bulk)
 
     def metadata(self, remote: RemoteNode, *more: tuple[str, str]) -> Metadata:
         """Return the metadata of a call to ``remote``."""
-        return (*call_metadata(self.local, remote), *more)
+        return (*rpc_metadata(self.local, remote), *more)
 
     def _refuse_if_cut(self, remote: RemoteNode) -> None:
-        if self._faults.separates(remote.name):
+        if self._faults.is_partitioned(remote.name):
             raise PeerUnreachable(
                 f"{self.local.name} cannot reach {remote.name}: the network between them is cut"
             )
@@ -232,7 +232,7 @@ class PeerClient:
             call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/")
             await call(b"", timeout=EXPLAIN_S)
         except grpc.aio.AioRpcError as failed:
-            if why := explain_refusal(failed.details() or "", self.local.encryption):
+            if why := explain_refusal(failed.details() or "", self.local.tls):
                 return PeerUnreachable(f"{error.message}: {remote.name} {why[0]}", try_=why[1])
         except grpc.aio.UsageError:
             pass  # the channel is closed
@@ -262,7 +262,7 @@ class PeerClient:
 
         Raises:
             PeerUnreachable: the node cannot be reached; nothing was sent.
-            CallFailed: the other node refused, disappeared, or did not answer in time; or a test has cut the network
+            RpcFailed: the other node refused, disappeared, or did not answer in time; or a test has cut the network
                 after the request had been sent.
         """
         channel = await self.connect(remote, purpose, timeout)
@@ -279,7 +279,7 @@ class PeerClient:
         async with await self.open_connected(remote, timeout) as channel:
             try:
                 return await self._ask(channel, remote, method, request, timeout)
-            except CallFailed as failed:
+            except RpcFailed as failed:
                 raise failed.error() from None
 
     async def _ask(
@@ -299,25 +299,25 @@ class PeerClient:
                 metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name), *more),
             )
         except grpc.aio.AioRpcError as error:
-            raise call_failed(error) from None
+            raise wrap_rpc_error(error) from None
         except grpc.aio.UsageError as error:
-            raise CallFailed(grpc.StatusCode.CANCELLED, str(error)) from None
+            raise RpcFailed(grpc.StatusCode.CANCELLED, str(error)) from None
 
     async def stream(
         self, remote: RemoteNode, method: str, request: bytes, purpose: Purpose, timeout: float | None
     ) -> AsyncGenerator[bytes, None]:
         """Send one request and yield the answers as bytes. Raises the errors of ``unary``."""
-        keys = self.local.encryption.keys
+        keys = self.local.tls.keys
         channel = await self.connect(remote, purpose, CONNECT_TIMEOUT_S if timeout is None else timeout)
         ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
         call = ask(request, timeout=timeout, metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name)))
         try:
             async for response in call:
-                self.local.encryption.check_keys(*keys)
+                self.local.tls.check_keys(*keys)
                 yield response
                 del response  # the next one may take hours
         except grpc.aio.AioRpcError as error:
-            raise call_failed(error) from None
+            raise wrap_rpc_error(error) from None
         finally:
             call.cancel()
 

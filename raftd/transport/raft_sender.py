@@ -23,9 +23,9 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import Message
 from raftd.raft.types import NodeId
 from raftd.security.tls import explain_refusal
-from raftd.transport.channels import LocalNode, RemoteNode, call_metadata, open_channel
+from raftd.transport.channels import LocalNode, RemoteNode, open_channel, rpc_metadata
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import CallFailed, call_failed
+from raftd.transport.peer_client import RpcFailed, wrap_rpc_error
 from raftd.wire.stream import Stream
 
 log = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ class RaftSender:
     Args:
         incarnation: returns the latest incarnation of this node.
         on_unreachable: called with the peer's store id when messages may have been lost.
-        on_refused: called with the peer's store id and the reason when the peer refuses this node.
+        on_rejected: called with the peer's store id and the reason when the peer refuses this node.
 
     Attributes:
         remote: the peer. Create a new sender if its address changes.
@@ -87,14 +87,14 @@ class RaftSender:
         remote: RemoteNode,
         faults: FaultTable,
         on_unreachable: Callable[[int], None],
-        on_refused: Callable[[NodeId, RaftdError], None],
+        on_rejected: Callable[[NodeId, RaftdError], None],
     ) -> None:
         self.remote = remote
         self.connected = False
         self._local = local
         self._faults = faults
         self._on_unreachable = on_unreachable
-        self._on_refused = on_refused
+        self._on_refused = on_rejected
         self._incarnation = incarnation
         self._queue: deque[tuple[pb.RaftMessage, int]] = deque()
         """The messages that wait, each with its size."""
@@ -132,9 +132,7 @@ class RaftSender:
             await self._batch_due.wait()
             # Use a new channel for each attempt. An old one would wait for gRPC's own pause before it connects again,
             # and would show the old certificate after a renewal.
-            async with open_channel(
-                self.remote.address, self._local.encryption, self.remote.store_id
-            ) as channel:
+            async with open_channel(self.remote.address, self._local.tls, self.remote.store_id) as channel:
                 end = await self._send_until_ended(channel)
                 was_connected, self.connected = self.connected, False
             self._report(end, was_connected)
@@ -146,19 +144,19 @@ class RaftSender:
             self._on_unreachable(self.remote.store_id)
             await asyncio.sleep(pause.next_delay())
 
-    async def _send_until_ended(self, channel: grpc.aio.Channel) -> CallFailed:
+    async def _send_until_ended(self, channel: grpc.aio.Channel) -> RpcFailed:
         """Open a stream and send batches. Return the status with which the stream has ended."""
-        keys = self._local.encryption.keys
-        stream = Stream(ConsensusStub(channel).Stream(metadata=call_metadata(self._local, self.remote)))
+        keys = self._local.tls.keys
+        stream = Stream(ConsensusStub(channel).Stream(metadata=rpc_metadata(self._local, self.remote)))
         # If the stream ends while there is nothing to send, wake the loop below. Its write then raises the status.
         stream.call.add_done_callback(lambda _: self._batch_due.set())
         try:
             known_start = (await stream.read()).known_start
             self._note_connected()
-            unconfirmed_count = 0
+            unacked_count = 0
             while True:
                 await self._batch_due.wait()
-                self._local.encryption.check_keys(*keys)
+                self._local.tls.check_keys(*keys)
                 messages = self._take_batch()
                 if not self._queue:
                     self._batch_due.clear()
@@ -166,14 +164,14 @@ class RaftSender:
                 # as an old copy of the data directory.
                 header = peer_header(self._local, self._incarnation(), known_start)
                 await stream.write(pb.RaftBatch(header=header, messages=messages))
-                unconfirmed_count += needs_receipt(messages)
-                if unconfirmed_count > BATCHES_PER_RECEIPT:
+                unacked_count += needs_receipt(messages)
+                if unacked_count > BATCHES_PER_RECEIPT:
                     await stream.read()
-                    unconfirmed_count -= BATCHES_PER_RECEIPT
+                    unacked_count -= BATCHES_PER_RECEIPT
         except grpc.aio.AioRpcError as error:
-            return call_failed(error)
+            return wrap_rpc_error(error)
         except PeerUnreachable as error:
-            return CallFailed(grpc.StatusCode.UNAVAILABLE, error.message)
+            return RpcFailed(grpc.StatusCode.UNAVAILABLE, error.message)
         finally:
             stream.call.cancel()
 
@@ -195,14 +193,14 @@ class RaftSender:
             log.info("connected to %s at %s", self.remote.name, self.remote.address)
             self._last_end = None
 
-    def _report(self, end: CallFailed, was_connected: bool) -> None:
+    def _report(self, end: RpcFailed, was_connected: bool) -> None:
         """Log why there is no stream, but only once for each reason. Pass a refusal on to the node."""
         reason = _CONNECTION_LOST if end.code in _TRANSIENT else end.details
         # Do not log that a peer is unavailable if there was nothing to send: it has probably not started yet.
         is_news = was_connected or self._queue or reason != _CONNECTION_LOST
         if is_news and self._last_end != (end.code, reason):
             self._last_end = (end.code, reason)
-            why = explain_refusal(end.details, self._local.encryption)
+            why = explain_refusal(end.details, self._local.tls)
             said = f"{self.remote.name} {why[0]}" if why else end.details or _CONNECTION_LOST
             log.warning("no connection to %s at %s: %s", self.remote.name, self.remote.address, said)
         if end.trailing:

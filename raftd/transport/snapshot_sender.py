@@ -20,9 +20,9 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import NodeId
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import PeerClient, call_failed
+from raftd.transport.peer_client import PeerClient, wrap_rpc_error
 from raftd.transport.raft_sender import peer_header
-from raftd.wire.stream import StreamEnd
+from raftd.wire.stream import StatusTracker
 
 CHUNK_BYTES = 256 * 1024
 """The largest chunk. Neither end keeps more of a snapshot in memory than this and gRPC's own buffers."""
@@ -82,13 +82,13 @@ class SnapshotSender:
         chunks: AsyncIterator[bytes],
     ) -> None:
         call: SnapshotCall = ConsensusStub(channel).InstallSnapshot(metadata=self._caller.metadata(remote))
-        ending = StreamEnd(call)
+        ending = StatusTracker(call)
         try:
             await self._write_all(call, announcement, chunks)
             async with asyncio.timeout(self._finish_s):
                 await call
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.BaseError):
-            raise call_failed(await ending.status()).error() from None
+            raise wrap_rpc_error(await ending.status()).error() from None
         except TimeoutError:
             raise PeerUnreachable(f"{remote.name} stopped accepting a snapshot") from None
         finally:

@@ -1,7 +1,7 @@
 """Conversion between records and protobuf messages that have the same fields.
 
 ``ProtoMapper`` matches the fields by name. So if you add a field to a record and to its message, no further code is needed.
-If you forget one side, the first conversion fails and names the field. `compare_all` finds such fields in a test.
+If you forget one side, the first conversion fails and names the field. `validate_mappers` finds such fields in a test.
 
 The type of the record's field determines how its value is converted:
 
@@ -109,7 +109,7 @@ class ProtoMapper(Generic[R, M]):
         self._message = message
         self._renamed, self._apart, self._only_message = names or {}, set(only_record), only_message
         self._functions: dict[tuple[str, ...], Convert] = {}
-        _MIRRORS[record, message.DESCRIPTOR.full_name] = self
+        _MAPPERS[record, message.DESCRIPTOR.full_name] = self
 
     @cached_property
     def fields(self) -> tuple[_Field, ...]:
@@ -190,11 +190,11 @@ class ProtoMapper(Generic[R, M]):
         return function
 
 
-_MIRRORS: dict[tuple[type[Any], str], ProtoMapper[Any, Any]] = {}
+_MAPPERS: dict[tuple[type[Any], str], ProtoMapper[Any, Any]] = {}
 """All mirrors, by record type and full name of the message. A mirror finds the mirrors of inner records here."""
 
 
-def compare_all() -> int:
+def validate_mappers() -> int:
     """Compare all records and messages for which a `ProtoMapper` exists. Return how many fields they have in common.
 
     Raises:
@@ -202,7 +202,7 @@ def compare_all() -> int:
     """
     compared: set[ProtoMapper[Any, Any]] = set()
     # The converters of inner records add further mirrors.
-    while new := [mirror for mirror in _MIRRORS.values() if mirror not in compared]:
+    while new := [mirror for mirror in _MAPPERS.values() if mirror not in compared]:
         compared.update(new)
         for field in (field for mirror in new for field in mirror.fields):
             for encodes in (True, False):
@@ -278,7 +278,7 @@ def _converter(kind: Any, field: Any, *, encodes: bool) -> Convert | None:
 
 
 def _mirror_of(record: type[Any], message: type[Message]) -> ProtoMapper[Any, Any]:
-    return _MIRRORS.get((record, message.DESCRIPTOR.full_name)) or ProtoMapper(record, message)
+    return _MAPPERS.get((record, message.DESCRIPTOR.full_name)) or ProtoMapper(record, message)
 
 
 def _class_of(field: Any) -> type[Message]:

@@ -31,7 +31,7 @@ STATUS_PAUSES_S = (0.0, 0.001, 0.004, 0.02, 0.1, 0.9)
 """The pauses before each attempt to read the node's status, after a write has failed."""
 
 
-class StreamEnd:
+class StatusTracker:
     """Finds out with which status a node has ended a call to which this process writes.
 
     After a failed write, gRPC sets a status of its own, before or after that of the node. It reports the first of the
@@ -81,7 +81,7 @@ class Stream(Generic[Request, Response]):
 
     def __init__(self, call: grpc.aio.StreamStreamCall[Request, Response]) -> None:
         self.call = call
-        self._end = StreamEnd(call)
+        self._end = StatusTracker(call)
 
     async def write(self, message: Request) -> None:
         """Send a message. Wait while the node has no room for it."""

@@ -30,8 +30,8 @@ from raftd.slot.syscalls import boottime_ms
 from raftd.storage.key_files import read_own, read_trusted
 from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import LocalNode
-from raftd.transport.leader_discovery import Discovery
-from raftd.transport.member_client import member_reports
+from raftd.transport.leader_discovery import LeaderDiscovery
+from raftd.transport.member_client import watch_members
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient
 
@@ -111,7 +111,7 @@ async def new_caller(joined: join_file.JoinFile, directory: Path) -> PeerClient:
     return PeerClient(local, FaultTable(local.name, None))
 
 
-def new_worker(caller: PeerClient, leaders: Discovery, slot_count: int, task_s: float) -> AttachLoop:
+def new_worker(caller: PeerClient, leaders: LeaderDiscovery, slot_count: int, task_s: float) -> AttachLoop:
     """Return a worker that is not running yet."""
 
     async def next_incarnation() -> int:
@@ -135,7 +135,7 @@ async def main(path: Path, first: int, count: int, slot_count: int, task_s: floa
             await new_caller(joined, Path(scratch, f"w{number}")) for number in range(first, first + count)
         ]
     addresses = [address for _, address in joined.addresses]
-    leaders = Discovery(partial(member_reports, callers[0]), lambda: addresses, (), lambda _: None)
+    leaders = LeaderDiscovery(partial(watch_members, callers[0]), lambda: addresses, (), lambda _: None)
     async with asyncio.TaskGroup() as group:
         group.create_task(leaders.run())
         for caller in callers:

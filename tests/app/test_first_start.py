@@ -18,7 +18,7 @@ from raftd.services.startup import WaitingServer
 from raftd.storage.errors import LostStore
 from raftd.storage.start_history import Start
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_client import ask_latest_start
+from raftd.transport.member_client import fetch_latest_start
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient
 from tests.certificates import member_node, write_join_file
@@ -136,5 +136,5 @@ async def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp
     caller = PeerClient(member_node(CLUSTER, 1, "n1"), FaultTable("n1", None))
     async with serving(machines.member(2)):
         with pytest.raises(PeerUnreachable, match="n3 is a worker, or another node than expected"):
-            await ask_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
+            await fetch_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
     await caller.close()

@@ -41,7 +41,7 @@ from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
 from raftd.storage.identity import Identity
 from raftd.tasks import registry
-from raftd.transport.channels import RemoteNode, call_metadata
+from raftd.transport.channels import RemoteNode, rpc_metadata
 from tests.certificates import worker_node, write_join_file
 from tests.scheduler.world import INVITE_WORKERS
 from tests.services.hosts import CLUSTER, channel_of, channel_to, failure_of
@@ -153,7 +153,7 @@ async def test_a_node_stops_while_streams_are_open(tmp_path: Path) -> None:
         await server.member.node.propose((INVITE_WORKERS,), timeout=30)
         watch = stub.Watch(pb.WatchRequest())
         assert await watch.read()
-        metadata = call_metadata(worker, RemoteNode("", 0, config.listen))
+        metadata = rpc_metadata(worker, RemoteNode("", 0, config.listen))
         attach, runs = SchedulerStub(of_worker).Attach(metadata=metadata), stub.Run()
         await attach.write(
             pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1", format=FORMAT))

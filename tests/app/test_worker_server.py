@@ -31,7 +31,7 @@ from raftd.security.join_file import WORKER, JoinFile, read, write
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity
 from raftd.transport.channels import NODE_KEY, RemoteNode
-from raftd.transport.peer_client import CallFailed
+from raftd.transport.peer_client import RpcFailed
 from tests.app.test_member_server import fatal, founded, running
 from tests.certificates import TOKEN, write_join_file
 from tests.services.hosts import channel_to, failure_of
@@ -129,7 +129,7 @@ async def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_pa
         task = await done(stub, "shell", "echo", "hello")
         assert {first, task.attempts[0].node} == {"n1", "w1"}
         assert await log_of(stub, task.task_id, 0) == b"hello\n"
-        with pytest.raises(CallFailed) as refused:
+        with pytest.raises(RpcFailed) as refused:
             await ask(server, config, "Scheduler/Get", pb.GetRequest(task_id="t1"))
         assert dict(refused.value.trailing)["raftd-leader"] == f"n1={member.listen}"
         async with channel_to(member.listen) as channel:
@@ -225,7 +225,7 @@ async def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_pa
         assert known.holders == ("n1",), "the worker's copy does not count as a replica"
         here = {path.name: path.parent.name for path in (config.data_dir / "blobs").glob("*/*")}
         assert here == dict.fromkeys((put.blob.digest, kept.digest, ref.digest), "cache")
-        with pytest.raises(CallFailed, match="w1 is a worker"):
+        with pytest.raises(RpcFailed, match="w1 is a worker"):
             await ask(server, config, "Blobs/Stat", blobs_pb2.StatBlobRequest(digest=ref.digest))
         got = [
             frame.data

@@ -55,10 +55,10 @@ def simulated(test: Callable[[Scene], Coroutine[None, None, None]]) -> Callable[
 async def test_a_slow_store_ends_without_a_further_copy_and_says_how_far_it_is(scene: Scene) -> None:
     storing = asyncio.create_task(scene.blobs["w1"].put(DATA, 17))
     await sleep(102)
-    assert scene.blobs["w1"].being_stored(17) == (len(DATA) // 2, len(DATA))
+    assert scene.blobs["w1"].upload_progress(17) == (len(DATA) // 2, len(DATA))
     assert await storing == REF
     assert len(scene.network.pushes) == 2
-    assert scene.blobs["w1"].being_stored(17) == (0, 0)
+    assert scene.blobs["w1"].upload_progress(17) == (0, 0)
 
 
 @simulated

@@ -40,9 +40,9 @@ if __name__ == "__main__":
     one_thread.replace(tables, _PLAIN_PENDING=20)
     one_thread.replace(works, Config=partial(NodeConfig, snapshot_entries=20, kept_entries=5))
     one_thread.replace(member_server, History=partial(ChangeFeed, 20))
-    for store in (streams.OutputStore, replicas.CopyStore):
+    for store in (streams.OutputStore, replicas.ReplicaStore):
         defaults = store.__init__.__defaults__ or ()
-        store.__init__.__defaults__ = tuple(20 if one == streams.KEPT_COUNT else one for one in defaults)
+        store.__init__.__defaults__ = tuple(20 if one == streams.MAX_ATTEMPTS else one for one in defaults)
     load = SteadyLoad()
     load.run(int(sys.argv[1]))
     os._exit(0)  # the replaced parts cannot stop

@@ -6,7 +6,7 @@ import pytest
 from msgspec import Struct
 
 from raftd.pb import scheduler_pb2 as pb
-from raftd.wire.proto_mapper import ProtoMapper, compare_all
+from raftd.wire.proto_mapper import ProtoMapper, validate_mappers
 
 
 def test_all_records_and_messages_have_the_same_fields() -> None:
@@ -18,7 +18,7 @@ def test_all_records_and_messages_have_the_same_fields() -> None:
         "raftd.codec.raft_messages",
     ):
         importlib.import_module(name)
-    assert compare_all() > 100
+    assert validate_mappers() > 100
 
 
 def test_a_field_that_one_side_lacks_is_named() -> None:
@@ -41,11 +41,11 @@ def test_an_inner_record_is_compared_at_its_first_use_and_by_compare_all(
     class Status(Struct):
         quorum: Quorum | None = None
 
-    monkeypatch.setattr("raftd.wire.proto_mapper._MIRRORS", {})
+    monkeypatch.setattr("raftd.wire.proto_mapper._MAPPERS", {})
     mirror = ProtoMapper(Status, pb.StatusResponse, only_message=None)
     assert mirror.from_message(pb.StatusResponse()) == Status()
     with pytest.raises(TypeError, match="Quorum lacks"):
-        compare_all()
+        validate_mappers()
     with pytest.raises(TypeError, match="Quorum lacks"):
         mirror.from_message(pb.StatusResponse(quorum=pb.Quorum(voters=3)))
 
@@ -59,6 +59,6 @@ def test_compare_all_includes_the_fields_of_inner_records(monkeypatch: pytest.Mo
     class Status(Struct):
         quorum: Quorum
 
-    monkeypatch.setattr("raftd.wire.proto_mapper._MIRRORS", {})
+    monkeypatch.setattr("raftd.wire.proto_mapper._MAPPERS", {})
     ProtoMapper(Status, pb.StatusResponse, only_message=None)
-    assert compare_all() == 1 + 3
+    assert validate_mappers() == 1 + 3

@@ -19,7 +19,7 @@ from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
 from raftd.node.snapshots import committed_state, load_initial_state
-from raftd.output.replicas import CopyStore
+from raftd.output.replicas import ReplicaStore
 from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import TaskState
 from raftd.security import join_file
@@ -83,7 +83,7 @@ async def test_blobs(cluster: ClusterDirectory, size_bytes: int) -> None:
 
 async def test_task_output_and_its_replica(cluster: ClusterDirectory) -> None:
     original = OutputStore(cluster.data("w1") / "attempts", limit_bytes=1 << 20)
-    for store in (original, CopyStore(cluster.data("n1") / "copies")):
+    for store in (original, ReplicaStore(cluster.data("n1") / "copies")):
         store.load()
         assert store.open(1, 1).read("stdout", 0) == (0, b"hello\n")
 

@@ -77,7 +77,7 @@ def test_lazily_imported_modules_work_in_an_old_slot() -> None:
 
 def test_supervisor_record() -> None:
     record = supervisor.SupervisorMessage(
-        supervisor.Op.EXITED, slot=3, serial=4, pid=5, value=6, cause=supervisor.Cause.EXPIRED
+        supervisor.Op.EXITED, slot=3, serial=4, pid=5, value=6, cause=supervisor.ExitCause.EXPIRED
     )
     assert record.encode().hex() == MESSAGES["supervisor"]
 

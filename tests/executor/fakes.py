@@ -50,7 +50,7 @@ class FakeClock:
 
 
 class FakeLeaders:
-    """A LeaderWatch with the leader that the test sets."""
+    """A LeaderWatcher with the leader that the test sets."""
 
     def __init__(self, leader: tuple[str, str] | None = None) -> None:
         self._leader = leader
@@ -70,10 +70,10 @@ class FakeLeaders:
             await self._moved.wait()
         return self._leader
 
-    def failed(self, leader: tuple[str, str], /) -> None:
+    def report_failure(self, leader: tuple[str, str], /) -> None:
         self.judged.append(("failed", leader))
 
-    def worked(self, leader: tuple[str, str], /) -> None:
+    def report_success(self, leader: tuple[str, str], /) -> None:
         self.judged.append(("worked", leader))
 
 
@@ -216,7 +216,7 @@ class FakeStore:
         self.kept[digest] = data
         return digest
 
-    def being_stored(self, task_id: int) -> tuple[int, int]:
+    def upload_progress(self, task_id: int) -> tuple[int, int]:
         return 0, 0
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:

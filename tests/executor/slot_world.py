@@ -256,7 +256,7 @@ class SlotWorld:
         """End the process of a slot, and tell raftd."""
         self.processes[slot].die()
         self.read(slot)
-        self.core.on_slot_ended(slot, outcome, "the process has ended")
+        self.core.on_slot_exited(slot, outcome, "the process has ended")
         del self.processes[slot]
         self.check()
 
@@ -361,7 +361,7 @@ class RecordingPort(SlotPort):
     def set_added(self, slot: int, wanted: bool) -> None:
         self._world.ask("add slot" if wanted else "remove slot", slot)
 
-    def begin_output(self, attempt: AttemptState) -> None:
+    def capture_output(self, attempt: AttemptState) -> None:
         """Do nothing: these attempts have no output."""
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:

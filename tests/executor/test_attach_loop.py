@@ -20,7 +20,7 @@ from raftd.errors import (
     VersionTooOld,
     WrongIdentity,
 )
-from raftd.executor.attach_loop import MAX_OPEN_REPORTS, AttachLoop
+from raftd.executor.attach_loop import MAX_INFLIGHT_REPORTS, AttachLoop
 from raftd.executor.config import ExecutorConfig
 from raftd.scheduler.state.attach import AttachDown, AttemptEnded, AttemptLease, Hello, Renewal
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken
@@ -230,7 +230,7 @@ async def test_ends_for_a_busy_leader_share_few_messages() -> None:
             await asyncio.sleep(0)
         s.one.say(AttachDown(recorded=tuple(told(s.one))))
         await eventually(lambda: len(told(s.one)) == 20, WAIT_S, "the other ends")
-        assert sum(bool(message.ended) for message in s.one.heard) <= MAX_OPEN_REPORTS + 1
+        assert sum(bool(message.ended) for message in s.one.heard) <= MAX_INFLIGHT_REPORTS + 1
 
 
 async def test_end_is_sent_again_without_an_answer() -> None:

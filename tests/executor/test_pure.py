@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftd.base.config import NodeConfig
 from raftd.executor.attach_loop import Lease, Plan, reconcile
 from raftd.executor.config import ExecutorConfig
-from raftd.executor.supervisor import RECORD_BYTES, Cause, Op, SupervisorMessage, decode
+from raftd.executor.supervisor import MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import StopReason
 from raftd.slot import syscalls
@@ -125,9 +125,9 @@ def test_requests_and_reports_keep_their_fields() -> None:
 
 
 def test_records_keep_their_fields() -> None:
-    record = SupervisorMessage(Op.EXITED, 3, 1 << 31, 4_000_000, -1, Cause.EXPIRED)
+    record = SupervisorMessage(Op.EXITED, 3, 1 << 31, 4_000_000, -1, ExitCause.EXPIRED)
     data = record.encode()
-    assert len(data) == RECORD_BYTES
+    assert len(data) == MESSAGE_BYTES
     again = decode(data)
     assert [getattr(again, name) for name in record.__slots__] == [
         getattr(record, n) for n in record.__slots__

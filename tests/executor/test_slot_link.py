@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import cast
 
-from raftd.executor.slot_link import LinkOwner, SlotLink
+from raftd.executor.slot_link import LinkHandler, SlotLink
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.slot.frames import CommandLine, Continue, encode
 
@@ -19,7 +19,7 @@ def linked() -> Iterator[tuple[SlotLink, socket.socket]]:
     theirs.setblocking(False)
     reader, writer = os.pipe()
     pipes = SlotPipes(0, 1, 0, ours, reader, os.dup(reader), *socket.socketpair())
-    with theirs, os.fdopen(writer, "wb"), closing(SlotLink(pipes, cast(LinkOwner, None))) as link:
+    with theirs, os.fdopen(writer, "wb"), closing(SlotLink(pipes, cast(LinkHandler, None))) as link:
         yield link, theirs
 
 

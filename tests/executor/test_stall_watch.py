@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftd.errors import Unavailable
 from raftd.executor.slot_states import AttemptState
-from raftd.executor.stall_monitor import StallWatch
+from raftd.executor.stall_monitor import StallMonitor
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.resource_limits import cpu_ms_of_waiting
 from tests.executor.fakes import Rig, assignment, token
@@ -79,7 +79,7 @@ async def test_only_attempts_of_kinds_with_a_timeout_are_stalled(outer_pid: int)
         checks.append(len(running))
         return running
 
-    watch = asyncio.create_task(StallWatch({"shell": 60}, look, stalled.append).run())
+    watch = asyncio.create_task(StallMonitor({"shell": 60}, look, stalled.append).run())
     await eventually(lambda: len(checks) > 100, 30, "more checks than fit into the timeout")
     assert not stalled
     running[hasty] = outer_pid

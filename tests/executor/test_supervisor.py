@@ -21,7 +21,7 @@ import pytest
 
 from raftd.errors import IncarnationLost, StorageError
 from raftd.executor import supervisor, supervisor_client
-from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, SupervisorMessage, decode
+from raftd.executor.supervisor import FDS_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
 from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.syscalls import boottime_ms, children, descendants, process_table, send_signal
@@ -382,17 +382,17 @@ def test_process_that_does_not_die_blocks_only_its_own_slot(
             wait_until(look, WAIT_S, what)
 
         for slot in (first, second):
-            one._start_killing(slot, Cause.KILLED)
+            one._start_killing(slot, ExitCause.KILLED)
             one._kill_dying()
             slot.status = signal.SIGKILL
         look_until(lambda: one._slots == [first], "only the second process to be forgotten")
-        assert decode(ours.recv(RECORD_BYTES)).serial == second.serial
+        assert decode(ours.recv(MESSAGE_BYTES)).serial == second.serial
         looks = processes.looks
         look_until(lambda: one._next_kill_ms - boottime_ms() > 160, "the checks to become less frequent")
         assert processes.looks - looks < 10
         processes.immortal.clear()
         look_until(lambda: not one._slots, "the first process to be forgotten")
-        assert decode(ours.recv(RECORD_BYTES)).serial == first.serial
+        assert decode(ours.recv(MESSAGE_BYTES)).serial == first.serial
 
 
 def test_a_slot_that_has_outlived_a_lease_is_protected_by_the_next_one(tmp_path: Path) -> None:

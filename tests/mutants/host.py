@@ -486,8 +486,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/transport/raft_sender.py",
-                "unconfirmed_count -= BATCHES_PER_RECEIPT",
-                "unconfirmed_count = 0",
+                "unacked_count -= BATCHES_PER_RECEIPT",
+                "unacked_count = 0",
             ),
         ),
         checks=(TESTS,),

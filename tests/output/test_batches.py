@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import InvalidRequest, LogsGone
-from raftd.output.replicas import BATCH_BYTES, CopyStore, Outbox, OutputBatch
-from raftd.output.store import AttemptLogs, OutputStore
+from raftd.output.replicas import BATCH_BYTES, Outbox, OutputBatch, ReplicaStore
+from raftd.output.store import OutputReader, OutputStore
 from tests.read_errors import fail_stat
 
 OTHER = 0xB
@@ -21,8 +21,8 @@ def own_logs(directory: Path) -> OutputStore:
     return logs
 
 
-def copy_store(directory: Path, kept_count: int = 1000) -> CopyStore:
-    copies = CopyStore(directory / "copies", kept_count)
+def copy_store(directory: Path, max_attempts: int = 1000) -> ReplicaStore:
+    copies = ReplicaStore(directory / "copies", max_attempts)
     copies.load()
     return copies
 
@@ -33,17 +33,17 @@ def write(logs: OutputStore, task_id: int, text: bytes, stream: str = "stdout") 
     output.end()
 
 
-async def copy(outbox: Outbox, copies: CopyStore) -> list[OutputBatch]:
+async def copy(outbox: Outbox, copies: ReplicaStore) -> list[OutputBatch]:
     """Copy everything that the other node lacks, and return the batches."""
     batches = []
-    for batch in outbox.batches(outbox.copied_ns(OTHER) or 0):
+    for batch in outbox.batches(outbox.watermark_ns(OTHER) or 0):
         await copies.store(batch.read())
         outbox.confirm(OTHER, batch)
         batches.append(batch)
     return batches
 
 
-def content(logs: AttemptLogs) -> dict[int, bytes]:
+def content(logs: OutputReader) -> dict[int, bytes]:
     """Return all parts of stderr by their positions."""
     found: dict[int, bytes] = {}
     offset = 0
@@ -56,12 +56,12 @@ def content(logs: AttemptLogs) -> dict[int, bytes]:
 async def test_output_is_copied_in_large_batches_and_only_once(tmp_path: Path) -> None:
     logs, copies = own_logs(tmp_path), copy_store(tmp_path)
     outbox = Outbox(logs)
-    assert outbox.copied_ns(OTHER) is None
+    assert outbox.watermark_ns(OTHER) is None
     for task_id in range(1, 301):
         write(logs, task_id, b"%d\n" % task_id)
     write(logs, 301, bytes(range(256)) * 8 * 4096, "stderr")  # its middle is not kept
     logs.begin(302, 1).end()
-    assert outbox.copied_ns(OTHER) == 0
+    assert outbox.watermark_ns(OTHER) == 0
 
     batches = await copy(outbox, copies)
     assert len(batches) == 2, "the lines are in one batch with the beginning of the long output"
@@ -72,10 +72,10 @@ async def test_output_is_copied_in_large_batches_and_only_once(tmp_path: Path) -
         assert found.open(300, 1).read("stdout", 0) == (0, b"300\n")
         assert content(found.open(301, 1)) == original
 
-    assert outbox.copied_ns(OTHER) is None
+    assert outbox.watermark_ns(OTHER) is None
     after_restart = Outbox(own_logs(tmp_path))
-    assert after_restart.copied_ns(OTHER) is None
-    assert after_restart.copied_ns(OTHER + 1) == 0, "a node that replaces the other one gets everything"
+    assert after_restart.watermark_ns(OTHER) is None
+    assert after_restart.watermark_ns(OTHER + 1) == 0, "a node that replaces the other one gets everything"
     await copy(after_restart, copies)
     assert content(copies.open(301, 1)) == original, "to receive it again is harmless"
 
@@ -107,12 +107,12 @@ async def test_output_of_which_a_batch_is_missing_is_not_shown(tmp_path: Path) -
 
 
 async def test_the_oldest_copies_are_removed_first(tmp_path: Path) -> None:
-    logs, copies = own_logs(tmp_path), copy_store(tmp_path, kept_count=2)
+    logs, copies = own_logs(tmp_path), copy_store(tmp_path, max_attempts=2)
     outbox = Outbox(logs)
     for task_id in (1, 2, 3):
         write(logs, task_id, b"why\n", "stderr")
         await copy(outbox, copies)
-    for store in (copies, copy_store(tmp_path, kept_count=2)):
+    for store in (copies, copy_store(tmp_path, max_attempts=2)):
         assert content(store.open(2, 1)) == content(store.open(3, 1)) == {0: b"why\n"}
         with pytest.raises(LogsGone):
             store.open(1, 1)
@@ -157,7 +157,7 @@ async def test_a_copy_counts_even_if_its_sender_gives_up(
 
 
 def test_output_that_was_removed_before_it_was_copied_is_left_out(tmp_path: Path) -> None:
-    logs = OutputStore(tmp_path / "own", LIMIT, kept_count=1)
+    logs = OutputStore(tmp_path / "own", LIMIT, max_attempts=1)
     logs.load()
     write(logs, 1, b"one\n")
     (batch,) = Outbox(logs).batches(0)
@@ -177,7 +177,7 @@ async def test_a_damaged_batch_is_refused(tmp_path: Path, batch: bytes) -> None:
 async def test_output_that_is_handed_over_never_pushes_out_other_output(
     tmp_path: Path, restarts: bool
 ) -> None:
-    logs, copies = own_logs(tmp_path), copy_store(tmp_path, kept_count=2)
+    logs, copies = own_logs(tmp_path), copy_store(tmp_path, max_attempts=2)
     for task_id, is_handed_over, kept in (
         (8, False, {8}),
         (2, True, {2, 8}),
@@ -188,7 +188,7 @@ async def test_output_that_is_handed_over_never_pushes_out_other_output(
         write(logs, task_id, b"line\n" * (BATCH_BYTES // 4))
         for batch in Outbox(logs).batches(before_ns):
             await copies.store(batch.read(), is_handed_over=is_handed_over)
-        copies = copy_store(tmp_path, kept_count=2) if restarts else copies
+        copies = copy_store(tmp_path, max_attempts=2) if restarts else copies
         assert {output.key[0] for output in copies.outputs()} == kept
 
 
@@ -198,4 +198,4 @@ def test_output_is_sent_again_if_the_progress_file_is_unreadable(
     logs = own_logs(tmp_path)
     write(logs, 1, b"text")
     fail_stat(monkeypatch, f"copied-to-{OTHER:016x}")
-    assert Outbox(logs).copied_ns(OTHER) == 0
+    assert Outbox(logs).watermark_ns(OTHER) == 0

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raftd.errors import InvalidRequest, NotRunning
 from raftd.output import store as logs_module
-from raftd.output.store import AttemptLogs, AttemptOutput, OutputStore
+from raftd.output.store import AttemptOutput, OutputReader, OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.executor.fakes import Rig, assignment, token
 from tests.support import eventually
@@ -27,13 +27,13 @@ class Disk:
     free_bytes: int = 1 << 40
     room: list[str] = field(default_factory=list)
 
-    def store(self, client_timeout_s: float = 60, kept_bytes: int = 1_000_000) -> OutputStore:
+    def store(self, client_timeout_s: float = 60, max_bytes: int = 1_000_000) -> OutputStore:
         """Return the output that is on this disk, as after a restart."""
         store = OutputStore(
             self.directory,
             LIMIT,
             100,
-            kept_bytes,
+            max_bytes,
             unread_limit_bytes=UNREAD,
             client_timeout_s=client_timeout_s,
             free_bytes=lambda _: self.free_bytes,
@@ -47,7 +47,7 @@ class Disk:
 
     def must_wait(self, output: AttemptOutput) -> bool:
         """Return whether the program must wait. When it can go on, `room` gets an entry."""
-        return output.wait_for_room(lambda: self.room.append("room"))
+        return output.pause_if_full(lambda: self.room.append("room"))
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def disk(tmp_path: Path) -> Disk:
     return Disk(tmp_path)
 
 
-def read(logs: AttemptLogs, offset: int = 0) -> tuple[bytes, int]:
+def read(logs: OutputReader, offset: int = 0) -> tuple[bytes, int]:
     """Return all stdout from this position on, and how much of it is missing."""
     data, missing = b"", 0
     while (piece := logs.read("stdout", offset)) != (offset, b""):
@@ -183,7 +183,7 @@ async def test_a_client_that_reads_slowly_is_not_given_up(disk: Disk) -> None:
 
 
 async def test_the_rest_is_kept_after_the_end_and_across_a_restart(disk: Disk) -> None:
-    store = disk.store(kept_bytes=LIMIT)
+    store = disk.store(max_bytes=LIMIT)
     output = store.begin(1, 1, complete=True)
     output.write("stdout", 100 * LINE)
     assert disk.must_wait(output) is False
@@ -192,7 +192,7 @@ async def test_the_rest_is_kept_after_the_end_and_across_a_restart(disk: Disk) -
     other = store.begin(2, 1)
     other.write("stdout", LINE)
     other.end()
-    for one in (store, disk.store(kept_bytes=LIMIT)):
+    for one in (store, disk.store(max_bytes=LIMIT)):
         assert read(one.open(1, 1)) == (100 * LINE, 0)
         assert one.open(1, 1).ended
     confirm(one, 10_000)
@@ -224,7 +224,7 @@ async def test_unread_output_of_ended_attempts_is_limited(
             run(task_id, UNREAD)
         kept = {task_id: not read(store.open(task_id, 1))[1] for task_id in range(1, 8)}
         assert kept == {1: True, 2: False, 3: False, 4: True, 5: True, 6: True, 7: True}
-        monkeypatch.setattr(logs_module, "UNREAD_COUNT", 2)
+        monkeypatch.setattr(logs_module, "MAX_UNREAD_OUTPUTS", 2)
         run(8, 100)
         assert store.latest_ended_ns > 0
         assert [bool(read(store.open(task_id, 1))[1]) for task_id in (6, 7, 8)] == [True, False, False]

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.errors import LogsGone
-from raftd.output.store import AttemptLogs, OutputStore, last_line, last_lines
+from raftd.output.store import OutputReader, OutputStore, last_line, last_lines
 from raftd.pb import scheduler_pb2 as pb
 from raftd.services.scheduler.local_attempts import read_kept
 
@@ -24,7 +24,7 @@ def log_store(directory: Path, limit: int = LIMIT, count: int = 100, size: int =
     return store
 
 
-def pieces(logs: AttemptLogs, stream: str = "stdout", at_once: int = 100) -> dict[int, bytes]:
+def pieces(logs: OutputReader, stream: str = "stdout", at_once: int = 100) -> dict[int, bytes]:
     """Return the stored parts of a stream by their positions."""
     found: dict[int, bytes] = {}
     begin = offset = 0

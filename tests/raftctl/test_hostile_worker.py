@@ -26,7 +26,7 @@ from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import TaskState
 from raftd.services.worker import WorkerCalls
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import CallFailed, Purpose
+from raftd.transport.peer_client import Purpose, RpcFailed
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import EFFORT
 
@@ -63,7 +63,7 @@ class Liar:
         data = request.SerializeToString()
         try:
             return self.cluster.run(self.caller.unary(self.remote, f"/raftd.v1.{method}", data, 30))
-        except CallFailed as failed:
+        except RpcFailed as failed:
             raise failed.error() from None
 
     def attach(self, *messages: pb.AttachUp, **hello: Any) -> str:
@@ -278,7 +278,7 @@ def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(liar: Liar) -
 
     for answer in ((grpc.StatusCode.UNAUTHENTICATED, "no", advice), pb.LogsResponse(data=b"of no stream")):
         LIES.append(answer)
-        with pytest.raises(CallFailed) as failed:
+        with pytest.raises(RpcFailed) as failed:
             liar.cluster.run(read())
         assert failed.value.code is grpc.StatusCode.UNAVAILABLE
         assert "evil" not in str(failed.value.trailing)

@@ -13,7 +13,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from raftd.errors import Refused
 from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
 from raftd.rpc import permissions
-from raftd.transport.channels import VERSION_KEY, LocalNode, Metadata, RemoteNode, call_metadata
+from raftd.transport.channels import VERSION_KEY, LocalNode, Metadata, RemoteNode, rpc_metadata
 from raftd.wire.stream import WRITE_FAILED
 from tests.certificates import member_node
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
@@ -87,7 +87,7 @@ async def allowed_calls(caller: str | LocalNode, node: RemoteNode) -> set[str]:
     if isinstance(caller, str):
         opened, metadata = channel_to(node.address, caller), {}
     else:
-        opened, metadata = channel_of(caller, node.address), dict(call_metadata(caller, node))
+        opened, metadata = channel_of(caller, node.address), dict(rpc_metadata(caller, node))
     pairs = tuple({**metadata, VERSION_KEY: "0.0.1"}.items())
     async with opened as channel:
         return {name for name in CALLS if await is_allowed(channel, name, pairs)}

@@ -322,8 +322,8 @@ def _method_with_token(token: str, make: Callable[..., Any], *args: Any, **named
 
 
 def channel_of(node: LocalNode, address: str) -> grpc.aio.Channel:
-    """Open the channel of a node to a member. Each call needs ``call_metadata``."""
-    return open_channel(address, node.encryption)
+    """Open the channel of a node to a member. Each call needs ``rpc_metadata``."""
+    return open_channel(address, node.tls)
 
 
 async def failure_of(call: Awaitable[object]) -> tuple[grpc.StatusCode, dict[str, str]]:

@@ -20,7 +20,7 @@ from raftd.errors import BlobNotFound, InvalidArguments
 from raftd.executor.executor import Executor
 from raftd.monitoring.raft_events import RaftEvents
 from raftd.node.consistency_check import ConsistencyChecker
-from raftd.output.replicas import CopyStore
+from raftd.output.replicas import ReplicaStore
 from raftd.output.store import OutputStore
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
@@ -37,7 +37,7 @@ from raftd.storage.directory import DataDirectory
 from raftd.tasks import registry
 from raftd.tasks.registry import Registry
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_client import PeerCalls
+from raftd.transport.member_client import GrpcMemberClient
 from raftd.transport.network import Network
 from raftd.transport.peer_client import PeerClient
 from tests.certificates import member_file, member_node, worker_node
@@ -157,7 +157,7 @@ class ServedCluster:
         joined = member_file(CLUSTER_ID, member.name, ())
         faults = OwnFaults(member.name, self._path / f"faults-{member.name}.json")
         caller = PeerClient(local, faults)
-        copies = CopyStore(self._path / f"copies-{member.name}")
+        copies = ReplicaStore(self._path / f"copies-{member.name}")
         copies.load()
         attempts, backups = RecordedAttempts(self._path / f"output-{member.name}"), ScriptedBackups()
         members = member.parts.members
@@ -185,7 +185,7 @@ class ServedCluster:
             copies=copies,
             signing_keys=SigningKeys(replace(member.parts, local=local), joined),
         )
-        self.cluster.wire.reads[member.store_id] = PeerCalls(caller, members.remote)
+        self.cluster.wire.reads[member.store_id] = GrpcMemberClient(caller, members.remote)
         services = Services(
             SchedulerService(serving),
             AdminService(serving),

@@ -29,7 +29,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.model import Eligibility, NodeRole, Settings
 from raftd.scheduler.state.replies import NodeChanged
 from raftd.transport.channels import USER_KEY
-from raftd.transport.peer_client import CallFailed
+from raftd.transport.peer_client import RpcFailed
 from tests.scheduler.world import registration
 from tests.services.hosts import failure_of
 from tests.services.members import STARTED_AT_MS, ServedMember, served_cluster
@@ -281,7 +281,7 @@ async def test_every_change_needs_the_leader_and_is_not_forwarded_twice(tmp_path
         leader, follower = await served.leader(), await served.follower()
         remote = served.cluster.wire.servers[follower.member.store_id]
         for method in CHANGES:
-            with pytest.raises(CallFailed) as failed:
+            with pytest.raises(RpcFailed) as failed:
                 await leader.caller.unary(remote, f"/raftd.v1.Admin/{method}", b"", 10)
             assert failed.value.error().code == "not_leader", method
 

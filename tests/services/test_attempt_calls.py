@@ -66,6 +66,8 @@ async def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp
             async for response in call:
                 assert response.data == b"hello"
                 break
-            assert output.is_read == consume
-        await eventually(lambda: not output.is_read, 20, "the node to notice that the connection is closed")
+            assert output.has_reader == consume
+        await eventually(
+            lambda: not output.has_reader, 20, "the node to notice that the connection is closed"
+        )
     await server.stop(0)

@@ -32,7 +32,7 @@ from raftd.scheduler.state.replies import Recorded, Reply
 from raftd.services.blobs import BlobsService
 from raftd.services.forwarding import Forwarder
 from raftd.services.member_service import ServingMember
-from raftd.transport.channels import LocalNode, RemoteNode, call_metadata
+from raftd.transport.channels import LocalNode, RemoteNode, rpc_metadata
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 from raftd.transport.peer_client import PeerClient
 from raftd.wire.stream import Stream
@@ -420,7 +420,7 @@ async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path, asked: int) 
 
 async def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
     async with three(tmp_path) as (n1, n2, n3), channel_of(n3.host.local, n2.host.address) as channel:
-        record = partial(BlobsStub(channel).Record, metadata=call_metadata(n3.host.local, n2.host.remote))
+        record = partial(BlobsStub(channel).Record, metadata=rpc_metadata(n3.host.local, n2.host.remote))
         blob = scheduler_pb2.BlobRef(digest=DIGEST, size_bytes=len(DATA))
         await record(pb.RecordBlobRequest(blob=blob, holders=["n1"]))
         answer = await record(pb.RecordBlobRequest(blob=blob, holders=["n3"]))

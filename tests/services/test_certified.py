@@ -21,7 +21,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.security.certificates import Signer, create_signer
 from raftd.security.tls import CertificateSubject, TlsConfig, open_channel
 from raftd.services.context import old_certificate_ends_ms
-from raftd.transport.channels import LocalNode, Metadata, RemoteNode, call_metadata
+from raftd.transport.channels import LocalNode, Metadata, RemoteNode, rpc_metadata
 from raftd.transport.member_client import NODE_INFO
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import FORWARDED_KEY, PeerClient, Purpose
@@ -42,11 +42,11 @@ MEMBER, WORKER = node(CertificateSubject(2, CLUSTER)), node(CertificateSubject(9
 
 
 def n1(encryption: TlsConfig) -> LocalNode:
-    return replace(member_node(CLUSTER, 1, "n1"), encryption=encryption)
+    return replace(member_node(CLUSTER, 1, "n1"), tls=encryption)
 
 
 def sender(store_id: int, name: str) -> Metadata:
-    return call_metadata(member_node(CLUSTER, store_id, name), RemoteNode("n1", 1, ""))
+    return rpc_metadata(member_node(CLUSTER, store_id, name), RemoteNode("n1", 1, ""))
 
 
 def all_methods() -> list[tuple[str, str]]:
@@ -95,7 +95,7 @@ async def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tm
     new = create_signer(CLUSTER)
     listen = f"127.0.0.1:{free_port()}"
     own = TlsConfig(SIGNER.certificate + new.certificate, MEMBER.own)
-    local = replace(member_node(CLUSTER, 2, "n2"), encryption=own)
+    local = replace(member_node(CLUSTER, 2, "n2"), tls=own)
     caller = PeerClient(local, FaultTable("n2", None))
     remote = RemoteNode("n1", 1, listen)
     async with serving(make_host(tmp_path, local=n1(node(CertificateSubject(1, CLUSTER))), listen=listen)):
@@ -114,7 +114,7 @@ async def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tm
 async def test_channels_to_nodes_that_are_gone_are_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftd.transport.peer_client.UNUSED_S", -1)
+    monkeypatch.setattr("raftd.transport.peer_client.IDLE_TIMEOUT_S", -1)
     listen = f"127.0.0.1:{free_port()}"
     caller, remote = (
         PeerClient(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None)),

@@ -17,7 +17,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, MAX_TEXT, status_code
 from raftd.storage.errors import StorageFull
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import CallFailed, PeerClient, Purpose, call_failed
+from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed, wrap_rpc_error
 from tests.services.hosts import CLUSTER, Host, channel_to, failure_of, make_host, serving
 
 Code = grpc.StatusCode
@@ -71,7 +71,7 @@ async def ask(host: Host, error: Exception) -> tuple[grpc.aio.AioRpcError, dict[
         try:
             await SchedulerStub(channel).Submit(pb.SubmitRequest())
         except grpc.aio.AioRpcError as failed:
-            return failed, dict(call_failed(failed).trailing)
+            return failed, dict(wrap_rpc_error(failed).trailing)
     raise AssertionError("the call was answered")
 
 
@@ -82,7 +82,7 @@ async def test_every_error_keeps_its_type_over_grpc(tmp_path: Path) -> None:
             if kind in (errors.NoLeader, errors.NotLeader):
                 continue  # tests/services/test_forwarding.py tests these two errors
             failed, _ = await ask(host, kind("it did not work", try_="try this"))
-            error = call_failed(failed).error()
+            error = wrap_rpc_error(failed).error()
             assert (type(error), error.message, error.try_) == (kind, "it did not work", "try this")
 
 
@@ -150,7 +150,7 @@ async def test_the_error_of_another_node_is_passed_on_unchanged(tmp_path: Path) 
     host = make_host(tmp_path)
     async with serving(host):
         their_own = (("raftd-error", "queue_full"), ("raftd-try", "later"), ("raftd-leader", "n3=h:1"))
-        failed, trailing = await ask(host, CallFailed(Code.RESOURCE_EXHAUSTED, "full", their_own))
+        failed, trailing = await ask(host, RpcFailed(Code.RESOURCE_EXHAUSTED, "full", their_own))
         assert (failed.code(), failed.details()) == (Code.RESOURCE_EXHAUSTED, "full")
         assert tuple(trailing.items()) == their_own
 
@@ -211,13 +211,13 @@ async def test_a_cut_ends_a_stream_from_another_node(tmp_path: Path) -> None:
         await anext(responses)
         other.faults.change([("n2", "n1")], [], heal=True)
         other.scheduler.hold.set()
-        with pytest.raises(CallFailed) as caught:
+        with pytest.raises(RpcFailed) as caught:
             await anext(responses)
         assert isinstance(caught.value.error(), errors.PeerUnreachable)
 
 
 def test_a_failure_contains_the_known_leader() -> None:
-    failed = CallFailed(Code.UNAVAILABLE, "no", (("raftd-error", "not_leader"), ("raftd-leader", "n3=h:1")))
+    failed = RpcFailed(Code.UNAVAILABLE, "no", (("raftd-error", "not_leader"), ("raftd-leader", "n3=h:1")))
     error = failed.error()
     assert isinstance(error, errors.NotLeader)
     assert (error.leader, error.address) == ("n3", "h:1")
@@ -232,7 +232,7 @@ def test_a_failure_contains_the_known_leader() -> None:
     ],
 )
 def test_errors_of_grpc_itself_become_typed_errors(code: Code, kind: type[errors.RaftdError]) -> None:
-    assert type(CallFailed(code, "").error()) is kind
+    assert type(RpcFailed(code, "").error()) is kind
 
 
 async def test_calls_between_nodes_contain_sender_and_receiver(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.transport.channels import Metadata
-from raftd.transport.member_client import PeerCalls
+from raftd.transport.member_client import GrpcMemberClient
 from tests.services.hosts import channel_of, channel_to, failure_of, make_host, serving
 from tests.services.test_server import N2, peer_metadata
 
@@ -102,5 +102,5 @@ async def test_a_client_of_a_removed_node_is_told_to_ask_another_node(
             assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
         assert n1.scheduler.answered == 0
         with pytest.raises(Unavailable, match="n1 refuses calls from n2") as caught:
-            await PeerCalls(n2.caller, n2.others.get).read_index(1, 20.0)
+            await GrpcMemberClient(n2.caller, n2.others.get).read_index(1, 20.0)
         assert type(caught.value) is Unavailable

@@ -13,7 +13,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.security.certificates import create_key, public_key, store_id_of
 from raftd.security.tls import store_name
-from raftd.transport.peer_client import call_failed
+from raftd.transport.peer_client import wrap_rpc_error
 from tests.services.hosts import channel_to
 from tests.services.members import ServedMember, served_cluster
 
@@ -30,7 +30,7 @@ async def code_of(served: ServedMember, token: str) -> str:
         try:
             await AdminStub(channel).NodeInfo(pb.NodeInfoRequest())
         except grpc.aio.AioRpcError as error:
-            return call_failed(error).error().code
+            return wrap_rpc_error(error).error().code
     return ""
 
 

@@ -13,7 +13,7 @@ from raftd.errors import NoLeader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment, AttachDown
 from raftd.scheduler.state.model import FencingToken, Invitation
-from raftd.transport.channels import RemoteNode, call_metadata
+from raftd.transport.channels import RemoteNode, rpc_metadata
 from raftd.wire.stream import Stream
 from tests.certificates import worker_node
 from tests.node.cluster import CLUSTER_ID
@@ -59,7 +59,7 @@ async def attach(node: ServedMember, *messages: pb.AttachUp) -> Stream[pb.Attach
     """Open an Attach stream as the worker w9, and send these messages."""
     node.member.state.invitations = (Invitation("workers", "worker", INVITE_WORKERS.token_digest),)
     worker = worker_node(CLUSTER_ID, 9, "w9")
-    stream = Stream(node.of_worker.Attach(metadata=call_metadata(worker, RemoteNode("", 0, node.address))))
+    stream = Stream(node.of_worker.Attach(metadata=rpc_metadata(worker, RemoteNode("", 0, node.address))))
     for message in messages:
         await stream.write(message)
     return stream

@@ -14,8 +14,8 @@ import pytest
 
 from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
 from raftd.node.member_directory import MemberDirectory, MemberView
-from raftd.output.replicas import CopyStore, Outbox
-from raftd.output.replicator import STORE_LOGS, OutputCopier, choose_holders
+from raftd.output.replicas import Outbox, ReplicaStore
+from raftd.output.replicator import STORE_LOGS, OutputReplicator, choose_targets
 from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import LocalContext, status_code, trailing_metadata
@@ -25,7 +25,7 @@ from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler import logs as logs_module
 from raftd.services.scheduler.logs import OutputCalls
 from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import CallFailed, PeerClient
+from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.scheduler.world import SchedulerWorld
 from tests.support import eventually, no_free_descriptor
 
@@ -115,7 +115,7 @@ class NetCaller:
             ):
                 yield piece.SerializeToString()
         except RaftdError as error:
-            raise CallFailed(status_code(error), error.message, trailing_metadata(error)) from None
+            raise RpcFailed(status_code(error), error.message, trailing_metadata(error)) from None
 
 
 class OneNode:
@@ -124,7 +124,7 @@ class OneNode:
     def __init__(self, net: Net, path: Path, name: str) -> None:
         self.own = OutputStore(path / "own", 2048)
         self.own.load()
-        self.copies = CopyStore(path / "copies", kept_count=3)
+        self.copies = ReplicaStore(path / "copies", max_attempts=3)
         self.copies.load()
         members, caller = NetMembers(net), cast("PeerClient", NetCaller(net, name))
         member = SimpleNamespace(
@@ -137,7 +137,7 @@ class OneNode:
             caller=caller,
         )
         self.control = OutputCalls(cast("Any", member))
-        self.copier = OutputCopier(
+        self.copier = OutputReplicator(
             Outbox(self.own),
             lambda: [one.remote for one in members.all() if one.voter],
             caller,
@@ -181,10 +181,10 @@ async def copying(node: OneNode) -> AsyncIterator[None]:
 @pytest.mark.parametrize("size", range(1, 8))
 def test_output_is_copied_to_a_majority_and_each_voter_gets_the_same_amount(size: int) -> None:
     voters = [f"n{number}" for number in range(1, size + 1)]
-    chosen = {name: choose_holders(name, voters) for name in voters}
+    chosen = {name: choose_targets(name, voters) for name in voters}
     assert all(len({name, *holders}) == size // 2 + 1 for name, holders in chosen.items())
     assert len(set(Counter(holder for holders in chosen.values() for holder in holders).values())) <= 1
-    assert len(set(choose_holders("w1", voters))) == size // 2 + 1, "a worker has no vote"
+    assert len(set(choose_targets("w1", voters))) == size // 2 + 1, "a worker has no vote"
 
 
 async def test_output_survives_the_loss_of_its_node_and_of_a_node_with_a_copy(tmp_path: Path) -> None:
@@ -225,7 +225,7 @@ async def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> Non
     net = Net(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"true\n")
     outbox = Outbox(net.nodes["n2"].own)
-    (batch,) = outbox.batches(outbox.copied_ns(1) or 0)
+    (batch,) = outbox.batches(outbox.watermark_ns(1) or 0)
     request = pb.StoreLogsRequest(batch=batch.read())
     with pytest.raises(Refused, match="n2 ran attempt 1"):
         await net.nodes["n1"].control.store(request, 3)
@@ -255,7 +255,7 @@ async def test_a_worker_that_ends_copies_its_output_to_a_majority_whichever_vote
         net = Net(tmp_path / down, "n1", "n2", "n3", "w7")
         task_id = net.run("w7", b"why\n")
         net.down.add(down)
-        await net.nodes["w7"].copier.until_on_majority()
+        await net.nodes["w7"].copier.replicate_to_quorum()
         assert sum(node.has_copy(task_id) for node in net.nodes.values()) == 2
 
 

@@ -13,7 +13,7 @@ from raftd.rpc.authentication.token_auth import MAX_USER_CHARS
 from raftd.rpc.grpc_status import Context
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal, current_principal
-from raftd.transport.channels import USER_KEY, call_metadata
+from raftd.transport.channels import USER_KEY, rpc_metadata
 from raftd.transport.peer_client import CALLER_KEY
 from tests.certificates import worker_node
 from tests.services.hosts import CLUSTER, channel_of, channel_to, empty_answers, make_host, serving
@@ -56,7 +56,7 @@ async def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
         for node, expected in nodes:
             said = ((CALLER_KEY, passed_on.to_header()), (USER_KEY, "ben"))
             async with channel_of(node, host.address) as channel:
-                metadata = (*call_metadata(node, host.remote), *said)
+                metadata = (*rpc_metadata(node, host.remote), *said)
                 await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
             assert admin.caller is not None
             assert replace(admin.caller, key="") == expected

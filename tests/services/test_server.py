@@ -20,7 +20,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import anonymous_limits
-from raftd.transport.channels import RemoteNode, call_metadata
+from raftd.transport.channels import RemoteNode, rpc_metadata
 from tests.certificates import TOKEN, member_node
 from tests.services.hosts import CLUSTER, channel_of, channel_to, failure_of, make_host, serving
 from tests.support import eventually
@@ -33,7 +33,7 @@ N2, N3 = member_node(CLUSTER, 2, "n2"), member_node(CLUSTER, 3, "n3")
 def peer_metadata(
     name: str = "n2", store_id: int = 2, *, cluster: int = CLUSTER, receiver: int = 1
 ) -> tuple[tuple[str, str], ...]:
-    return call_metadata(member_node(cluster, store_id, name), RemoteNode("n1", receiver, ""))
+    return rpc_metadata(member_node(cluster, store_id, name), RemoteNode("n1", receiver, ""))
 
 
 def health_stub(channel: grpc.aio.Channel) -> Any:

@@ -140,8 +140,8 @@ class NodeBlobs:
     async def put(self, data: bytes, task_id: int) -> BlobRef:
         return await self.cluster.put(data, task_id)
 
-    def being_stored(self, task_id: int) -> tuple[int, int]:
-        return self.cluster.being_stored(task_id)
+    def upload_progress(self, task_id: int) -> tuple[int, int]:
+        return self.cluster.upload_progress(task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         return await self.put(content_of(bytes(path)), task_id)

@@ -13,7 +13,7 @@ from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
 
 from raftd.base.measured import Measured
-from raftd.executor.supervisor import Cause
+from raftd.executor.supervisor import ExitCause
 from raftd.slot.frames import (
     BlobAnswer,
     EndReport,
@@ -309,7 +309,7 @@ class Supervisor:
     def kill(self, serial: int) -> None:
         process = self._find(serial)
         if process is not None:
-            self.later(self.random.random() * 0.03 + self.late_s, self._end, process, Cause.KILLED)
+            self.later(self.random.random() * 0.03 + self.late_s, self._end, process, ExitCause.KILLED)
 
     def set_added(self, index: int, wanted: bool) -> None:
         if not self._is_connected():
@@ -317,7 +317,7 @@ class Supervisor:
         if not wanted:
             self._wanted.discard(index)
             if index in self._slots:
-                self._end(self._slots[index], Cause.KILLED)
+                self._end(self._slots[index], ExitCause.KILLED)
         elif index not in self._wanted:
             self._wanted.add(index)
             if index not in self._slots:
@@ -340,7 +340,7 @@ class Supervisor:
         if not alive:
             return
         process = self.random.choice(busy or alive)
-        doom = self.random.choice((partial(self._end, process, Cause.ITSELF), process.end_interpreter))
+        doom = self.random.choice((partial(self._end, process, ExitCause.EXITED), process.end_interpreter))
         moment = self.random.choice(("now", "now", "begin", "end", "queue", "queue"))
         if moment == "now":
             doom()
@@ -354,7 +354,7 @@ class Supervisor:
         self._pool.process.call_soon(self._pool.on_started, process)
         self.later(0.02 + self.random.random() * 0.05, process.start)
 
-    def _end(self, process: SlotProcess, cause: Cause) -> None:
+    def _end(self, process: SlotProcess, cause: ExitCause) -> None:
         if not process.is_dead:
             self.trace.count("busy slot killed" if process.running is not None else "idle slot killed")
             if process.queue:
@@ -362,7 +362,7 @@ class Supervisor:
             process.kill()
             self.later(self.random.random() * 0.02, self._report_end, process, cause)
 
-    def _report_end(self, process: SlotProcess, cause: Cause) -> None:
+    def _report_end(self, process: SlotProcess, cause: ExitCause) -> None:
         pool = self._pool
         if pool is not None and self._slots.get(process.index) is process:
             del self._slots[process.index]
@@ -396,5 +396,5 @@ class Supervisor:
                 continue
             if process.running is not None:
                 self.trace.count("lease ended during an attempt")
-            self._end(process, Cause.EXPIRED)
+            self._end(process, ExitCause.EXPIRED)
         self._start_timer()

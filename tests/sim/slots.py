@@ -15,7 +15,7 @@ from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_core import SlotCore
-from raftd.executor.slot_link import Results, SlotLink
+from raftd.executor.slot_link import BlobTransfers, SlotLink
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import AttemptState
 from raftd.output.store import OutputStore
@@ -75,14 +75,14 @@ class SimulatedLink:
     def send(self, frame: Frame) -> None:
         self.process.receive(frame)
 
-    def read_rest(self) -> None:
+    def drain(self) -> None:
         self._read()
         self.drain_output()
 
     def drain_output(self) -> None:
         task_id, self.process.written = self.process.written, 0
         if task_id:
-            output = self._pool.output_of(cast(SlotLink, self))
+            output = self._pool.current_output(cast(SlotLink, self))
             is_right = output is not None and output.key[0] == task_id
             self._pool.require("OutputBelongs", is_right, f"another attempt gets the output of t{task_id}")
 
@@ -102,7 +102,7 @@ class SimulatedLink:
             self._pool.process.call_later(PAUSE_S, self._read)
 
 
-class SimulatedResults(Results):
+class SimulatedResults(BlobTransfers):
     """Stores results after a random time. Some cannot be read."""
 
     def __init__(self, blobs: NodeBlobs, random: Random) -> None:

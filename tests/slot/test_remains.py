@@ -15,7 +15,7 @@ import cloudpickle
 import pytest
 
 from raftd.errors import Unavailable
-from raftd.executor.supervisor_client import mark_of
+from raftd.executor.supervisor_client import process_mark
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.syscalls import descendants, find_marked, process_table, send_signal
 from raftd.slot.work_dirs import WorkDir, remove_tree
@@ -201,7 +201,7 @@ async def test_process_without_its_first_thread_is_killed_with_its_attempt(
         before = slot_pid(one)
         one.leader.start(shell(1, HEADLESS, str(family.file)))
         (pid,) = await asyncio.to_thread(family.read)
-        assert pid in find_marked(mark_of(one.config))
+        assert pid in find_marked(process_mark(one.config))
         one.leader.stop(token(1))
         end = await one.leader.end_of(token(1))
         assert end.outcome is AttemptOutcome.CANCELLED

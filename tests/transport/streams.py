@@ -27,7 +27,7 @@ from raftd.rpc.authorization import CredentialVerifier
 from raftd.rpc.server import server_options
 from raftd.security.tls import TlsConfig
 from raftd.services.consensus import ConsensusService
-from raftd.transport.channels import RemoteNode, call_metadata, open_channel
+from raftd.transport.channels import RemoteNode, open_channel, rpc_metadata
 from raftd.transport.network import Network
 from raftd.wire.stream import Stream
 from tests.certificates import member_node
@@ -245,7 +245,7 @@ class Receiver:
         service = ConsensusService(cast("Any", member))
         vars(service)["Stream"] = partial(self._read_unless_busy, service.Stream)
         add_ConsensusServicer_to_server(service, self._server)
-        credentials = self.local.encryption.server_credentials(for_nodes=True)
+        credentials = self.local.tls.server_credentials(for_nodes=True)
         self._server.add_secure_port(f"127.0.0.1:{node_port(self.port)}", credentials)
         await self._server.start()
 
@@ -299,13 +299,13 @@ class Sender:
             own_starts={start, *earlier_starts},
         )
         if encryption is not None:
-            self.local = replace(self.local, encryption=encryption)
+            self.local = replace(self.local, tls=encryption)
         self.incarnation = incarnation
         self.network = Network(self.local, lambda: self.incarnation, self.faults, linger_s)
         self.unreachable: list[int] = []
         self.network.on_unreachable = self.unreachable.append
         self.refusals: list[RaftdError] = []
-        self.network.on_refused = lambda _, error: self.refusals.append(error)
+        self.network.on_rejected = lambda _, error: self.refusals.append(error)
 
 
 @asynccontextmanager
@@ -322,12 +322,12 @@ async def connected(sender: Sender, receiver: Receiver) -> AsyncIterator[None]:
 
 def channel_between(sender: Sender, receiver: Receiver) -> grpc.aio.Channel:
     """Open a channel on which a test can make any call in the name of the sender."""
-    return open_channel(receiver.remote.address, sender.local.encryption, receiver.remote.store_id)
+    return open_channel(receiver.remote.address, sender.local.tls, receiver.remote.store_id)
 
 
 async def open_stream(
     channel: grpc.aio.Channel, sender: Sender, receiver: Receiver
 ) -> tuple[Stream[pb.RaftBatch, pb.Receipt], int]:
     """Open a stream on which a test can send any batch. Return it, and the start that the receiver knows."""
-    stream = Stream(ConsensusStub(channel).Stream(metadata=call_metadata(sender.local, receiver.remote)))
+    stream = Stream(ConsensusStub(channel).Stream(metadata=rpc_metadata(sender.local, receiver.remote)))
     return stream, (await stream.read()).known_start

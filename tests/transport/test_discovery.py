@@ -12,7 +12,7 @@ from raftd.errors import PeerUnreachable, StorageError
 from raftd.scheduler.state.members import Member
 from raftd.transport import leader_discovery
 from raftd.transport.channels import RemoteNode
-from raftd.transport.leader_discovery import Discovery
+from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.transport.member_client import MemberReport
 from tests.support import eventually
 
@@ -67,7 +67,7 @@ class DiscoveryWorld:
     def __init__(self, sources: FakeSources, *join: str, known: Sequence[Member] = ()) -> None:
         self.sources = sources
         self.kept: list[tuple[Member, ...]] = []
-        self.found = Discovery(
+        self.found = LeaderDiscovery(
             sources.reports, lambda: join, known, lambda members: self.kept.append(tuple(members))
         )
 
@@ -167,15 +167,15 @@ async def test_another_member_is_asked_if_the_reported_leader_does_not_work(hast
         first = await world.listening(A, B)
         world.sources.say(first, C, 5)
         await world.leads(C)
-        world.found.failed(("c", C.address))
+        world.found.report_failure(("c", C.address))
         second = await world.listening(A, B, other_than=first.name)
         world.sources.say(second, C, 5)
         await eventually(lambda: world.found.leader_known, 20, "the second member reports the same leader")
         # C does not respond, but then it renews the worker's lease, so it still leads. The failure of A does not
         # matter: A is not the leader.
-        world.found.failed(("c", C.address))
-        world.found.worked(("c", C.address))
-        world.found.failed(("a", A.address))
+        world.found.report_failure(("c", C.address))
+        world.found.report_success(("c", C.address))
+        world.found.report_failure(("a", A.address))
         assert world.found.leader_known
 
 
@@ -206,7 +206,7 @@ async def test_members_are_known_even_if_they_cannot_be_stored() -> None:
     class Full(DiscoveryWorld):
         def __init__(self) -> None:
             super().__init__(FakeSources(A))
-            self.found = Discovery(self.sources.reports, lambda: [A.address], (), self._refuse)
+            self.found = LeaderDiscovery(self.sources.reports, lambda: [A.address], (), self._refuse)
 
         def _refuse(self, _: Sequence[Member]) -> None:
             raise StorageError("no room")

@@ -8,7 +8,7 @@ import pytest
 
 from raftd.errors import PeerUnreachable, WrongIdentity
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_client import PeerCalls
+from raftd.transport.member_client import GrpcMemberClient
 from tests.services.hosts import make_host, serving
 from tests.support import free_ports
 
@@ -18,7 +18,7 @@ TRIES = 6
 async def test_a_node_that_has_just_started_is_reached_at_once(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     leader = make_host(tmp_path)
-    calls = PeerCalls(leader.caller, lambda _: None)
+    calls = GrpcMemberClient(leader.caller, lambda _: None)
     for _ in range(TRIES):
         # Fail several times. After each failure, gRPC waits longer before it tries this address again.
         with pytest.raises(PeerUnreachable):

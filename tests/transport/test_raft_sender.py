@@ -19,8 +19,8 @@ from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import AppendEntriesReply
 from raftd.security.tls import CertificateSubject
-from raftd.transport.channels import RemoteNode, call_metadata
-from raftd.transport.network import LEARNED_KEPT
+from raftd.transport.channels import RemoteNode, rpc_metadata
+from raftd.transport.network import MAX_LEARNED_PEERS
 from raftd.transport.raft_sender import BATCH_BYTES, BATCHES_PER_RECEIPT, QUEUE_BYTES, peer_header
 from tests.certificates import certified, signer_of
 from tests.services.hosts import failure_of
@@ -282,7 +282,7 @@ async def test_new_addresses_of_peers_are_tried_until_there_is_a_leader(tmp_path
     sender, old, new = Sender(tmp_path), Receiver(tmp_path / "a"), Receiver(tmp_path / "b")
     await new.start()
     async with connected(sender, old):
-        finding = asyncio.create_task(sender.network.find_moved([new.remote], lambda: True))
+        finding = asyncio.create_task(sender.network.probe_relocated([new.remote], lambda: True))
         await eventually(lambda: sender.network.remote(2) == new.remote, 10, "the new address")
         sender.network.send([vote(1)])
         await eventually(lambda: new.terms == [1], 10, "a message at the new address")
@@ -327,7 +327,7 @@ async def test_members_can_change_under_load_without_leaked_streams(tmp_path: Pa
 
 async def test_closing_the_network_also_ends_streams_that_linger(tmp_path: Path) -> None:
     sender = Sender(tmp_path)
-    for number in range(100, 100 + LEARNED_KEPT + 3):
+    for number in range(100, 100 + MAX_LEARNED_PEERS + 3):
         sender.network.learn(RemoteNode(f"n{number}", number, "127.0.0.1:1"))
     await sender.network.set_members([RemoteNode("n2", 2, "127.0.0.1:1")])
     await sender.network.set_members([])
@@ -386,7 +386,7 @@ async def test_the_latest_unknown_senders_can_be_answered(tmp_path: Path) -> Non
         await eventually(
             lambda: leader.terms == [2, 3], 10, "the same stream, after the store has become a member"
         )
-        for number in range(100, 100 + LEARNED_KEPT + 1):
+        for number in range(100, 100 + MAX_LEARNED_PEERS + 1):
             network.learn(RemoteNode(f"n{number}", number, "127.0.0.1:1"))
         assert network.remote(100) is None, "the number of known senders is limited"
         assert network.remote(2) == leader.remote
@@ -476,7 +476,7 @@ async def test_messages_for_a_busy_peer_share_few_batches(tmp_path: Path, earlie
             sender.network.send([AppendEntriesReply(sender=1, receiver=2, term=1, success=True)])
             await eventually(lambda: receiver.terms, 10, "an earlier batch")
         receiver.batches.clear()
-        metadata = call_metadata(sender.local, receiver.remote)
+        metadata = rpc_metadata(sender.local, receiver.remote)
         async with receiver.busy:
             for term in range(1, 41):
                 sender.network.send([AppendEntriesReply(sender=1, receiver=2, term=term, success=True)])
@@ -552,7 +552,7 @@ async def test_a_peer_counts_as_ended_only_if_its_port_is_closed(
 ) -> None:
     """Then its followers elect another leader at once. A broken stream alone must not depose a healthy leader."""
     node, port, ended = Sender(tmp_path), free_port(), list[int]()
-    node.network.on_ended = ended.append
+    node.network.on_exited = ended.append
     node.network.learn(RemoteNode("n2", 2, f"127.0.0.1:{port}"))
     node.faults.change([("n2", "n1")] if why == "cut" else [], [], heal=False)
     with socket.create_server(("127.0.0.1", port)) as listening:

@@ -62,7 +62,7 @@ async def test_a_slow_connection_is_not_replaced() -> None:
     server = grpc.aio.server(options=server_options())
     server.add_generic_rpc_handlers((Endless(),))
     detour = Detour(bytes_per_s=100_000)
-    credentials = member_node(CLUSTER, 1, "n1").encryption.server_credentials(for_nodes=False)
+    credentials = member_node(CLUSTER, 1, "n1").tls.server_credentials(for_nodes=False)
     await detour.start(server.add_secure_port("127.0.0.1:0", credentials))
     await server.start()
     receiving = [asyncio.create_task(receive(f"127.0.0.1:{detour.port}", bulk)) for bulk in (False, True)]

@@ -30,11 +30,11 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Snapshot
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_client import PeerCalls
+from raftd.transport.member_client import GrpcMemberClient
 from raftd.transport.peer_client import PeerClient
 from raftd.transport.raft_sender import peer_header
 from raftd.transport.snapshot_sender import CHUNK_BYTES, SnapshotSender
-from raftd.wire.stream import StreamEnd
+from raftd.wire.stream import StatusTracker
 from tests.services.hosts import failure_of
 from tests.support import eventually
 from tests.transport.streams import Detour, Receiver, Sender, channel_between, connected, vote
@@ -71,7 +71,7 @@ class Ends:
         self.receiver = Receiver(path, **receiver)
         self.caller = PeerClient(self.sender.local, self.sender.faults)
         self.snapshots = SnapshotSender(self.caller, lambda: 1, self.remote, **patience)
-        self.calls = PeerCalls(self.caller, self.remote)
+        self.calls = GrpcMemberClient(self.caller, self.remote)
 
     def remote(self, store_id: int) -> RemoteNode | None:
         return self.receiver.remote if store_id == 2 else None
@@ -405,7 +405,7 @@ async def refusal(ends: Ends, announcement: pb.InstallSnapshot | None, chunks: l
     async with channel_between(ends.sender, ends.receiver) as channel:
         call = ConsensusStub(channel).InstallSnapshot(metadata=ends.caller.metadata(remote))
         header = peer_header(ends.sender.local, 1)
-        ending = StreamEnd(call)
+        ending = StatusTracker(call)
         try:
             await call.write(pb.SnapshotChunk(header=header, announcement=announcement))
             for chunk in chunks:

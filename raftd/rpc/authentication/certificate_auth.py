@@ -25,7 +25,7 @@ from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
 from raftd.security.certificates import signing_key_of
 from raftd.security.tls import owner_of
-from raftd.transport.admission import Admission, Stores
+from raftd.transport.admission import Admission, StoreDirectory
 from raftd.transport.channels import CallerIdentity, LocalNode, caller_identity, hex_id
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import BROKEN_KEY, CALLER_KEY, PEER_REFUSED_KEY
@@ -45,7 +45,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
     """Authenticates peers by certificate, and enforces injected partitions."""
 
     def __init__(
-        self, local: LocalNode, faults: FaultTable, stores: Stores, verifier: CredentialVerifier
+        self, local: LocalNode, faults: FaultTable, stores: StoreDirectory, verifier: CredentialVerifier
     ) -> None:
         self._local = local
         self._faults = faults
@@ -60,7 +60,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         method, metadata = handler_call_details.method, dict(handler_call_details.invocation_metadata)
         sender = caller_identity(metadata)
         try:
-            self._admission.check(sender, means_store=method.startswith(CONSENSUS_SERVICE))
+            self._admission.check(sender, require_store_id=method.startswith(CONSENSUS_SERVICE))
         except RaftdError as error:
             return rejecting_handler(error, _PEER_REFUSED)
         # As in a real partition, the Raft stream stays open and its messages are dropped.
@@ -79,7 +79,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
 
         async def handle(request: Any, context: Context) -> Any:
             def check_partition() -> None:
-                if enforces_partitions and self._faults.separates(sender.name):
+                if enforces_partitions and self._faults.is_partitioned(sender.name):
                     raise self._partition_error(sender.name)
 
             try:
@@ -106,7 +106,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         def check() -> None:
             if method != RAFT_STREAM:  # its handler first drains a departing leader's last messages
                 self._admission.check_store(node.node, node.store_id)
-            self._local.encryption.check_keys(node.key)
+            self._local.tls.check_keys(node.key)
             self._verifier.check(node)
             if principal is not node:
                 self._verifier.check(principal)
@@ -128,7 +128,7 @@ def _authenticate(context: Context, sender: CallerIdentity, local: LocalNode) ->
             try_="start each node with its own join file and data directory",
         )
     (certificate,) = auth_context["x509_pem_cert"]
-    key = signing_key_of(certificate, local.encryption.trusted)
+    key = signing_key_of(certificate, local.tls.trusted)
     return Principal(
         AccessRole.MEMBER if subject.is_member else AccessRole.WORKER,
         node=sender.name,

@@ -74,12 +74,12 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
 
     def _check(self, principal: Principal) -> None:
         if principal.key:
-            self._local.encryption.check_keys(principal.key)
+            self._local.tls.check_keys(principal.key)
         self._verifier.check(principal)
 
     def _find_key(self, token: bytes) -> str:
         """Return the signing key that a valid cluster token belongs to; empty for any other token."""
-        for key in self._local.encryption.keys:
+        for key in self._local.tls.keys:
             # Compare in constant time to prevent timing attacks.
             if key in self._local.tokens and hmac.compare_digest(token, self._local.tokens[key].encode()):
                 return key

@@ -88,7 +88,7 @@ class InvitationCalls(MemberService):
                 try_="start a further worker with a join file: raftd run --join-file FILE",
             )
         # A removed member can make any certificate with the old key. It does not have the token of the invitation.
-        if caller.key and caller.key != self._member.local.encryption.keys[0]:
+        if caller.key and caller.key != self._member.local.tls.keys[0]:
             _check_token(caller, request.token)
         if not self._admits(caller, store_id):
             await self._member.forwarder.until_current(context)  # this node may lack the record of the worker
@@ -99,7 +99,7 @@ class InvitationCalls(MemberService):
                 )
         return pb.JoinResponse(
             certificate=self._member.signing_keys.sign_worker(request.public_key, caller.invitation),
-            trusted=self._member.local.encryption.trusted,
+            trusted=self._member.local.tls.trusted,
         )
 
     def _admits(self, caller: Principal, store_id: int) -> bool:

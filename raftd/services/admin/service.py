@@ -147,7 +147,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             ],
             joint=bool(self._member.node.status().configuration.outgoing),
             removed_stores=map(hex_id, sorted(self._member.state.removed_stores)),
-            certificates=self._member.local.encryption.trusted.decode(),
+            certificates=self._member.local.tls.trusted.decode(),
         )
 
     @rpc_handler

@@ -76,7 +76,7 @@ class SigningKeys:
 
     async def renew_own(self) -> None:
         """Give this member a new certificate."""
-        self._member.local.encryption.renew(sign_own(self._member.config, self.used, self._owner))
+        self._member.local.tls.renew(sign_own(self._member.config, self.used, self._owner))
 
     def _follow_log(self, *_: object) -> None:
         if self._followed is not self._member.state.keys:
@@ -103,7 +103,7 @@ class SigningKeys:
         # Store the keys first: after its next start, this member must not be at an earlier step than it has reported.
         self._store(keys)
         write_trusted(RealFileSystem(), str(config.data_dir), keys.certificate)  # for the programs of tasks
-        local.encryption.renew(sign_own(config, keys, self._owner), keys.certificate)
+        local.tls.renew(sign_own(config, keys, self._owner), keys.certificate)
         for key in keys.keys.values():
             local.tokens.setdefault(key_id(key.certificate), key.token)
         self.used, self.informed = keys, {local.store_id}

@@ -16,7 +16,7 @@ from raftd.services.forwarding import was_forwarded
 from raftd.services.member_service import MemberService, ServingMember
 from raftd.services.scheduler.local_attempts import OwnAttemptCalls
 from raftd.services.scheduler.worker_responses import asking
-from raftd.transport.peer_client import CallFailed, Purpose
+from raftd.transport.peer_client import Purpose, RpcFailed
 from raftd.wire.proto_mapper import parse_id
 
 SERVICE = "/raftd.v1.Scheduler/"
@@ -94,7 +94,7 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
             with asking(node):
                 call = self._member.caller.unary(node.remote, method, data, DEFAULT_DEADLINE_S, Purpose.LOGS)
                 return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(call, _ANSWER_S)).has_more
-        except (RaftdError, CallFailed):
+        except (RaftdError, RpcFailed):
             return False  # the node is down, and its interpreters end with its lease
         except TimeoutError:
             return True

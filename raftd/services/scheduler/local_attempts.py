@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from functools import partial
 
 from raftd.errors import InvalidRequest
-from raftd.output.store import AttemptLogs
+from raftd.output.store import OutputReader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, rpc_handler
 from raftd.rpc.principal import current_principal
@@ -26,7 +26,7 @@ STREAMS = (("stdout", pb.LOG_STREAM_STDOUT), ("stderr", pb.LOG_STREAM_STDERR))
 
 
 async def answer(
-    output: AttemptLogs, node: str, attempt: int, request: pb.LogsRequest
+    output: OutputReader, node: str, attempt: int, request: pb.LogsRequest
 ) -> AsyncIterator[pb.LogsResponse]:
     """Yield the output for a request. If the client wants the complete output, it counts as present meanwhile."""
     with output.reading() if request.consume else nullcontext():
@@ -36,7 +36,7 @@ async def answer(
 
 
 async def read_kept(
-    output: AttemptLogs, node: str, attempt: int, follow: bool
+    output: OutputReader, node: str, attempt: int, follow: bool
 ) -> AsyncIterator[pb.LogsResponse]:
     """Yield the output so far; with ``follow``, also new output until the attempt ends."""
     offsets = {name: 0 for name, _ in STREAMS}

@@ -26,9 +26,9 @@ from raftd.errors import (
     TaskNotFound,
 )
 from raftd.node.member_directory import MemberView
-from raftd.output.handoff import HandOver
-from raftd.output.replicas import attempts_in, part_of
-from raftd.output.store import AttemptLogs, Key
+from raftd.output.handoff import OutputHandoff
+from raftd.output.replicas import batch_attempts, filter_batch
+from raftd.output.store import AttemptKey, OutputReader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.rpc import permissions
@@ -40,7 +40,7 @@ from raftd.services.member_service import MemberService
 from raftd.services.scheduler.local_attempts import answer
 from raftd.services.scheduler.worker_responses import asking
 from raftd.transport.channels import hex_id
-from raftd.transport.peer_client import CallFailed, Purpose
+from raftd.transport.peer_client import Purpose, RpcFailed
 from raftd.wire.proto_mapper import parse_id
 
 LOOKUP_TIMEOUT_S = 5.0
@@ -56,7 +56,7 @@ LONGEST_PAUSE_S = 0.5
 class OutputCalls(MemberService):
     """Answers the calls for output on one member."""
 
-    _hand_over: HandOver | None = None
+    _hand_over: OutputHandoff | None = None
 
     async def hand_over(self, request: pb.HandOverLogsRequest) -> AsyncIterator[pb.HandOverLogsResponse]:
         """Send this member's own output and its copies to the next voters."""
@@ -64,7 +64,7 @@ class OutputCalls(MemberService):
         if not all(map(member.members.by_name, request.voters)):
             await member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         if self._hand_over is None or not request.is_repeated:
-            self._hand_over = HandOver(member.executor.logs, member.copies, member.caller)
+            self._hand_over = OutputHandoff(member.executor.logs, member.copies, member.caller)
         voters = [one.remote for one in map(member.members.by_name, request.voters) if one is not None]
         async for response in self._hand_over.run(voters, request.wanted_count):
             yield response
@@ -85,10 +85,10 @@ class OutputCalls(MemberService):
             RaftdError: this node does not know an attempt, and could not update its state in time.
         """
         select = self._handed_over if request.is_handed_over else self._run_by
-        attempts = await select(attempts_in(request.batch), sender)
+        attempts = await select(batch_attempts(request.batch), sender)
         try:
             await self._member.copies.store(
-                part_of(request.batch, attempts), is_handed_over=request.is_handed_over
+                filter_batch(request.batch, attempts), is_handed_over=request.is_handed_over
             )
         except OSError as error:
             kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
@@ -99,7 +99,7 @@ class OutputCalls(MemberService):
                 response.incomplete.add(task_id=task_id, number=number)
         return response
 
-    async def _handed_over(self, attempts: set[Key], sender: NodeId) -> set[Key]:
+    async def _handed_over(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
         """Return the attempts whose output this node takes from a member that is being removed."""
         await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         member = self._member.state.member(sender)
@@ -115,14 +115,14 @@ class OutputCalls(MemberService):
             and (attempt.outcome is not None or attempt.node == member.name)
         }
 
-    def _lacks(self, key: Key) -> bool:
+    def _lacks(self, key: AttemptKey) -> bool:
         try:
             self._open(*key)
         except LogsGone:
             return True
         return False
 
-    async def _run_by(self, attempts: set[Key], sender: NodeId) -> set[Key]:
+    async def _run_by(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
         """Return the attempts that the sender has run. Raises ``Refused`` if a third node has run one."""
         if any(self._attempt(*key) is None for key in attempts):
             await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
@@ -177,7 +177,7 @@ class OutputCalls(MemberService):
             await asyncio.sleep(pause.next_delay())
             attempt = await self._find(task_id, attempt.number, context)
 
-    def _open(self, task_id: int, number: int) -> AttemptLogs:
+    def _open(self, task_id: int, number: int) -> OutputReader:
         """Return the output of an attempt that this node has run, or this node's copy. Raises ``LogsGone``."""
         with suppress(LogsGone):
             return self._member.executor.logs.open(task_id, number)
@@ -263,7 +263,7 @@ class OutputCalls(MemberService):
         Raises:
             LogsGone: it has no output of this attempt.
             PeerUnreachable: it cannot be reached, or does not answer.
-            CallFailed: its error, if it refuses the call for another reason.
+            RpcFailed: its error, if it refuses the call for another reason.
         """
         answers = self._member.caller.stream(
             node.remote,
@@ -283,7 +283,7 @@ class OutputCalls(MemberService):
                         data = await anext(answers, None)
         except TimeoutError:
             raise PeerUnreachable(f"{node.name} does not answer") from None
-        except CallFailed as failed:
+        except RpcFailed as failed:
             if failed.code is grpc.StatusCode.UNAVAILABLE:
                 raise PeerUnreachable(failed.details) from None
             error = failed.error()

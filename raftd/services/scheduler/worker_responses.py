@@ -12,7 +12,7 @@ from raftd.node.member_directory import MemberView
 from raftd.pb import admin_pb2 as pb
 from raftd.scheduler.rules.nodes import MAX_NAME_CHARS
 from raftd.transport.channels import hex_id
-from raftd.transport.peer_client import CallFailed
+from raftd.transport.peer_client import RpcFailed
 
 MAX_TIME_MS = 10**14
 """A date in the year 5138. Clients cannot convert much later ones."""
@@ -30,7 +30,7 @@ def asking(node: MemberView, *, about_attempt: bool = True) -> Iterator[None]:
         yield
     except DecodeError:
         raise PeerUnreachable(f"{node.name} has sent an invalid answer") from None
-    except CallFailed as failed:
+    except RpcFailed as failed:
         if not node.is_worker:
             raise
         kind = type(failed.error())

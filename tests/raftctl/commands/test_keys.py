@@ -33,7 +33,7 @@ from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import CallFailed, PeerClient
+from raftd.transport.peer_client import PeerClient, RpcFailed
 from raftd.transport.raft_sender import RaftSender
 from raftd.wire.stream import Stream
 from tests.certificates import TOKEN, certified, signer_of
@@ -106,7 +106,7 @@ def test_all_secrets_are_replaced_while_tasks_run(cluster: ThreadedCluster, raft
     assert secrets[0] != TOKEN
     assert secrets[1].keys.keys().isdisjoint(OLD.keys)
     assert file_of("anna").signing_certificates.encode() == secrets[1].certificate
-    assert cluster.nodes["w1"].serving.local.encryption.trusted == secrets[1].certificate
+    assert cluster.nodes["w1"].serving.local.tls.trusted == secrets[1].certificate
     logs = b"".join(path.read_bytes() for path in Path("n1").rglob("*") if path.is_file())
     assert secrets[0].encode() not in logs
     assert secrets[1].key not in logs
@@ -123,13 +123,13 @@ def test_a_key_that_the_log_does_not_name_is_refused(cluster: ThreadedCluster, r
 
     async def plant() -> None:
         caller = impostor(CertificateSubject(99, CLUSTER_ID))
-        with pytest.raises(CallFailed, match="the log does not name"):
+        with pytest.raises(RpcFailed, match="the log does not name"):
             await caller.unary(remote(cluster), UPDATE_KEYS, request.SerializeToString(), 20)
         await caller.close()
 
     for take in (begin, step, step):
         cluster.run(plant())
-        assert planted.certificate not in cluster.nodes["n1"].serving.local.encryption.trusted
+        assert planted.certificate not in cluster.nodes["n1"].serving.local.tls.trusted
         take()
 
 
@@ -143,7 +143,7 @@ def test_old_and_new_connections_of_the_old_key_and_the_old_token_are_dead(
         token = (("authorization", f"Bearer {TOKEN}"),)
         async with (
             caller.open(n1) as as_node,
-            open_channel(n1.address, (), TlsConfig(caller.local.encryption.trusted)) as as_client,
+            open_channel(n1.address, (), TlsConfig(caller.local.tls.trusted)) as as_client,
         ):
             raft = Stream(ConsensusStub(as_node).Stream(metadata=caller.metadata(n1)))
             await raft.read()
@@ -223,7 +223,7 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
         passed_on or AccessRole.WORKER,
         invitation=invitation,
         store_id=store_id_of(public),
-        key=worker.encryption.keys[0],
+        key=worker.tls.keys[0],
     )
     caller = impostor(
         CertificateSubject(store_id_of(public), CLUSTER_ID)
@@ -232,7 +232,7 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
     )
     other = cluster.invite("other", "worker").token
     request = admin_pb2.JoinRequest(public_key=public, token=other).SerializeToString()
-    with pytest.raises(CallFailed, match="needs the token of its invitation"):
+    with pytest.raises(RpcFailed, match="needs the token of its invitation"):
         cluster.run(caller.unary(remote(cluster), JOIN, request, 20, caller=claimed.to_header()))
     cluster.run(caller.close())
 
@@ -272,7 +272,7 @@ def test_a_worker_whose_invitation_has_ended_gets_the_new_key(
     state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
     cluster.invite("later", "viewer")  # this deletes the invitations that have ended and have no workers
     renew(raftctl)
-    assert cluster.nodes["w1"].serving.local.encryption.trusted == file_of("n1").signer.certificate
+    assert cluster.nodes["w1"].serving.local.tls.trusted == file_of("n1").signer.certificate
 
 
 def test_a_renewal_includes_a_worker_that_leaves_but_not_one_that_is_locked_out(
@@ -287,7 +287,7 @@ def test_a_renewal_includes_a_worker_that_leaves_but_not_one_that_is_locked_out(
     assert begin().missing.keys() == {"w2"}
     raftctl("n1", "node", "remove", "w2", "--force")
     renew(raftctl)
-    assert leaving.encryption.trusted == file_of("n1").signer.certificate
+    assert leaving.tls.trusted == file_of("n1").signer.certificate
     cluster.end("t1")
 
 

@@ -23,7 +23,7 @@ from raftd.storage.key_files import read_own
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import CallFailed, PeerClient
+from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.certificates import client_encryption, signer_of
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
@@ -45,7 +45,7 @@ def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at
         cluster.run(
             caller.unary(RemoteNode(at, 0, node.address), JOIN if renewed else NODE_INFO, request, 20)
         )
-    except CallFailed as failed:
+    except RpcFailed as failed:
         return failed.error().message
     finally:
         cluster.run(caller.close())
@@ -69,7 +69,7 @@ def expire(cluster: ThreadedCluster) -> None:
 
 def test_a_worker_gets_no_certificate_for_another_store(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1").serving.local
-    assert answer(cluster, worker, worker.encryption.own) == ""
+    assert answer(cluster, worker, worker.tls.own) == ""
     assert "only the certificate of its own store" in answer(cluster, worker, create_key())
 
 
@@ -83,8 +83,8 @@ def test_an_expired_invitation_keeps_only_its_registered_workers(
     assert "its invitation has ended" in answer(cluster, spare)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
         joined_only(cluster, token, create_key())
-    joined_only(cluster, token, private_key(worker.encryption.own))
-    assert answer(cluster, worker, worker.encryption.own) == ""
+    joined_only(cluster, token, private_key(worker.tls.own))
+    assert answer(cluster, worker, worker.tls.own) == ""
     assert shell("cluster", "invitations").out.split()[-4:] == ["farm", "worker", "expired", "w1"]
     assert "locked out: w1" in shell("cluster", "uninvite", "farm", "--now").out
     assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
@@ -97,7 +97,7 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     assert "end after their running tasks: w1 (1 running)" in shell("cluster", "uninvite", "for-w1").out
     assert "was withdrawn" in shell("node", "uncordon", "w1").err
     assert shell("node", "uncordon", "--all").code == 0
-    assert answer(cluster, worker, worker.encryption.own) == ""
+    assert answer(cluster, worker, worker.tls.own) == ""
     cluster.write("t1", b"last words")
     cluster.end("t1")
     member = cluster.nodes["n1"].member
@@ -126,7 +126,7 @@ def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
     cluster.lead("n2")
     for name in ("n1", "n2", "n3"):
         assert answer(cluster, worker, at=name)
-        assert answer(cluster, worker, worker.encryption.own, at=name)
+        assert answer(cluster, worker, worker.tls.own, at=name)
     with (
         Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client,
         pytest.raises(Unauthenticated),

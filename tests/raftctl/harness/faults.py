@@ -22,7 +22,7 @@ from raftd.rpc.handlers import Continuation, MethodHandler, get_behaviour, with_
 from raftd.services.forwarding import was_forwarded
 from raftd.services.member_service import ServingMember
 from raftd.services.scheduler.submissions import Submissions
-from raftd.transport.peer_client import ERROR_KEY, LEADER_KEY, TRY_KEY, CallFailed
+from raftd.transport.peer_client import ERROR_KEY, HINT_KEY, LEADER_KEY, RpcFailed
 
 T = TypeVar("T")
 
@@ -49,10 +49,10 @@ class Failure:
     after_applying: bool = False
     after_messages: int = 0
 
-    def error(self) -> CallFailed:
+    def error(self) -> RpcFailed:
         """Return this failure as an exception."""
-        pairs = ((ERROR_KEY, self.code), (TRY_KEY, self.try_), (LEADER_KEY, self.leader))
-        return CallFailed(self.status, self.message, tuple(pair for pair in pairs if pair[1]))
+        pairs = ((ERROR_KEY, self.code), (HINT_KEY, self.try_), (LEADER_KEY, self.leader))
+        return RpcFailed(self.status, self.message, tuple(pair for pair in pairs if pair[1]))
 
 
 class Faults:
@@ -90,7 +90,7 @@ class Faults:
         self.lies[method] = replace
 
     async def answer(self, method: str, handle: Callable[[Call], Awaitable[T]]) -> T:
-        """Let the node handle a call, unless the call must hang or fail. Raises ``CallFailed``."""
+        """Let the node handle a call, unless the call must hang or fail. Raises ``RpcFailed``."""
         self.calls[method] += 1
         always = self.always.get(method, self.always.get(EVERYTHING))
         failure = self.failures[method].pop(0) if self.failures[method] else always
@@ -138,7 +138,7 @@ class Call:
         return response
 
     async def write(self, context: Context, response: Any) -> None:
-        """Send a message of a stream. Raises ``CallFailed`` if the stream must fail after it."""
+        """Send a message of a stream. Raises ``RpcFailed`` if the stream must fail after it."""
         await context.write(await self.to_send(response))
         self._sent_count += 1
         if self._failure is not None and self._failure.after_messages == self._sent_count:
@@ -183,7 +183,7 @@ class FaultyInterceptor(ClientInterceptor):
                 request = _prepended(await anext(request), request)
             try:
                 return await self._faults.answer(method, handle)
-            except CallFailed as failed:
+            except RpcFailed as failed:
                 await context.abort(failed.code, failed.details, failed.trailing)
 
         return with_behaviour(handler, answer)
@@ -229,7 +229,7 @@ class FaultySubmissions(Submissions):
         self._faults.requests["Submit"].append(copy(request))
         try:
             return await self._faults.answer("Submit", handle)
-        except CallFailed as failed:
+        except RpcFailed as failed:
             if isinstance(cast("object", context), LocalContext):  # as ``Forwarder`` does
                 raise failed.error() from None
             raise

@@ -78,7 +78,7 @@ class PlayedSlots(SlotPool):
         if wanted:
             self._soon(self.core.on_slot_ready, slot)
         else:
-            self._soon(self.core.on_slot_ended, slot, AttemptOutcome.CRASHED, "its slot's process ended")
+            self._soon(self.core.on_slot_exited, slot, AttemptOutcome.CRASHED, "its slot's process ended")
 
 
 class NoSupervisor:
