@@ -24,7 +24,7 @@ from raftd.blobs.local import Frames, in_groups
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import BlobNotFound
 from raftd.scheduler.reads import queries
-from raftd.scheduler.rules.restore import without_ended_environments
+from raftd.scheduler.rules.restore import redact_environments
 from raftd.scheduler.state.indexes import results_of
 from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import FrozenState, State
@@ -81,7 +81,7 @@ class Backups:
         about, frozen = _about(state, without_results=without_results), _without_tokens(state.freeze())
         if without_results:
             frozen = await _without_results(state, frozen)
-        frozen = await asyncio.to_thread(without_ended_environments, frozen)
+        frozen = await asyncio.to_thread(redact_environments, frozen)
         hashed = hashlib.sha256()
         held = bytearray()
         async with aclosing(self._members(about, frozen, allow_missing)) as members:

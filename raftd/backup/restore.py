@@ -115,7 +115,7 @@ def _first_state(
     state, lost_count = load_intact(frozen)
     epoch = max(source.epoch, about.epoch + 1)
     new = Genesis(genesis.cluster_id, epoch, genesis.members)
-    StateMachine(state).apply_restoration(state.applied_index + 1, new, stored)
+    StateMachine(state).apply_restore(state.applied_index + 1, new, stored)
     return state.freeze(), lost_count
 
 

@@ -48,7 +48,7 @@ from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
 from raftd.blobs.ref import BlobUnreadable, ContentMismatch, NotEnoughReplicas
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, Unavailable
 from raftd.scheduler.reads.blob_replication import majority_of
-from raftd.scheduler.rules.blob_records import STORE_AGAIN
+from raftd.scheduler.rules.blob_records import LOST_BLOB_HINT
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 
 log = logging.getLogger(__name__)
@@ -558,7 +558,7 @@ class ClusterBlobs:
         if (latest := await self.directory.latest_record(digest)) is None:
             raise BlobNotFound(f"there is no blob {digest[:12]} in this cluster")
         if not latest.holders:
-            raise BlobNotFound(f"blob {digest[:12]} is lost: no member has a copy", try_=STORE_AGAIN)
+            raise BlobNotFound(f"blob {digest[:12]} is lost: no member has a copy", try_=LOST_BLOB_HINT)
         await self._keep(latest)
 
     async def _keep(self, record: BlobRecord) -> None:

@@ -17,7 +17,13 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.reads import job_progress
 from raftd.scheduler.reads.demand import Demand, Offer
 from raftd.scheduler.reads.queries import Explanation
-from raftd.scheduler.rules.request_ids import as_chosen, compared, graph_digest, request_digest, retry_digest
+from raftd.scheduler.rules.request_ids import (
+    compared,
+    graph_digest,
+    request_digest,
+    retry_digest,
+    strip_owner,
+)
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE, files_for
@@ -302,7 +308,7 @@ def _condition(number: int) -> Condition:
 
 def encode_submit_reply(request_id: str, reply: Reply) -> pb.SubmitReply:
     """Return the answer to a submission."""
-    message = pb.SubmitReply(request_id=as_chosen(request_id))
+    message = pb.SubmitReply(request_id=strip_owner(request_id))
     if isinstance(reply, Rejection):
         message.refusal.CopyFrom(encode_rejection(reply))
         return message
@@ -348,13 +354,13 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
             args=task_args(task),
             files=files_for(task.spec.files, task.array_index),
             inputs=fill_all(task.spec.inputs, task),
-            client=as_chosen(task.spec.client),
+            client=strip_owner(task.spec.client),
             backoff=_USUAL_BACKOFF if task.spec.backoff is None else _BACKOFF.to_message(task.spec.backoff),
             needs=task.spec.needs and _encode_needs(task.spec.needs),
             stdout=task.spec.stdout and fill_one(task.spec.stdout, task),
             stderr=task.spec.stderr and fill_one(task.spec.stderr, task),
         ),
-        request_id=as_chosen(task.request_id),
+        request_id=strip_owner(task.request_id),
         hidden=not task.request_id,  # all tasks have one, until ``raftd.services.ownership.shown`` removes it
         title=task_title(task),
         env_names=[name for name, _ in task.spec.env if name != SURROUNDINGS_VARIABLE],
@@ -381,7 +387,7 @@ def encode_task_end(task: Task, small_blobs: Mapping[str, bytes]) -> pb.TaskEnd:
         small_blobs: the bytes of results that are small blobs, by digest. The message contains them.
     """
     end = pb.TaskEnd(
-        request_id=as_chosen(task.request_id),
+        request_id=strip_owner(task.request_id),
         task_id=task_name(task.id),
         state=pb.TaskState.ValueType(task.state),
         reason=task.reason,

@@ -9,7 +9,7 @@ from itertools import islice, takewhile
 
 from raftd.base.cron import fire_times
 from raftd.errors import InvalidRequest
-from raftd.scheduler.rules.schedules import MAX_MERGED, WRONG_CLOCK_MS, has_open_run
+from raftd.scheduler.rules.schedules import MAX_CLOCK_SKEW_MS, MAX_COALESCED, has_active_run
 from raftd.scheduler.state.commands import Cancel, Fire
 from raftd.scheduler.state.model import Schedule, Task
 from raftd.scheduler.state.replicated import State
@@ -26,11 +26,11 @@ def due(state: State, date_ms: int, now_ms: int, in_flight: AbstractSet[int]) ->
         now_ms: cluster time.
         in_flight: the schedules for which a command is not applied yet.
     """
-    invitations, is_held, budget = state.valid_invitations(now_ms), state.awaits_uncordon, MAX_MERGED
+    invitations, is_held, budget = state.valid_invitations(now_ms), state.awaits_uncordon, MAX_COALESCED
     for task, schedule in state.schedules():
         if task.id in in_flight or budget <= 0:
             continue
-        is_due = schedule.next_date_ms <= date_ms and not is_held and not has_open_run(state, schedule)
+        is_due = schedule.next_date_ms <= date_ms and not is_held and not has_active_run(state, schedule)
         if schedule.invitation and schedule.invitation not in invitations:
             yield Cancel(task.id, reason=f"the invitation of {task.spec.owner} has ended")
         elif (is_due or _is_ahead(schedule, date_ms)) and (command := _fire(task, schedule, date_ms)):
@@ -39,7 +39,7 @@ def due(state: State, date_ms: int, now_ms: int, in_flight: AbstractSet[int]) ->
 
 
 def _is_ahead(schedule: Schedule, date_ms: int) -> bool:
-    return schedule.last_date_ms > date_ms + WRONG_CLOCK_MS
+    return schedule.last_date_ms > date_ms + MAX_CLOCK_SKEW_MS
 
 
 def _fire(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
@@ -53,11 +53,13 @@ def _fire(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
         if _is_ahead(schedule, date_ms):
             return Fire(task.id, last_ms, date_ms, next_ms(date_ms), is_reset=True)
         passed = takewhile(lambda one_ms: one_ms <= date_ms, fire_times(cron, zone, last_ms))
-        times_ms = list(islice(passed, MAX_MERGED + 1))
+        times_ms = list(islice(passed, MAX_COALESCED + 1))
         if not times_ms:
             return None
         latest_ms = times_ms[-1]
-        if len(times_ms) > MAX_MERGED:  # the latest time is the first second whose next time is in the future
+        if (
+            len(times_ms) > MAX_COALESCED
+        ):  # the latest time is the first second whose next time is in the future
             seconds_ms = range(latest_ms, date_ms + 1, 1_000)
             latest_ms += 1_000 * bisect_right(seconds_ms, date_ms, key=next_ms)
         return Fire(task.id, last_ms, latest_ms, next_ms(latest_ms), merged=len(times_ms) - 1)

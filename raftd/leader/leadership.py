@@ -16,7 +16,7 @@ from raftd.leader import due_schedules
 from raftd.leader.attach.manager import SessionManager
 from raftd.leader.leases import ClientLeases, NodeLeases
 from raftd.node.member_context import MemberContext
-from raftd.scheduler.planning.fair_share import LastPlan
+from raftd.scheduler.planning.fair_share import PlannerState
 from raftd.scheduler.planning.planner import (
     InFlight,
     Observations,
@@ -25,7 +25,7 @@ from raftd.scheduler.planning.planner import (
     place_new_tasks,
     plan,
 )
-from raftd.scheduler.planning.prefetch import ReservableSlots, withdrawals
+from raftd.scheduler.planning.prefetch import Prefetcher, plan_retractions
 from raftd.scheduler.state.commands import Command, NodeLost, Occupy, OccupyNew
 from raftd.scheduler.state.indexes import order_of
 from raftd.scheduler.state.model import TaskState
@@ -75,8 +75,8 @@ class Leadership:
         self.sessions = SessionManager(member, self.leases, self._plan_soon)
         self._clients = ClientLeases()
         self._in_flight = InFlight()
-        self._reservable = ReservableSlots()
-        self.last_plan = LastPlan()
+        self._reservable = Prefetcher()
+        self.last_plan = PlannerState()
         self._pause_count = 0  # how many callers are within `placing_nothing`
         self._is_resting = False
         self.next_plan_ms = 0
@@ -94,8 +94,8 @@ class Leadership:
         self.leases.begin()
         self._clients = ClientLeases()
         self._in_flight = InFlight()
-        self._reservable = ReservableSlots(self._member.state.nodes)
-        self.last_plan = LastPlan()
+        self._reservable = Prefetcher(self._member.state.nodes)
+        self.last_plan = PlannerState()
         self.sessions.missing = self.last_plan.missing
         self._plan_soon()
         log.info("this node leads in term %d", term)
@@ -133,7 +133,7 @@ class Leadership:
         observations = Observations(expired, excluded, departed, newest)
         view = PlanningView(state, self._in_flight, self._reservable, self.last_plan)
         commands = tuple(map(self._completed, plan(view, observations, cluster_ms)))
-        if (rest_ms := self.last_plan.wasted_looks // LOOKS_PER_REST_MS) >= MIN_REST_MS:
+        if (rest_ms := self.last_plan.wasted_probes // LOOKS_PER_REST_MS) >= MIN_REST_MS:
             self._is_resting = True
             asyncio.get_running_loop().call_later(min(rest_ms, LEASE_CHECK_MS) / 1000, self._end_rest)
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
@@ -149,7 +149,7 @@ class Leadership:
         self._can_be_late = is_idle and wakeup_ms is None
         if wakeup_ms is not None:
             self._full_plan_ms = min(self._full_plan_ms, now_ms + wakeup_ms - cluster_ms)
-        self._in_flight.proposed(commands)
+        self._in_flight.add(commands)
         for command in commands:
             if isinstance(command, NodeLost):
                 self.leases.give_up(command)
@@ -174,12 +174,12 @@ class Leadership:
 
     def extra_commands(self, batch: Sequence[Command]) -> Sequence[Command]:
         """Return commands that start tasks in the same entry that creates them (``planner.place_new_tasks``)."""
-        if not self.leases.active or self.last_plan.wasted_looks >= MIN_REST_MS * LOOKS_PER_REST_MS:
+        if not self.leases.active or self.last_plan.wasted_probes >= MIN_REST_MS * LOOKS_PER_REST_MS:
             return ()
         view = PlanningView(self._member.state, self._in_flight, last=self.last_plan)
-        observations, now_ms = Observations(silent=self._silent()), self._member.cluster_clock.now_ms()
+        observations, now_ms = Observations(disconnected=self._silent()), self._member.cluster_clock.now_ms()
         extra = tuple(map(self._completed, place_new_tasks(view, observations, batch, now_ms)))
-        self._in_flight.proposed(extra)
+        self._in_flight.add(extra)
         return extra
 
     def can_wait(self, commands: Sequence[Command]) -> bool:
@@ -195,10 +195,10 @@ class Leadership:
 
     def planned(self, commands: Sequence[Command], error: RaftdError | None) -> None:
         """See ``LeaderDuties.planned``."""
-        self._in_flight.settled(commands)
+        self._in_flight.remove(commands)
         for command in commands:
             if isinstance(command, Occupy):
-                self._reservable.touch(command.node)
+                self._reservable.mark_dirty(command.node)
         if error is None:
             self._plan_soon()
         else:
@@ -234,7 +234,7 @@ class Leadership:
         if now_ms < self._next_withdrawals_ms or not state.indexes.reserving:
             return ()
         self._next_withdrawals_ms = now_ms + WITHDRAW_CHECK_MS
-        wanted = withdrawals(
+        wanted = plan_retractions(
             state,
             self._reservable.run_times,
             self._in_flight.stopping,
@@ -242,12 +242,12 @@ class Leadership:
             cluster_ms,
             self.last_plan.missing,
         )
-        commands = list(islice(wanted, self._in_flight.room()))
-        self._in_flight.proposed(commands)
+        commands = list(islice(wanted, self._in_flight.stop_budget()))
+        self._in_flight.add(commands)
         return commands
 
     def _on_effects(self, index: int, effects: Sequence[Effect]) -> None:
         if self.leases.active:
             self._plan_soon()
-            self._reservable.learn(effects)
+            self._reservable.observe(effects)
             self.sessions.on_effects(index, effects)

@@ -35,7 +35,7 @@ from raftd.raft.membership import InvalidConfChange
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import ReadState
 from raftd.raft.types import ReadContext
-from raftd.scheduler.rules.membership import check_change
+from raftd.scheduler.rules.membership import validate_changes
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.rules.submit_batching import submission_count
 from raftd.scheduler.state.commands import (
@@ -444,7 +444,7 @@ class Proposer:
             raise DeadlinePassed("the deadline passed before the change was proposed")
         if self._raw.state.configuration.outgoing:
             raise _pending()
-        refusal = check_change(self._machine.state, change.changes)
+        refusal = validate_changes(self._machine.state, change.changes)
         if refusal is not None and refusal.retryable:
             raise ChangePending(refusal.message, try_=refusal.try_)
         if refusal is not None:

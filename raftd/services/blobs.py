@@ -44,7 +44,7 @@ from raftd.rpc.grpc_status import (
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import current_principal
 from raftd.scheduler.reads import blob_replication, queries
-from raftd.scheduler.rules.blob_records import is_not_in_backup
+from raftd.scheduler.rules.blob_records import is_missing_from_backup
 from raftd.scheduler.state.commands import (
     Command,
     DropCopies,
@@ -271,7 +271,7 @@ class BlobsService(MemberService, BlobsServicer):
 
     def _unknown(self, digest: str) -> BlobNotFound:
         """Return the error for a blob that the directory does not list."""
-        if is_not_in_backup(self._member.state, digest):
+        if is_missing_from_backup(self._member.state, digest):
             return NotInBackup(
                 f"blob {digest[:12]} is not in the backup from which this cluster was made",
                 try_="run the task that returned it again, or get it from the old cluster and store it here",

@@ -19,7 +19,7 @@ from raftd.rpc.grpc_status import Context
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import current_principal
 from raftd.scheduler.reads.job_progress import spec_of
-from raftd.scheduler.rules.request_ids import OWNER_END
+from raftd.scheduler.rules.request_ids import OWNER_SEPARATOR
 from raftd.scheduler.state.model import SUBMITTING_ROLES, Attempt, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, no_job, no_task
@@ -129,7 +129,7 @@ def private(text: str) -> str:
     caller = current_principal()
     if not text or not caller.has_name:
         return text
-    return caller.owner + OWNER_END + text.removeprefix(caller.owner + OWNER_END)
+    return caller.owner + OWNER_SEPARATOR + text.removeprefix(caller.owner + OWNER_SEPARATOR)
 
 
 def invitation_for_schedule(state: State, now_ms: int) -> str:
@@ -145,7 +145,7 @@ def invitation_for_schedule(state: State, now_ms: int) -> str:
         if one.name == caller.owner and one.role in SUBMITTING_ROLES:
             return one.id
     task = state.tasks.get(caller.attempt.task_id)
-    if task is None or OWNER_END in task.request_id:  # it was not submitted with the cluster's token
+    if task is None or OWNER_SEPARATOR in task.request_id:  # it was not submitted with the cluster's token
         message = f"{caller.user} cannot submit a schedule, because its owner has no invitation"
         raise from_code("refused", message, "submit the schedule from outside of the cluster")
     return ""

@@ -8,7 +8,7 @@ from raftd.rpc.authorization import CredentialVerifier, invalid_attempt_token
 from raftd.rpc.grpc_status import local_context
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
-from raftd.scheduler.rules.nodes import invitation_ended, still_leaving
+from raftd.scheduler.rules.nodes import invitation_error, still_leaving_error
 from raftd.scheduler.state.model import FencingToken, Invitation, Task
 from raftd.security import attempt_tokens
 from raftd.security.join_file import WORKER
@@ -77,11 +77,11 @@ class MemberCallers(CredentialVerifier):
         if state.admits(worker.invitation, node, state.cluster_time_ms):
             if node is None or not node.is_locked_out:
                 return
-            refusal = still_leaving(node)
+            refusal = still_leaving_error(node)
         elif state.applied_index < worker.invited_index:
             raise NoLeader(f"{self._member.local.name} does not know the invitation of {worker.node} yet")
         else:
-            refusal = invitation_ended(worker.node)
+            refusal = invitation_error(worker.node)
         raise from_code(refusal.code, refusal.message, refusal.try_)
 
     def _invitation(self, id_: str, name: str, index: int) -> Invitation:

@@ -11,7 +11,7 @@ from raftd.backup.archive import check_backup, read_backup
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import BlobNotFound, DiskFull
-from raftd.scheduler.rules.submission import refuse_new
+from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, RecordBlob
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import ArraySpec, Invitation, TaskSpec
@@ -155,9 +155,9 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
     found = check_backup(path)
     assert (found.one_machine, found.blob_count) == (True, form == "blob")
     restored = state_in(path)
-    assert refuse_new(restored, resubmission("again", sharing)) is None
+    assert validate_request(restored, resubmission("again", sharing)) is None
     for retry in retries:
-        assert refuse_new(world.state, retry) is None
-        refusal = refuse_new(restored, retry)
+        assert validate_request(world.state, retry) is None
+        refusal = validate_request(restored, retry)
         assert refusal is not None
         assert refusal.try_ == "submit it again"

@@ -41,7 +41,7 @@ from raftd.rpc.principal import Principal, set_principal
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
 from raftd.scheduler.reads import demand, queries
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.rules.submission import refuse_new
+from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.attach import AttachDown
 from raftd.scheduler.state.commands import (
     Batch,
@@ -359,7 +359,9 @@ class GeneratedHistory:
             changed = command
             for _ in range(self._random.choice((1, 1, 2))):
                 changed = self._values.changed(changed)
-            if not isinstance(changed, Submit | SubmitGraph | Retry) or not refuse_new(self._state, changed):
+            if not isinstance(changed, Submit | SubmitGraph | Retry) or not validate_request(
+                self._state, changed
+            ):
                 break
         try:
             reread(Batch(Header(0, 0, max(FORMAT, getattr(changed, "format", 0))), (changed,)))

@@ -10,7 +10,7 @@ from raftd.base.cron import fire_times
 from raftd.leader.due_schedules import due
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules import schedules
-from raftd.scheduler.rules.schedules import MAX_MERGED
+from raftd.scheduler.rules.schedules import MAX_COALESCED
 from raftd.scheduler.state.commands import (
     Command,
     Fire,
@@ -126,11 +126,11 @@ def test_times_that_pass_during_a_run_become_one_run_after_it() -> None:
     assert (world.dates, world.merged) == ([NOON + MINUTE, NOON + 4 * MINUTE], 2)
 
 
-@pytest.mark.parametrize("missed", [MAX_MERGED, MAX_MERGED + 1, MAX_MERGED + 2, 10**8])
+@pytest.mark.parametrize("missed", [MAX_COALESCED, MAX_COALESCED + 1, MAX_COALESCED + 2, 10**8])
 def test_after_a_long_downtime_the_run_has_the_latest_date(missed: int) -> None:
     world = Scheduled(new_schedule("*/2 * * * * *"))
     assert world.due(NOON + 2_000 * missed + 1_999) == [
-        Fire(1, NOON, NOON + 2_000 * missed, NOON + 2_000 * missed + 2_000, min(missed - 1, MAX_MERGED))
+        Fire(1, NOON, NOON + 2_000 * missed, NOON + 2_000 * missed + 2_000, min(missed - 1, MAX_COALESCED))
     ]
 
 
@@ -228,7 +228,7 @@ def test_a_schedule_ends_with_its_invitation_even_if_the_name_is_invited_again()
 
 def test_a_restored_schedule_waits_for_an_uncordoned_node_and_can_still_be_withdrawn() -> None:
     world = invited(0)
-    world.machine.apply_restoration(world.state.applied_index + 1, replace(GENESIS, epoch=2), ())
+    world.machine.apply_restore(world.state.applied_index + 1, replace(GENESIS, epoch=2), ())
     world.register("n1")
     assert not world.due(NOON + HOUR)
     world.set_eligibility("n1", Eligibility.READY)

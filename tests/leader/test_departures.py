@@ -11,7 +11,7 @@ from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.errors import InvalidChange, NotLeader, PeerUnreachable
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.scheduler.reads.blob_replication import Shortage, shortage
-from raftd.scheduler.rules.blob_records import forget_holder
+from raftd.scheduler.rules.blob_records import remove_holder
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 from tests.support import eventually
 
@@ -104,7 +104,7 @@ async def test_a_silent_member_needs_one_verified_copy_to_leave_and_a_majority_t
     scene.network.cut, scene.network.full = {"n3"}, {"n1", "n4"}
     assert await scene.check() == DONE
     scene.directory.elect("n1", "n2", "n4")
-    forget_holder(scene.member.state, "n3")
+    remove_holder(scene.member.state, "n3")
     assert await scene.check() == DecommissionProgress(True, 1)
     scene.network.full = set()
     assert await scene.check() == DONE

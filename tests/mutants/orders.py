@@ -41,8 +41,8 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 SUBMISSION,
-                "    if resolution.cancel_reason:\n        end_pending(ctx, task,",
-                "    if False:\n        end_pending(ctx, task,",
+                "    if resolution.cancel_reason:\n        finish_pending(ctx, task,",
+                "    if False:\n        finish_pending(ctx, task,",
             ),
         ),
         checks=WHERE,

@@ -38,7 +38,7 @@ from raftd.node.snapshots import IncomingSnapshot, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState, Role
-from raftd.scheduler.rules.settings import LIMITS
+from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import Genesis
 from raftd.scheduler.state.members import Member as GenesisMember
@@ -56,7 +56,7 @@ from tests.support import eventually
 CLUSTER_ID = 0xC1
 TICK_MS = 10
 ELECTION_TICKS = 1_000_000
-LEASE_MS = LIMITS["lease_ms"].most
+LEASE_MS = SETTING_RANGES["lease_ms"].maximum
 
 
 class ShiftedClock(SystemClock):

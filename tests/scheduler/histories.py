@@ -21,8 +21,8 @@ from raftd.raft.membership import InvalidConfChange, next_configuration
 from raftd.raft.types import Configuration
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
 from raftd.scheduler.reads import queries
-from raftd.scheduler.rules.membership import check_change
-from raftd.scheduler.rules.state_machine import Outcome, StateMachine
+from raftd.scheduler.rules.membership import validate_changes
+from raftd.scheduler.rules.state_machine import ApplyResult, StateMachine
 from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
@@ -178,7 +178,7 @@ class Change:
 Entry: TypeAlias = Batch | Change
 
 
-def play(machine: StateMachine, index: int, entry: Entry) -> Outcome:
+def play(machine: StateMachine, index: int, entry: Entry) -> ApplyResult:
     """Apply an entry."""
     if isinstance(entry, Batch):
         return machine.apply(index, entry)
@@ -242,7 +242,7 @@ class Historian:
         changes: tuple[MembershipChange, ...] = ()
         if not self._configuration.outgoing:
             changes = self._wish(state)
-            refusal = check_change(state, changes)
+            refusal = validate_changes(state, changes)
             if refusal is not None:
                 self.refused.add(refusal.code)
                 return None

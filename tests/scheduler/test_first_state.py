@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.rules.blob_records import is_not_in_backup
+from raftd.scheduler.rules.blob_records import is_missing_from_backup
 from raftd.scheduler.rules.restore import SKIPPED_IDS
 from raftd.scheduler.state.commands import Invite, NameBlob, RecordBlob, SetSettings
 from raftd.scheduler.state.members import Genesis, Member
@@ -28,7 +28,7 @@ def restore(world: SchedulerWorld, stored_blobs: tuple[str, ...] = ()) -> Schedu
     """Turn the state of the world into that of a new cluster, through a snapshot as in a backup."""
     state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.machine.state = state
-    world.machine.apply_restoration(state.applied_index + 1, NEW, stored_blobs)
+    world.machine.apply_restore(state.applied_index + 1, NEW, stored_blobs)
     return world
 
 
@@ -105,11 +105,11 @@ def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:
     record = world.state.blob(kept.digest)
     assert record is not None
     assert record.holders == ("n1", "n2")
-    assert [is_not_in_backup(world.state, ref.digest) for ref in (kept, lost)] == [False, True]
+    assert [is_missing_from_backup(world.state, ref.digest) for ref in (kept, lost)] == [False, True]
     # A client sends this command to ask whether it must send the bytes again.
     assert world.refused(RecordBlob(lost, ())) == "blob_not_found"
     world.do(RecordBlob(lost, ("n1",)))
-    assert not is_not_in_backup(world.state, lost.digest)
+    assert not is_missing_from_backup(world.state, lost.digest)
 
 
 @previous_format()

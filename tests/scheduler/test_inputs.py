@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.scheduler.reads.queries import assignment
-from raftd.scheduler.rules.submission import refuse_new
+from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.commands import Purge, RecordBlob, SetPriority
 from raftd.scheduler.state.model import (
     INLINE_PAYLOAD_BYTES,
@@ -195,8 +195,8 @@ def test_the_leader_refuses_payloads_before_it_stores_them() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_bytes=100_000, max_queue_memory_bytes=10_000))
     accepted(submit(world, with_payload(1)))
     fits = TaskSpec("noop", payload=bytes(INLINE_PAYLOAD_BYTES + 1))
-    assert refuse_new(world.state, submission("a", fits)) is None
+    assert validate_request(world.state, submission("a", fits)) is None
     too_large = TaskSpec("noop", payload=bytes(60_000))
-    refused = refuse_new(world.state, submission("b", too_large))
+    refused = validate_request(world.state, submission("b", too_large))
     assert refused is not None
     assert refused.code == "queue_full"

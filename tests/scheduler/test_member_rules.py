@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.blob_records import find_blob
-from raftd.scheduler.rules.membership import check_change
+from raftd.scheduler.rules.membership import validate_changes
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind, RecordBlob
 from raftd.scheduler.state.members import MemberRecord, Standing
@@ -87,7 +87,7 @@ def role(world: SchedulerWorld, name: str) -> NodeRole:
 
 
 def refused(members: Members, *changes: MembershipChange) -> str:
-    refusal = check_change(members.world.state, changes)
+    refusal = validate_changes(members.world.state, changes)
     assert refusal is not None
     return refusal.code
 
@@ -154,11 +154,11 @@ def test_a_name_can_be_reused_after_the_record_of_its_node_is_deleted() -> None:
     members = Members("n1", "n2")
     members.change(removal(2), voters=FOUNDERS - {2})
     newcomer = learner(7, "n2", "127.0.0.1:7002")
-    refusal = check_change(members.world.state, (newcomer,))
+    refusal = validate_changes(members.world.state, (newcomer,))
     assert refusal is not None
     assert (refusal.code, refusal.retryable) == ("name_taken", True)
     members.world.lose("n2")
-    assert check_change(members.world.state, (newcomer,)) is None
+    assert validate_changes(members.world.state, (newcomer,)) is None
     members.change(newcomer, voters=FOUNDERS - {2}, learners=frozenset({7}))
     registered = members.world.do(replace(registration("n2"), store_id=7))
     assert isinstance(registered, Registered)
@@ -272,16 +272,16 @@ def test_the_registered_address_of_a_member_is_accepted_too() -> None:
     for address in ("127.0.0.1:7001", "10.0.0.1:1"):
         assert refused(members, learner(address=address)) == "name_taken"
         demotion = MembershipChange(ADD_LEARNER, 1, "n1", address)
-        assert check_change(members.world.state, (demotion,)) is None
+        assert validate_changes(members.world.state, (demotion,)) is None
 
 
 def test_a_store_cannot_be_added_with_another_name_than_its_node() -> None:
     members = Members()
     members.world.do(replace(registration("n9"), store_id=6))
     assert refused(members, learner()) == "name_taken"
-    assert check_change(members.world.state, (learner(name="n9"),)) is None
+    assert validate_changes(members.world.state, (learner(name="n9"),)) is None
     members.world.lose("n9")
-    assert check_change(members.world.state, (learner(),)) is None
+    assert validate_changes(members.world.state, (learner(),)) is None
 
 
 def test_changes_that_conflict_with_each_other_are_refused() -> None:

@@ -64,7 +64,7 @@ def test_neither_the_planner_nor_a_stale_command_books_anything_twice(wanted: Ne
     world, in_flight = cluster(), InFlight()
     first, second = world.submit(needs=wanted), world.submit(needs=wanted)
     commands = world.plan()
-    in_flight.proposed(commands)
+    in_flight.add(commands)
     assert len(commands) == 1
     assert world.plan(in_flight) == ()
     world.apply(*commands, Occupy(second, "n1", 1, 1))

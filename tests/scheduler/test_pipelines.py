@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.scheduler.rules import cancellation, retries
-from raftd.scheduler.rules.upstream_files import files_of
+from raftd.scheduler.rules.upstream_files import input_files
 from raftd.scheduler.state.commands import (
     Command,
     ForgetBlobs,
@@ -90,7 +90,7 @@ class Pipeline(SchedulerWorld):
         return [task.id for task in self.state.tasks.values() if task.state is TaskState.CANCELLED]
 
     def sources(self, task_id: int) -> dict[str, int]:
-        return {name: int(digest[:3]) for name, digest in files_of(self.task(task_id)).items()}
+        return {name: int(digest[:3]) for name, digest in input_files(self.task(task_id)).items()}
 
 
 @pytest.fixture

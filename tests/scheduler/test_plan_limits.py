@@ -113,7 +113,7 @@ def test_one_owner_with_very_many_classes_delays_no_other_owner(monkeypatch: pyt
         leader.applied(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert other in placed
-        assert world.last_plan.wasted_looks < 30
+        assert world.last_plan.wasted_probes < 30
     assert own in placed, "each class gets its turn"
 
 
@@ -128,7 +128,7 @@ def test_one_owner_with_very_many_classes_delays_no_other_owner(monkeypatch: pyt
 def test_a_plan_does_not_look_everywhere_for_each_class(
     specs: list[TaskSpec], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(planner, "MAX_LOOKS", 100)
+    monkeypatch.setattr(planner, "MAX_PROBES", 100)
     world, leader = farm(30, slots=1)
     submit_short(world, 30)
     leader.place()
@@ -141,5 +141,5 @@ def test_a_plan_does_not_look_everywhere_for_each_class(
         leader.applied(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert other in placed
-        assert world.last_plan.wasted_looks < 300
+        assert world.last_plan.wasted_probes < 300
     assert own in placed, "each class gets its turn"

@@ -122,14 +122,14 @@ def test_commands_in_flight_are_not_proposed_again() -> None:
         world.submit()
     in_flight = InFlight()
     first = world.plan(in_flight, max_commands=3)
-    in_flight.proposed(first)
+    in_flight.add(first)
     second = world.plan(in_flight)
-    in_flight.proposed(second)
+    in_flight.add(second)
     assert world.plan(in_flight) == ()
     assert len({task_id for task_id, _, _ in placements(first + second)}) == 4
     assert len({place[1:] for place in placements(first + second)}) == 4
     world.apply(*first, *second)
-    in_flight.settled(first + second)
+    in_flight.remove(first + second)
     assert in_flight == InFlight()
     assert world.plan(in_flight) == ()
 
@@ -166,10 +166,10 @@ def test_a_node_with_an_expired_lease_is_proposed_as_lost_once() -> None:
     observations = Observations(expired={("n1", 1): frozenset()})
     first = plan(view, observations, world.now_ms)
     assert first == (NodeLost("n1", 1), Occupy(1, "n2", 1, 0))
-    in_flight.proposed(first)
+    in_flight.add(first)
     assert plan(view, observations, world.now_ms) == ()
     world.apply(*first)
-    in_flight.settled(first)
+    in_flight.remove(first)
     assert world.state.nodes["n1"].health is Health.LOST
     assert plan(view, observations, world.now_ms) == ()
 
@@ -182,7 +182,7 @@ def test_attempts_with_a_lease_stay_until_it_expires() -> None:
     one, two = world.attempt(first).token, world.attempt(second).token
 
     def losses(*leased: FencingToken) -> tuple[Command, ...]:
-        observations = Observations(expired={("n1", 1): frozenset(leased)}, silent=frozenset({"n1"}))
+        observations = Observations(expired={("n1", 1): frozenset(leased)}, disconnected=frozenset({"n1"}))
         return plan(PlanningView(world.state, InFlight()), observations, world.now_ms)
 
     assert losses(one, two) == (NodeLost("n1", 1, (one, two)),)
@@ -208,13 +208,13 @@ def test_the_tasks_of_a_client_that_is_gone_are_cancelled_once() -> None:
     )
     world.occupy(running)
     in_flight = InFlight()
-    view, gone = PlanningView(world.state, in_flight), Observations(departed=("a",))
+    view, gone = PlanningView(world.state, in_flight), Observations(expired_clients=("a",))
     first = plan(view, gone, world.now_ms)
     assert [command.task_id for command in first if isinstance(command, Cancel)] == [running, waiting]
-    in_flight.proposed(first)
+    in_flight.add(first)
     assert plan(view, gone, world.now_ms) == ()
     world.apply(*first)
-    in_flight.settled(first)
+    in_flight.remove(first)
     assert plan(view, gone, world.now_ms) == (), "the running task has been asked to stop"
     assert world.task(waiting).state is TaskState.CANCELLED
     assert world.task(of_another).state is TaskState.PENDING
@@ -225,7 +225,7 @@ def test_the_tasks_of_a_client_that_is_gone_are_cancelled_once() -> None:
 def test_no_task_is_placed_on_a_node_without_a_stream() -> None:
     world = SchedulerWorld(["n1", "n2"])
     world.submit()
-    observations = Observations(silent=frozenset({"n1"}))
+    observations = Observations(disconnected=frozenset({"n1"}))
     commands = plan(PlanningView(world.state, InFlight()), observations, world.now_ms)
     assert placements(commands) == [(1, "n2", 0)]
 
@@ -241,10 +241,10 @@ def test_the_leader_enforces_a_run_timeout_after_a_grace_period() -> None:
     in_flight = InFlight()
     commands = world.plan(in_flight)
     assert commands == (MarkStopping(task_id, 1, token, StopReason.TIMED_OUT),)
-    in_flight.proposed(commands)
+    in_flight.add(commands)
     assert world.plan(in_flight) == ()
     world.apply(*commands)
-    in_flight.settled(commands)
+    in_flight.remove(commands)
     assert world.plan(in_flight) == ()
 
 
@@ -282,7 +282,7 @@ def test_plans_are_accepted_keep_the_order_and_leave_no_slot_idle(
         world.submit(kind, priority=priority, require=(("zone", zone),) if zone else ())
     world.apply(*world.plan(max_commands=already))
     in_flight = InFlight()
-    in_flight.proposed(world.plan(max_commands=3))
+    in_flight.add(world.plan(max_commands=3))
     on_the_way = world.plan(max_commands=3)
     commands = world.plan(in_flight, max_commands=limit)
     waiting = world.queue()
@@ -388,9 +388,9 @@ def test_the_newest_format_that_all_nodes_know_is_used_from_one_entry_on() -> No
     assert plan(view, Observations(format=BASE_FORMAT), world.now_ms) == ()
     wanted = (UseFormat(BASE_FORMAT + 1),)
     assert plan(view, Observations(format=BASE_FORMAT + 1), world.now_ms) == wanted
-    in_flight.proposed(wanted)
+    in_flight.add(wanted)
     assert plan(view, Observations(format=BASE_FORMAT + 1), world.now_ms) == (), "it is proposed only once"
     world.do(*wanted)
-    in_flight.settled(wanted)
+    in_flight.remove(wanted)
     assert world.state.format == BASE_FORMAT + 1
     assert plan(view, Observations(format=0), world.now_ms) == ()

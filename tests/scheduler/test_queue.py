@@ -216,12 +216,12 @@ def test_a_task_is_either_placed_or_expired() -> None:
     world.later(1_000)
     assert world.plan() == (Expire(late),)
     placing = InFlight()
-    placing.proposed([Occupy(late, "n1", 1, 0)])
+    placing.add([Occupy(late, "n1", 1, 0)])
     assert world.plan(placing) == ()
     expiring = InFlight()
-    expiring.proposed([Expire(late)])
+    expiring.add([Expire(late)])
     assert world.plan(expiring) == ()
-    expiring.settled([Expire(late)])
+    expiring.remove([Expire(late)])
     assert world.plan(expiring) == (Expire(late),)
 
 

@@ -80,7 +80,7 @@ def test_binpack_includes_commands_in_flight() -> None:
     world.submit()
     world.submit("sleep")
     first = world.plan(in_flight, max_commands=1)
-    in_flight.proposed(first)
+    in_flight.add(first)
     second = world.plan(in_flight)
     assert places(first)[0][1] == places(second)[0][1]
 
@@ -146,7 +146,7 @@ def test_no_slots_are_held_back_on_an_unsuitable_node() -> None:
     world.submit(slots=3)
     small = [world.submit(), world.submit()]
     assert [task_id for task_id, _, _ in places(world.plan())] == small
-    silent = Observations(silent=frozenset({"n1"}))
+    silent = Observations(disconnected=frozenset({"n1"}))
     world.submit(slots=2)
     assert not places(plan(PlanningView(world.state, InFlight()), silent, world.now_ms))
 
@@ -191,7 +191,7 @@ def test_tasks_on_a_draining_node_move_at_the_deadline() -> None:
     commands = world.plan(in_flight)
     token = world.attempt(task_id).token
     assert commands == (MarkStopping(task_id, 1, token, StopReason.DRAINED),)
-    in_flight.proposed(commands)
+    in_flight.add(commands)
     assert world.plan(in_flight) == ()
     world.apply(*commands)
     assert world.plan() == ()

@@ -9,9 +9,9 @@ from raftd.scheduler.planning.prefetch import (
     LATE_MS,
     MAX_WAIT_US,
     OVERDUE_MS,
-    ReservableSlots,
-    RunTimes,
-    withdrawals,
+    Prefetcher,
+    RunTimeEstimator,
+    plan_retractions,
 )
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, OccupyNew
 from raftd.scheduler.state.model import (
@@ -33,23 +33,23 @@ class Leader:
     def __init__(self, world: SchedulerWorld) -> None:
         self.world = world
         self.in_flight = InFlight()
-        self.lines = ReservableSlots(world.state.nodes)
+        self.lines = Prefetcher(world.state.nodes)
         self.silent: frozenset[str] = frozenset()
 
     def plan(self) -> tuple[Command, ...]:
         view = PlanningView(self.world.state, self.in_flight, self.lines, self.world.last_plan)
-        commands = plan(view, Observations(silent=self.silent), self.world.now_ms)
-        self.in_flight.proposed(commands)
+        commands = plan(view, Observations(disconnected=self.silent), self.world.now_ms)
+        self.in_flight.add(commands)
         return commands
 
     def applied(self, *commands: Command) -> None:
         outcome = self.world.apply(*commands)
         assert not [reply for reply in outcome.replies if isinstance(reply, Rejection)]
-        self.in_flight.settled(commands)
+        self.in_flight.remove(commands)
         self.learn(self.world.effects)
 
     def learn(self, effects: list[Effect]) -> None:
-        self.lines.learn(effects)
+        self.lines.observe(effects)
 
     def place(self) -> None:
         """Plan and apply until there is nothing to do."""
@@ -71,7 +71,7 @@ class Leader:
 
     def withdrawals(self) -> list[int]:
         """Return the ids of the reserved tasks that the leader would return to the queue now."""
-        found = withdrawals(
+        found = plan_retractions(
             self.world.state,
             self.lines.run_times,
             self.in_flight.stopping,
@@ -141,7 +141,7 @@ def test_long_tasks_are_not_reserved_and_have_no_reservations() -> None:
 
 
 def test_the_run_time_estimate_rises_fast_and_falls_slowly() -> None:
-    times, world = RunTimes(), SchedulerWorld(["n1"])
+    times, world = RunTimeEstimator(), SchedulerWorld(["n1"])
     history = []
     for run_ms in (1, 1, 1_600, 1, 1, *(1,) * 20):
         task_id = world.submit()
@@ -149,20 +149,20 @@ def test_the_run_time_estimate_rises_fast_and_falls_slowly() -> None:
         world.later(run_ms)
         world.end(task_id, started_at_ms=world.now_ms - run_ms)
         times.observe(world.task(task_id))
-        history.append(times.short_us("noop") is not None)
+        history.append(times.estimate_us("noop") is not None)
     assert history[:5] == [True, True, False, False, False]
     assert history[-1]
 
 
 def test_attempts_that_did_not_run_do_not_change_the_estimate() -> None:
-    times, world = RunTimes(), SchedulerWorld(["n1"])
+    times, world = RunTimeEstimator(), SchedulerWorld(["n1"])
     task_id = world.submit()
     for outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.CRASHED, AttemptOutcome.LOST):
         world.later(100_000)
         world.occupy(task_id)
         world.end(task_id, outcome, started_at_ms=world.now_ms - 1)
         times.observe(world.task(task_id))
-    assert times.short_us("noop") is None
+    assert times.estimate_us("noop") is None
 
 
 def test_free_slots_are_used_first_and_then_the_shortest_wait() -> None:
@@ -215,8 +215,8 @@ def test_a_dropped_reservation_is_proposed_again() -> None:
     leader.seen("noop", 1)
     tasks = [world.submit() for _ in range(3)]
     first = leader.plan()
-    leader.in_flight.settled(first)
-    leader.lines.touch("n1")
+    leader.in_flight.remove(first)
+    leader.lines.mark_dirty("n1")
     assert leader.plan() == first
     assert [task_id for task_id, _, _ in reserved(first)] == tasks[1:]
 
@@ -294,7 +294,7 @@ def test_reserved_tasks_are_withdrawn_if_the_wait_is_longer_than_expected(why: s
     assert leader.withdrawals() == [second]
     attempt = world.attempt(second)
     stop = MarkStopping(second, attempt.number, attempt.token, StopReason.WITHDRAWN)
-    leader.in_flight.proposed([stop])
+    leader.in_flight.add([stop])
     assert leader.withdrawals() == []
     leader.applied(stop)
     assert leader.withdrawals() == []
@@ -344,8 +344,8 @@ def test_nothing_is_reserved_on_a_node_that_is_held_back() -> None:
 
 def placed_at_once(leader: Leader, *batch: Command) -> list[tuple[int, int, str, int]]:
     view = PlanningView(leader.world.state, leader.in_flight, last=leader.world.last_plan)
-    commands = place_new_tasks(view, Observations(silent=leader.silent), batch, leader.world.now_ms)
-    leader.in_flight.proposed(commands)
+    commands = place_new_tasks(view, Observations(disconnected=leader.silent), batch, leader.world.now_ms)
+    leader.in_flight.add(commands)
     return [(each.position, each.offset, each.node, each.slot) for each in commands]
 
 
@@ -375,7 +375,7 @@ def test_new_tasks_are_not_placed_before_older_ones() -> None:
     older = world.submit()
     batch = (submission("a", TaskSpec("noop")), submission("b", TaskSpec("sleep", ("1",))))
     assert placed_at_once(leader, *batch) == []
-    leader.in_flight.proposed((Occupy(older, "n1", 1, 0),))
+    leader.in_flight.add((Occupy(older, "n1", 1, 0),))
     assert placed_at_once(leader, *batch) == [(0, 0, "n2", 0)]
 
 
@@ -390,9 +390,9 @@ def test_new_tasks_that_must_wait_are_not_placed(spec: TaskSpec) -> None:
 def test_the_slot_of_a_new_task_is_released_when_its_entry_is_settled() -> None:
     _, leader = leading()
     command = OccupyNew(0, 0, "n1", 1, 0)
-    leader.in_flight.proposed((command,))
+    leader.in_flight.add((command,))
     assert leader.in_flight.slots == {"n1": {0}}
-    leader.in_flight.settled((command,))
+    leader.in_flight.remove((command,))
     assert leader.in_flight == InFlight()
 
 

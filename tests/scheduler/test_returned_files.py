@@ -277,7 +277,7 @@ def test_the_files_of_a_job_are_not_kept_for_its_own_tasks() -> None:
     assert kept_files(world, job.job_id) == 0
 
 
-@pytest.mark.parametrize(("limit", "kept"), [("MAX_TASKS", 0), ("MAX_LISTED", 2)])
+@pytest.mark.parametrize(("limit", "kept"), [("MAX_TASKS", 0), ("MAX_SOURCE_FILES", 2)])
 def test_the_files_of_a_job_are_not_kept_if_no_task_may_get_them(
     limit: str, kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -385,7 +385,7 @@ def test_too_many_files_fail_the_task(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_number_of_files_that_later_tasks_get_together_is_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(upstream_files, "MAX_GIVEN", 3)
+    monkeypatch.setattr(upstream_files, "MAX_FAN_OUT", 3)
     world = SchedulerWorld(["n1"])
     first = world.submit()
     later = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("*", "?", "[ab]")]
@@ -398,7 +398,7 @@ def test_the_number_of_files_that_later_tasks_get_together_is_limited(
     world.accept(graph("g2", *again[:2]))
 
 
-@pytest.mark.parametrize(("limit", "states"), [("MAX_GIVEN", [P, P, P]), ("MAX_REFERENCES", [P, F, F])])
+@pytest.mark.parametrize(("limit", "states"), [("MAX_FAN_OUT", [P, P, P]), ("MAX_REFERENCES", [P, F, F])])
 def test_equal_tasks_get_the_same_files_after_a_snapshot(
     monkeypatch: pytest.MonkeyPatch, limit: str, states: list[TaskState]
 ) -> None:

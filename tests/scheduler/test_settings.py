@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import fields
 
-from raftd.scheduler.rules.settings import LIMITS
+from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.state.commands import SetSettings
 from raftd.scheduler.state.model import Placement, Settings, TaskSpec
 from raftd.scheduler.state.replies import Rejection, SettingsSet
@@ -12,9 +12,9 @@ from tests.scheduler.world import SchedulerWorld, submission
 
 def test_every_default_is_within_the_limits_of_its_setting() -> None:
     defaults = Settings()
-    assert list(LIMITS) == [field.name for field in fields(Settings)]
-    for name, limits in LIMITS.items():
-        assert limits.least <= getattr(defaults, name) <= limits.most, name
+    assert list(SETTING_RANGES) == [field.name for field in fields(Settings)]
+    for name, limits in SETTING_RANGES.items():
+        assert limits.minimum <= getattr(defaults, name) <= limits.maximum, name
 
 
 def test_settings_change_together() -> None:
@@ -31,14 +31,14 @@ def test_one_invalid_change_refuses_all_changes() -> None:
         assert world.refused(SetSettings((("max_queue", 9), bad))) == "invalid_request"
 
 
-@pytest.mark.parametrize("name", list(LIMITS))
+@pytest.mark.parametrize("name", list(SETTING_RANGES))
 def test_a_value_outside_of_the_limits_is_refused(name: str) -> None:
     world = SchedulerWorld()
-    limits = LIMITS[name]
-    for value in (limits.least - 1, limits.most + 1, 2**64 - 1):
+    limits = SETTING_RANGES[name]
+    for value in (limits.minimum - 1, limits.maximum + 1, 2**64 - 1):
         reply = world.do(SetSettings(((name, value),)))
         assert isinstance(reply, Rejection)
-        assert f"{limits.least} to {limits.most}" in reply.message
+        assert f"{limits.minimum} to {limits.maximum}" in reply.message
     assert world.state.settings == Settings()
 
 

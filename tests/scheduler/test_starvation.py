@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, held_now
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, current_holds
 from raftd.scheduler.state.commands import Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec
 from tests.scheduler.test_needs import cluster, needs, running
@@ -49,7 +49,9 @@ def end_oldest(world: SchedulerWorld, task_ids: set[int]) -> None:
 
 def has_spare_slots(world: SchedulerWorld) -> bool:
     view = PlanningView(world.state, InFlight(), last=world.last_plan)
-    kept = sum(held.wanted.slots for held in held_now(view, Observations(), world.now_ms) if held.node)
+    kept = sum(
+        held.task_class.slots for held in current_holds(view, Observations(), world.now_ms) if held.node
+    )
     return sum(world.free().values()) > kept
 
 

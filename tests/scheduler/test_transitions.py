@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.occupy_vacate import CHARGES, MOVES, Charge, backoff_ms, mix
+from raftd.scheduler.rules.occupy_vacate import CHARGES, TRANSITIONS, Charge, backoff_ms, mix
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, Vacate
 from raftd.scheduler.state.model import (
     AttemptOutcome,
@@ -49,7 +49,7 @@ def world_with_task_in(state: TaskState) -> tuple[SchedulerWorld, int]:
 
 def test_terminal_states_never_change() -> None:
     for state in TaskState:
-        assert state.terminal == (not MOVES[state])
+        assert state.terminal == (not TRANSITIONS[state])
 
 
 @pytest.mark.parametrize("state", TaskState)
@@ -77,7 +77,7 @@ def test_every_event_in_every_state_is_allowed_by_the_table(state: TaskState, ev
         assert isinstance(reply, Rejection) == (state not in wanted)
     after = world.task(task_id)
     if after.state is not before.state:
-        assert after.state in MOVES[before.state]
+        assert after.state in TRANSITIONS[before.state]
     if before.state.terminal:
         assert after == before
 

@@ -61,7 +61,7 @@ def test_slots_count_and_not_tasks_and_priority_counts_only_for_one_owner() -> N
 def test_commands_in_flight_count() -> None:
     world, in_flight = cluster(), InFlight()
     submit(world, "anna", 4)
-    in_flight.proposed(first := world.plan(max_commands=2))
+    in_flight.add(first := world.plan(max_commands=2))
     submit(world, "ben", 4)
     world.apply(*first, *world.plan(in_flight))
     assert slots_of(world) == {"anna": 2, "ben": 2}

@@ -35,7 +35,9 @@ def lacks(world: SchedulerWorld, task_id: int, node: str, module: str = "numpy")
         task_id, placed.attempt, placed.token, AttemptOutcome.FAILED, f"no {module}", None, (), 0, 0
     )
     end = replace(end, measured=Measured(missing_module=module))
-    world.do(vacate(world.last_plan.missing.judge(world.state, end, world.now_ms), world.state.settings))
+    world.do(
+        vacate(world.last_plan.missing.resolve_outcome(world.state, end, world.now_ms), world.state.settings)
+    )
     world.later(RETURN_BACKOFF_MAX_MS)
     return world.task(task_id)
 

@@ -70,7 +70,7 @@ def test_a_plan_does_not_use_an_added_slot_twice() -> None:
     in_flight = InFlight()
     commands = world.plan(in_flight)
     assert commands == (Occupy(tasks[0], "n1", 1, 2),)
-    in_flight.proposed(commands)
+    in_flight.add(commands)
     assert world.plan(in_flight) == ()
     world.end(second)
     assert world.plan(in_flight) == (Occupy(tasks[1], "n1", 1, 1),)

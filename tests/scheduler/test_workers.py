@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.queries import explain
-from raftd.scheduler.rules.nodes import LOST_KEPT_MS
+from raftd.scheduler.rules.nodes import LOST_WORKER_TTL_MS
 from raftd.scheduler.state.commands import ForgetNode, NodeLost, RecordBlob, RegisterNode
 from raftd.scheduler.state.indexes import class_of
 from raftd.scheduler.state.model import BlobRef, Eligibility, NodeRole, TaskSpec, TaskState
@@ -51,14 +51,14 @@ def test_a_worker_with_a_directory_counts_as_stopped_and_keeps_its_cordon_and_la
     world.set_eligibility("w7", Eligibility.CORDONED)
     world.set_labels("w7", ("rack", "a"))
     world.do(NodeLost("w7", 1, stopped=True))
-    world.later(100 * LOST_KEPT_MS)
+    world.later(100 * LOST_WORKER_TTL_MS)
     assert (world.state.nodes["w7"].health_word, world.plan()) == ("stopped", ())
     world.do(worker(2))
     node = world.state.nodes["w7"]
     assert (node.health_word, node.eligibility) == ("up", Eligibility.CORDONED)
     assert node.all_labels == (("rack", "a"),)
     world.lose("w7")
-    world.later(100 * LOST_KEPT_MS)
+    world.later(100 * LOST_WORKER_TTL_MS)
     assert (world.state.nodes["w7"].health_word, world.plan()) == ("lost", ())
 
 
@@ -73,7 +73,7 @@ def test_a_temporary_worker_is_removed_an_hour_after_it_was_last_lost() -> None:
     world.later(1)
     assert world.plan() == (ForgetNode("w7"),)
     in_flight = InFlight()
-    in_flight.proposed(world.plan())
+    in_flight.add(world.plan())
     assert world.plan(in_flight) == ()
     world.place()
     assert not world.state.nodes

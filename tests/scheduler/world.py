@@ -14,10 +14,10 @@ from msgspec import structs
 
 from raftd.base.formats import FORMAT
 from raftd.scheduler.planning import planner
-from raftd.scheduler.planning.fair_share import LastPlan
+from raftd.scheduler.planning.fair_share import PlannerState
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules import request_ids
-from raftd.scheduler.rules.state_machine import Outcome, StateMachine
+from raftd.scheduler.rules.state_machine import ApplyResult, StateMachine
 from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
@@ -145,7 +145,7 @@ class SchedulerWorld:
         self.effects: list[Effect] = []
         self._last_token = FencingToken(0, 0)
         self._requests = 0
-        self.last_plan = LastPlan()
+        self.last_plan = PlannerState()
         self.machine.apply_genesis(1, GENESIS)
         for name in nodes:
             self.register(name, slots=slots)
@@ -154,7 +154,7 @@ class SchedulerWorld:
     def state(self) -> State:
         return self.machine.state
 
-    def apply(self, *commands: Command, random_u64: int = 0) -> Outcome:
+    def apply(self, *commands: Command, random_u64: int = 0) -> ApplyResult:
         """Apply an entry. Afterwards ``effects`` contains its effects."""
         header = Header(self.now_ms, random_u64)
         outcome = self.machine.apply(self.state.applied_index + 1, Batch(header, commands))

@@ -51,7 +51,7 @@ from raftd.leader.leases import NodeLeases
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.planning.missing_modules import MissingModules
 from raftd.scheduler.reads.queries import assignments
-from raftd.scheduler.rules.nodes import still_leaving
+from raftd.scheduler.rules.nodes import still_leaving_error
 from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
@@ -318,7 +318,7 @@ class SessionManager:
                 try_="this copy lacks later changes: remove the node, and let it join with a new directory",
             )
         if node is not None and node.dismissal and node.incarnation != hello.incarnation:
-            raise Unavailable(still_leaving(node).message)  # after a Welcome, it would count as ready
+            raise Unavailable(still_leaving_error(node).message)  # after a Welcome, it would count as ready
         if self._leases.given_up(hello.name, hello.incarnation) or (
             node is not None and same and node.incarnation == hello.incarnation and _lost(node.health)
         ):
@@ -528,7 +528,8 @@ class SessionManager:
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
         settings = state.settings
         ended = [
-            self.missing.judge(state, end, now_ms) if end.measured.missing_module else end for end in ended
+            self.missing.resolve_outcome(state, end, now_ms) if end.measured.missing_module else end
+            for end in ended
         ]
         ended = await self._store_results(ended, settings.max_inline_result_bytes)
         for part, size in split_vacates([vacate(end, settings) for end in ended]):

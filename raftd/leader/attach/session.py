@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftd.base.config import check_name, split_reachable_address
 from raftd.errors import ConfigError, InvalidArguments, InvalidRequest, RaftdError, Unavailable
 from raftd.scheduler.reads.queries import assignment
-from raftd.scheduler.rules.nodes import MAX_KINDS, MAX_NAME_CHARS, refuse_values
+from raftd.scheduler.rules.nodes import MAX_KINDS, MAX_NAME_CHARS, validate_registration
 from raftd.scheduler.rules.occupy_vacate import outputs_error, result_error
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptEnded, AttemptProgress, Hello
 from raftd.scheduler.state.commands import RegisterNode, Vacate
@@ -231,7 +231,7 @@ def check_hello(hello: Hello) -> None:
     texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
     if (
         hello.role not in _ROLES
-        or refuse_values(registration(hello)) is not None
+        or validate_registration(registration(hello)) is not None
         or len(hello.secret) > SECRET_BYTES
         or len(hello.version) > MAX_NAME_CHARS
         or not all(text.isprintable() for text in texts)

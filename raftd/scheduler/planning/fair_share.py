@@ -36,12 +36,12 @@ from raftd.scheduler.state.replicated import State
 MAX_CLASSES = 1_000
 """One plan looks at this many classes of each owner at most."""
 
-MAX_LOOKS = 5_000
+MAX_PROBES = 5_000
 """After this many looks at nodes and slots for one owner, a plan leaves that owner's other classes to the next plan."""
 
 
 @dataclass(slots=True)
-class LastPlan:
+class PlannerState:
     """What a leader remembers from one plan to the next. A new leader begins without it.
 
     Attributes:
@@ -49,9 +49,9 @@ class LastPlan:
         slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
             the oldest tasks would always get the only GPU of a cluster.
         number: how many plans have looked at all of their classes.
-        left_out: the classes that had no room, of owners who have used up ``MAX_LOOKS``. The next plan leaves them out,
+        left_out: the classes that had no room, of owners who have used up ``MAX_PROBES``. The next plan leaves them out,
             so that it reaches the other classes of these owners.
-        wasted_looks: about how many classes and nodes the last plan has looked at without placing a task.
+        wasted_probes: about how many classes and nodes the last plan has looked at without placing a task.
         missing: the nodes that lack modules.
     """
 
@@ -60,11 +60,11 @@ class LastPlan:
     gpu_turns: dict[str, int] = field(default_factory=dict)
     number: int = 0
     left_out: frozenset[TaskClass] = frozenset()
-    wasted_looks: int = 0
+    wasted_probes: int = 0
     missing: MissingModules = field(default_factory=MissingModules)
 
 
-def queues_to_plan(state: State, last: LastPlan) -> dict[TaskClass, Iterable[int]]:
+def queues_to_plan(state: State, last: PlannerState) -> dict[TaskClass, Iterable[int]]:
     """Return the queues that the next plan looks at.
 
     If an owner has more than ``MAX_CLASSES``, each plan takes another part of them. So the tasks of this owner may
@@ -90,7 +90,7 @@ class _Owners:
 
     Args:
         heads: the queue key of the next task of each class. The caller changes it, and removes classes.
-        last_turns: see ``LastPlan``.
+        last_turns: see ``PlannerState``.
 
     Attributes:
         used: how much of the resource each owner has.
@@ -160,7 +160,7 @@ class FairShareQueue:
         queues: Mapping[TaskClass, Iterable[int]],
         skipped: AbstractSet[int],
         placing: Iterable[Task],
-        last: LastPlan,
+        last: PlannerState,
     ) -> None:
         self._state, self._skipped = state, skipped
         self._queues = {wanted: iter(keys) for wanted, keys in queues.items()}
@@ -251,11 +251,11 @@ class Blocked:
         self._tasks.append((task, wanted, self._ranking.lack(wanted), self._ranking.has_spare_slot(wanted)))
 
     def holders(self, before: Iterable[Task], started: Mapping[int, Task]) -> list[int]:
-        """Return the next ``LastPlan.holders``, from the present ones and the tasks that are being placed, by id."""
+        """Return the next ``PlannerState.holders``, from the present ones and the tasks that are being placed, by id."""
         order, ranking = self._state.indexes.queue_key, self._ranking
         # The classes that have kept their turns before, and those of case 1.
         keeping = {class_of(task.spec) for task in before if task.id not in started}
-        keeping |= {held.wanted for held in ranking.held.values() if held.is_partial}
+        keeping |= {held.task_class for held in ranking.held.values() if held.is_partial}
         latest = {task.spec.owner: task for task in started.values()}
         oldest = None
         first: dict[tuple[str, str], Task] = {}

@@ -39,7 +39,7 @@ class MissingModules:
         # By owner and program, by module, and by node. The newest program and module come last.
         self._until_ms: dict[tuple[str, str], dict[str, dict[str, int]]] = {}
 
-    def judge(self, state: State, end: AttemptEnded, now_ms: int) -> AttemptEnded:
+    def resolve_outcome(self, state: State, end: AttemptEnded, now_ms: int) -> AttemptEnded:
         """Return how an attempt with a missing module ends: as not started if another node can try, else as failed."""
         module = end.measured.missing_module[:_MAX_NAME_CHARS]
         end = replace(end, measured=replace(end.measured, missing_module=module))
@@ -65,7 +65,7 @@ class MissingModules:
             nodes += f", and another one on {', '.join(others)}"
         return replace(end, reason=f"{end.reason}{MISSING_ON}{nodes[:_MAX_NODES_CHARS]}; {_ADVICE}")
 
-    def narrow(self, state: State, wanted: TaskClass, now_ms: int) -> TaskClass:
+    def restrict(self, state: State, wanted: TaskClass, now_ms: int) -> TaskClass:
         """Return the class with the nodes that its tasks must avoid now. At least one node is left for them."""
         if not self._until_ms or not wanted.python:
             return wanted

@@ -31,7 +31,7 @@ _NO_NEEDS = Needs()
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class Hold:
     """The slots, memory, GPUs and limits that a plan keeps free for a task that cannot start yet (``Ranking.hold``).
 
     Attributes:
@@ -40,7 +40,7 @@ class Held:
     """
 
     task_id: int
-    wanted: TaskClass
+    task_class: TaskClass
     node: str = ""
     is_partial: bool = False
 
@@ -161,7 +161,7 @@ class Ranking:
         self._sign = -1 if state.settings.placement is Placement.BINPACK else 1
         self._candidates: dict[object, _Candidates] = {}
         self.touched: list[str] = list(taken)
-        self.held: dict[str, Held] = {}
+        self.held: dict[str, Hold] = {}
         self.looks = 0
         self._kept_slots: dict[str, int] = {}
         self._rooms: dict[str, FreeCapacity] = {}
@@ -193,7 +193,7 @@ class Ranking:
             self._use(name, wanted.needs)
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
 
-    def hold(self, wanted: TaskClass, task_id: int) -> Held | None:
+    def hold(self, wanted: TaskClass, task_id: int) -> Hold | None:
         """Keep what this task needs free until the end of the plan, on the node that lacks the least.
 
         Without this, a large task could wait for ever, because each slot or byte that becomes free would go to a small
@@ -223,11 +223,11 @@ class Ranking:
             self._without_hold.add(wanted)
             return None
         if is_at_limit:
-            held = Held(task_id, wanted)
+            held = Hold(task_id, wanted)
             self._use("", Needs(limits=needs.limits))
         else:
             name = max(sorted(fitting), key=lambda name: self._free_shares(name, wanted))
-            held = Held(task_id, wanted, name, all(self._free_shares(name, wanted)))
+            held = Hold(task_id, wanted, name, all(self._free_shares(name, wanted)))
             self._kept_slots[name] = self._kept_slots.get(name, 0) + wanted.slots
             self._use(name, needs)
         self.held[sort] = held

@@ -19,9 +19,15 @@ from dataclasses import dataclass, field
 from heapq import merge
 from itertools import islice, takewhile
 
-from raftd.scheduler.planning.fair_share import MAX_LOOKS, Blocked, FairShareQueue, LastPlan, queues_to_plan
-from raftd.scheduler.planning.placement import Held, Ranking
-from raftd.scheduler.planning.prefetch import ReservableSlots
+from raftd.scheduler.planning.fair_share import (
+    MAX_PROBES,
+    Blocked,
+    FairShareQueue,
+    PlannerState,
+    queues_to_plan,
+)
+from raftd.scheduler.planning.placement import Hold, Ranking
+from raftd.scheduler.planning.prefetch import Prefetcher
 from raftd.scheduler.state.attach import NodeKey
 from raftd.scheduler.state.commands import (
     Cancel,
@@ -94,11 +100,11 @@ class InFlight:
     forgetting: set[str] = field(default_factory=set)
     format: int = 0
 
-    def room(self, max_commands: int = MAX_COMMANDS) -> int:
+    def stop_budget(self, max_commands: int = MAX_COMMANDS) -> int:
         """Return how many more commands that stop or expire tasks may be proposed."""
         return max(0, max_commands - len(self.stopping) - len(self.expiring))
 
-    def proposed(self, commands: Iterable[Command]) -> None:
+    def add(self, commands: Iterable[Command]) -> None:
         """Add commands that have been proposed."""
         for command in commands:
             match command:
@@ -126,7 +132,7 @@ class InFlight:
                 case _:
                     pass
 
-    def settled(self, commands: Iterable[Command]) -> None:
+    def remove(self, commands: Iterable[Command]) -> None:
         """Remove commands that were applied or have failed."""
         for command in commands:
             match command:
@@ -180,8 +186,8 @@ class PlanningView:
 
     state: State
     in_flight: InFlight
-    reservable: ReservableSlots | None = None
-    last: LastPlan = field(default_factory=LastPlan)
+    reservable: Prefetcher | None = None
+    last: PlannerState = field(default_factory=PlannerState)
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,8 +204,8 @@ class Observations:
     """
 
     expired: Mapping[NodeKey, AbstractSet[FencingToken]] = field(default_factory=dict)
-    silent: frozenset[str] = frozenset()
-    departed: tuple[str, ...] = ()
+    disconnected: frozenset[str] = frozenset()
+    expired_clients: tuple[str, ...] = ()
     format: int = 0
 
 
@@ -217,26 +223,26 @@ def plan(
     if observations.format > max(view.state.format, view.in_flight.format):
         commands.append(UseFormat(observations.format))
     commands += _losses(view, observations)
-    room = view.in_flight.room(max_commands)
+    room = view.in_flight.stop_budget(max_commands)
     commands += _forgotten(view, now_ms, room - len(commands))
     commands += _timeouts(view, now_ms, room - len(commands))
     commands += _drains(view, now_ms, room - len(commands))
     commands += _departures(view, observations, room - len(commands))
-    view.last.wasted_looks = 0
+    view.last.wasted_probes = 0
     indexes = view.state.indexes
     if not (indexes.queue or indexes.delayed) or len(view.in_flight.tasks) >= 2 * MAX_PLACEMENTS:
         return tuple(commands)
     lost = {command.name for command in commands if isinstance(command, NodeLost)}
     expiring = {command.task_id for command in commands if isinstance(command, Expire)}
     left = min(max_commands - len(commands), MAX_PLACEMENTS)
-    ranking = _ranking(view, lost | observations.silent, now_ms)
+    ranking = _ranking(view, lost | observations.disconnected, now_ms)
     commands += _placements(view, ranking, now_ms, left, expiring)
     return tuple(commands)
 
 
-def held_now(view: PlanningView, observations: Observations, now_ms: int) -> list[Held]:
+def current_holds(view: PlanningView, observations: Observations, now_ms: int) -> list[Hold]:
     """Return what a plan would now keep free for tasks that cannot start yet."""
-    ranking = _ranking(view, observations.silent, now_ms)
+    ranking = _ranking(view, observations.disconnected, now_ms)
     _try_placements(view, ranking, now_ms, MAX_COMMANDS)
     return list(ranking.held.values())
 
@@ -332,7 +338,9 @@ def _departures(view: PlanningView, observations: Observations, limit: int) -> S
     """Return commands that cancel the tasks of clients that have been silent for too long."""
     state = view.state
     tasks = [
-        task for client in observations.departed for task in sorted(state.indexes.clients.get(client, ()))
+        task
+        for client in observations.expired_clients
+        for task in sorted(state.indexes.clients.get(client, ()))
     ]
     reason = f"its client has not reported for {state.settings.client_timeout_ms // 1000} s"
     commands = (
@@ -378,9 +386,9 @@ def _placements(
     blocked = Blocked(state, ranking)
     wasted, looks = dict.fromkeys(turns.slots.used, 0), 0
     for task, wanted in turns:
-        if wasted[wanted.owner] > MAX_LOOKS:
+        if wasted[wanted.owner] > MAX_PROBES:
             continue
-        narrowed = last.missing.narrow(state, wanted, now_ms)
+        narrowed = last.missing.restrict(state, wanted, now_ms)
         command = None if wanted in reserving else _place(view, ranking, task, narrowed)
         if command is None and reservable is not None and reservable.accepts(task):
             reserving.add(wanted)
@@ -401,10 +409,10 @@ def _placements(
                 break
     last.slot_turns, last.gpu_turns = turns.slots.last_turns, turns.gpus.last_turns
     last.left_out = frozenset(
-        [one for one in (*last.left_out, *without_room) if wasted.get(one.owner, 0) > MAX_LOOKS]
+        [one for one in (*last.left_out, *without_room) if wasted.get(one.owner, 0) > MAX_PROBES]
     )
     last.number += not last.left_out
-    last.wasted_looks = _LOOKS_FOR_A_CLASS * len(queues) + sum(wasted.values())
+    last.wasted_probes = _LOOKS_FOR_A_CLASS * len(queues) + sum(wasted.values())
     if turns.largest_owners:
         started = _pending(state, [*in_flight.nodes, *[command.task_id for command in commands]])
         last.holders = blocked.holders(_pending(state, last.holders), {task.id: task for task in started})
@@ -439,7 +447,7 @@ def _most_nodes(view: PlanningView, task: Task, wanted: TaskClass) -> float:
 
 
 def _make_way(
-    ranking: Ranking, reservable: ReservableSlots | None, task: Task, wanted: TaskClass, *, has_most: bool
+    ranking: Ranking, reservable: Prefetcher | None, task: Task, wanted: TaskClass, *, has_most: bool
 ) -> None:
     """Make sure that later tasks do not keep this one waiting for ever. It has no room now, and is not reserved.
 
@@ -507,17 +515,17 @@ def place_new_tasks(
     ]
     if not submits:
         return ()
-    ranking = _ranking(view, observations.silent, now_ms)
+    ranking = _ranking(view, observations.disconnected, now_ms)
     if state.indexes.queue and _try_placements(view, ranking, now_ms, 1):
         return ()
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
-        array, wanted = command.array, view.last.missing.narrow(state, class_of(command.spec), now_ms)
+        array, wanted = command.array, view.last.missing.restrict(state, class_of(command.spec), now_ms)
         count = len(command.requests)
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.max_array)
         for offset in range(min(count, MAX_COMMANDS - len(commands))):
-            place = ranking.take(wanted) if ranking.looks <= MAX_LOOKS else None
+            place = ranking.take(wanted) if ranking.looks <= MAX_PROBES else None
             if place is None:
                 break
             commands.append(OccupyNew(position, offset, *place))

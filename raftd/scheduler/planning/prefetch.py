@@ -58,7 +58,7 @@ Place = tuple[int, str, int]
 """The expected wait in microseconds, the node name and the slot."""
 
 
-class RunTimes:
+class RunTimeEstimator:
     """The recent run times of tasks of each kind, as this leader has observed them."""
 
     def __init__(self) -> None:
@@ -76,7 +76,7 @@ class RunTimes:
         weight = 2 if run_us > known_us else 8
         self._us[task.spec.kind] = known_us + (run_us - known_us) // weight
 
-    def short_us(self, kind: str) -> int | None:
+    def estimate_us(self, kind: str) -> int | None:
         """Return how many microseconds a task of this kind occupies its slot.
 
         None if this is unknown, or too long to reserve another task on the slot (``MAX_WAIT_US``).
@@ -85,7 +85,7 @@ class RunTimes:
         return None if run_us is None or run_us > MAX_WAIT_US else run_us + HANDOVER_US
 
 
-class ReservableSlots:
+class Prefetcher:
     """The occupied slots on which a further task may be reserved, the one with the shortest wait first.
 
     A leader uses one object for all plans of its term. Each plan examines only the nodes that have changed since the
@@ -100,7 +100,7 @@ class ReservableSlots:
     """
 
     def __init__(self, names: Iterable[str] = ()) -> None:
-        self.run_times = RunTimes()
+        self.run_times = RunTimeEstimator()
         self._touched = dict.fromkeys(names)
         self._lengths: dict[tuple[str, int], int] = {}
         self._places: dict[str, tuple[Kinds, list[Place]]] = {}
@@ -111,11 +111,11 @@ class ReservableSlots:
         self._closed: set[str] = set()
         self._closed_owners: set[str] = set()
 
-    def touch(self, name: str) -> None:
+    def mark_dirty(self, name: str) -> None:
         """Examine this node again in the next plan."""
         self._touched[name] = None
 
-    def learn(self, effects: Iterable[Effect]) -> None:
+    def observe(self, effects: Iterable[Effect]) -> None:
         """Record the run times of ended tasks, and which nodes have changed and must be examined in the next plan."""
         for effect in effects:
             match effect:
@@ -180,7 +180,7 @@ class ReservableSlots:
         wait_us = 0
         for task_id in (running.id, *reserved_on(node, slot), *more):
             task = state.tasks.get(task_id)
-            run_us = None if task is None else self.run_times.short_us(task.spec.kind)
+            run_us = None if task is None else self.run_times.estimate_us(task.spec.kind)
             if run_us is None:
                 return None
             wait_us += run_us
@@ -214,12 +214,12 @@ class ReservableSlots:
 
     def accepts(self, task: Task) -> bool:
         """Return whether a task may be reserved. The others, for example long ones, have to wait for a free slot."""
-        return self.run_times.short_us(task.spec.kind) is not None and _may_reserve(task)
+        return self.run_times.estimate_us(task.spec.kind) is not None and _may_reserve(task)
 
     def placed(self, name: str, slot: int, wanted: TaskClass) -> None:
         """Allow reservations on a slot on which this plan has just placed a task."""
         state = self._state
-        run_us = self.run_times.short_us(wanted.kind)
+        run_us = self.run_times.estimate_us(wanted.kind)
         if run_us is not None and state.settings.reserve_depth:
             self._add(state.nodes[name], [(run_us, name, slot)])
             self._lengths[name, slot] = 0
@@ -231,7 +231,7 @@ class ReservableSlots:
         Returns:
             Node name, incarnation and slot; None if the task gets no reservation now.
         """
-        run_us = self.run_times.short_us(wanted.kind)
+        run_us = self.run_times.estimate_us(wanted.kind)
         if run_us is None or len(self._closed) == len(self._places) or wanted.owner in self._closed_owners:
             return None
         firsts = [(place, kinds) for kinds in self._offering(wanted) if (place := self._first(kinds, wanted))]
@@ -306,9 +306,9 @@ def _overdue(state: State, node: Node, slot: int, now_ms: int) -> bool:
     )
 
 
-def withdrawals(
+def plan_retractions(
     state: State,
-    run_times: RunTimes,
+    run_times: RunTimeEstimator,
     stopping: AbstractSet[int],
     excluded: AbstractSet[str],
     now_ms: int,
@@ -341,7 +341,7 @@ def withdrawals(
             ran_ms = now_ms - running.attempts[-1].occupied_at_ms
             waits_us = 1_000 * ran_ms if ran_ms > LATE_MS else 0
             for ahead, task_id in zip((running.id, *waiting), waiting, strict=False):
-                waits_us += run_times.short_us(state.tasks[ahead].spec.kind) or MAX_WAIT_US
+                waits_us += run_times.estimate_us(state.tasks[ahead].spec.kind) or MAX_WAIT_US
                 task = state.tasks[task_id]
                 attempt = task.attempts[-1]
                 if attempt.stopping is not None or task_id in stopping:
@@ -352,7 +352,7 @@ def withdrawals(
                         continue
                     if wanted not in idle:
                         idle[wanted] = _idle_slots(
-                            state, missing.narrow(state, wanted, now_ms), excluded, now_ms
+                            state, missing.restrict(state, wanted, now_ms), excluded, now_ms
                         )
                     if not idle[wanted]:
                         continue

@@ -8,7 +8,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.reuse import whole_of
+from raftd.scheduler.rules.reuse import array_tasks
 from raftd.scheduler.state.indexes import task_key, tasks_under
 from raftd.scheduler.state.model import Job, TaskSpec, TaskState
 from raftd.scheduler.state.placeholders import array_title
@@ -84,7 +84,7 @@ def current_task_ids(state: State, job: Job) -> list[int]:
     if not job.reused:
         return task_ids
     task_ids += [newest(one.task_id) if job.last_retry_id else one.task_id for one in job.reused]
-    indexes = [one.index or 0 for one in whole_of(state, job)]
+    indexes = [one.index or 0 for one in array_tasks(state, job)]
     return [task_id for _, task_id in sorted(zip(indexes, task_ids, strict=True))]
 
 

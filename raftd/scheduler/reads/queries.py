@@ -12,13 +12,13 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftd.scheduler.planning.fair_share import LastPlan
-from raftd.scheduler.planning.placement import Held
-from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, held_now
+from raftd.scheduler.planning.fair_share import PlannerState
+from raftd.scheduler.planning.placement import Hold
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, current_holds
 from raftd.scheduler.reads.resource_shortages import MAX_NAMED, shortages
 from raftd.scheduler.reads.search import Search
-from raftd.scheduler.rules.schedules import has_open_run
-from raftd.scheduler.rules.upstream_files import files_of
+from raftd.scheduler.rules.schedules import has_active_run
+from raftd.scheduler.rules.upstream_files import input_files
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.capacity import can_run, other_pythons, why_unfit
 from raftd.scheduler.state.dates import utc_text
@@ -339,7 +339,7 @@ def assignment(task: Task, access_token: str = "") -> Assignment:
         job_id=task.job_id,
         stop=attempt.stopping,
         extra_slots=attempt.extra_slots,
-        files=files_of(task),
+        files=input_files(task),
         outputs=fill_all(spec.outputs, task),
         priority=spec.priority,
         program=spec.program,
@@ -442,7 +442,7 @@ def explain(
     now_ms: int,
     silent: frozenset[str] = frozenset(),
     lease_left_ms: int | None = None,
-    last: LastPlan | None = None,
+    last: PlannerState | None = None,
 ) -> Explanation:
     """Explain the current state of a task.
 
@@ -472,7 +472,7 @@ def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
     task = as_pending.task
     assert task.schedule is not None
     waits = [*_pause(state, task), f"its next date, {utc_text(task.schedule.next_date_ms)}"]
-    if has_open_run(state, task.schedule):
+    if has_active_run(state, task.schedule):
         waits.append(f"its last run t{task.schedule.last_run} to end")
     if state.awaits_uncordon:
         waits.append("a node to be uncordoned")
@@ -511,9 +511,9 @@ def _explain_reserved(state: State, task: Task) -> Explanation:
 
 
 def _explain_pending(
-    state: State, task: Task, now_ms: int, silent: frozenset[str], last: LastPlan | None
+    state: State, task: Task, now_ms: int, silent: frozenset[str], last: PlannerState | None
 ) -> Explanation:
-    wanted = (last or LastPlan()).missing.narrow(state, class_of(task.spec), now_ms)
+    wanted = (last or PlannerState()).missing.restrict(state, class_of(task.spec), now_ms)
     waits = _pause(state, task) + [_dependency(state, task, one) for one in task.after[:MAX_NAMED]]
     if len(task.after) > MAX_NAMED:
         waits.append(f"{len(task.after) - MAX_NAMED} more dependencies")
@@ -598,14 +598,14 @@ def _delay(task: Task, now_ms: int) -> str:
 
 
 def _held_before(
-    state: State, task: Task, now_ms: int, silent: frozenset[str], last: LastPlan | None
-) -> list[Held]:
+    state: State, task: Task, now_ms: int, silent: frozenset[str], last: PlannerState | None
+) -> list[Hold]:
     """Return what is kept free for tasks of other owners, and for earlier tasks of the same owner."""
-    view, key = PlanningView(state, InFlight(), last=last or LastPlan()), state.indexes.queue_key
+    view, key = PlanningView(state, InFlight(), last=last or PlannerState()), state.indexes.queue_key
     return [
         held
-        for held in held_now(view, Observations(silent=silent), now_ms)
-        if held.wanted.owner != task.spec.owner or key(state.tasks[held.task_id]) < key(task)
+        for held in current_holds(view, Observations(disconnected=silent), now_ms)
+        if held.task_class.owner != task.spec.owner or key(state.tasks[held.task_id]) < key(task)
     ]
 
 

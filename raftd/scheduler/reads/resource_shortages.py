@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from raftd.scheduler.planning.placement import Held
+from raftd.scheduler.planning.placement import Hold
 from raftd.scheduler.state.capacity import room_of, waiting_among
 from raftd.scheduler.state.indexes import TaskClass
 from raftd.scheduler.state.model import Needs, Node
@@ -15,7 +15,7 @@ MAX_NAMED = 10
 """How many tasks an explanation lists one by one."""
 
 
-def shortages(state: State, node: Node, wanted: TaskClass, holds: Sequence[Held]) -> dict[str, str]:
+def shortages(state: State, node: Node, wanted: TaskClass, holds: Sequence[Hold]) -> dict[str, str]:
     """Return why a task cannot start on a node now: for each thing that it lacks, such as "memory", the details.
 
     Args:
@@ -29,9 +29,9 @@ def shortages(state: State, node: Node, wanted: TaskClass, holds: Sequence[Held]
     return found
 
 
-def _lacking_slots(node: Node, needed: int, holds: Sequence[Held]) -> Iterator[tuple[str, str]]:
+def _lacking_slots(node: Node, needed: int, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
     what, free = "a slot" if needed == 1 else f"{needed} slots of one node", node.slots_free
-    kept = sum([held.wanted.slots for held in holds])
+    kept = sum([held.task_class.slots for held in holds])
     if free < needed:
         some = f"{free} of its {node.slots} slots {'is' if free == 1 else 'are'} free, {needed} are needed"
         yield what, some if free else "all its slots are busy"
@@ -40,10 +40,10 @@ def _lacking_slots(node: Node, needed: int, holds: Sequence[Held]) -> Iterator[t
         yield what, f"its free slots are kept for {_ids(holds)}, which {verb} {kept} slot{'s' * (kept > 1)}"
 
 
-def _lacking_room(state: State, node: Node, needs: Needs, holds: Sequence[Held]) -> Iterator[tuple[str, str]]:
+def _lacking_room(state: State, node: Node, needs: Needs, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
     free, left = room_of(state, node), room_of(state, node)
     for held in holds:
-        left.take(held.wanted.needs or Needs())
+        left.take(held.task_class.needs or Needs())
     running = {task_id: state.tasks[task_id].spec.needs or Needs() for task_id in node.occupants}
     if free.pick(Needs(needs.memory_mib)) is None:
         users = _users(state, [task_id for task_id, its in running.items() if its.memory_mib])
@@ -60,17 +60,19 @@ def _lacking_room(state: State, node: Node, needs: Needs, holds: Sequence[Held])
         yield "GPUs", f"its free GPUs are kept for {_ids(holds)}"
 
 
-def _lacking_limits(state: State, needs: Needs, holds: Sequence[Held]) -> Iterator[tuple[str, str]]:
+def _lacking_limits(state: State, needs: Needs, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
     for name, most in needs.limits:
         what, running = f"the limit {name}={most}", state.indexes.limits[name].running
-        kept = [held for held in holds if held.wanted.needs and (name, most) in held.wanted.needs.limits]
+        kept = [
+            held for held in holds if held.task_class.needs and (name, most) in held.task_class.needs.limits
+        ]
         if len(running) >= most:
             yield what, f"{what} is used by {_users(state, running)}"
         elif len(running) + len(kept) >= most:
             yield what, f"{what} is kept for {_ids(kept)}"
 
 
-def _ids(holds: Sequence[Held]) -> str:
+def _ids(holds: Sequence[Hold]) -> str:
     return _listed([held.task_id for held in holds])
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftd.scheduler.rules.creation import ResolvedTask
 from raftd.scheduler.rules.dependencies import resolve_task
 from raftd.scheduler.rules.limits import array_bytes, refuse_inputs, refuse_named_limits, with_owner
-from raftd.scheduler.rules.reuse import whole_of
+from raftd.scheduler.rules.reuse import array_tasks
 from raftd.scheduler.rules.upstream_files import ReturnedFiles, with_sources
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.model import ArraySpec, Condition, Dependency, Needs, Task, TaskSpec
@@ -85,7 +85,7 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
         rule = "the same length" if theirs != ours else f"at most {state.settings.max_array} tasks"
         message = f"--after-each needs {rule}: j{job_id} has {theirs} tasks, this one {ours}"
         return Rejection("invalid_request", message, _SAME_TASKS)
-    task_ids = {one.index: one.task_id for one in whole_of(state, job)}
+    task_ids = {one.index: one.task_id for one in array_tasks(state, job)}
     found = []
     for index in array.indexes:
         if index not in task_ids and None not in task_ids:

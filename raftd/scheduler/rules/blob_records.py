@@ -23,7 +23,7 @@ MAX_BLOB_BYTES = 1 << 50
 MAX_NAME_CHARS = 255
 MAX_NAMES = 1_000_000
 
-STORE_AGAIN = "run the task that returned it again, or store the same file again: raftctl blob put FILE"
+LOST_BLOB_HINT = "run the task that returned it again, or store the same file again: raftctl blob put FILE"
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 
@@ -120,7 +120,7 @@ def is_lost(state: State, digest: str) -> bool:
     return record is not None and not record.holders
 
 
-def is_not_in_backup(state: State, digest: str) -> bool:
+def is_missing_from_backup(state: State, digest: str) -> bool:
     """Return whether tasks or names refer to a blob that was not in the backup from which the cluster was made."""
     return (
         state.epoch > FIRST_EPOCH
@@ -216,11 +216,11 @@ def _unknown(digest: str, purpose: str = "") -> Rejection:
 
 def _lost(digest: str, purpose: str = "") -> Rejection:
     return Rejection(
-        "blob_not_found", f"blob {digest[:12]}{purpose} is lost: no member has a copy", STORE_AGAIN
+        "blob_not_found", f"blob {digest[:12]}{purpose} is lost: no member has a copy", LOST_BLOB_HINT
     )
 
 
-def forget_holder(state: State, name: str) -> None:
+def remove_holder(state: State, name: str) -> None:
     """Record that a node no longer has any blob. Otherwise, a new node with the same name would seem to have them."""
     groups = state.indexes.blobs_by_holders
     for key in [key for holders, keys in groups.items() if name in holders for key in keys]:

@@ -109,7 +109,7 @@ def expire(ctx: ApplyContext, command: Expire) -> Reply:
     if deadline_ms is None or deadline_ms > ctx.now_ms:
         return Rejection("rejected", f"the queue timeout of task t{task.id} has not passed", retryable=True)
     reason = stored_strings.QUEUE_TIMEOUT.format(timeout_ms=task.spec.queue_timeout_ms)
-    end_pending(ctx, task, TaskState.FAILED, reason)
+    finish_pending(ctx, task, TaskState.FAILED, reason)
     return Expired(task.id)
 
 
@@ -146,7 +146,7 @@ def withdraw(ctx: ApplyContext, task: Task, reason: str) -> None:
 def _cancel(ctx: ApplyContext, task: Task, reason: str) -> bool:
     """Cancel a pending task, or ask its attempt to stop. Return whether the task has changed."""
     if task.state in _WITHOUT_ATTEMPT:
-        end_pending(ctx, task, TaskState.CANCELLED, reason)
+        finish_pending(ctx, task, TaskState.CANCELLED, reason)
         return True
     # A reserved attempt is asked to stop as well, because its executor may have started it.
     return task.current is not None and _mark(ctx, task, StopReason.CANCELLED, reason)
@@ -171,7 +171,7 @@ def _limit_reason(job: Job) -> str:
     return stored_strings.FAILURE_LIMIT.format(job=job)
 
 
-def end_pending(
+def finish_pending(
     ctx: ApplyContext, task: Task, state: TaskState, reason: str, *, revivable: bool = False
 ) -> None:
     """End a pending task or a schedule, which have no current attempt. For ``revivable``, see ``Task``."""

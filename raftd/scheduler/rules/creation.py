@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.cancellation import end_pending, stop_job
+from raftd.scheduler.rules.cancellation import finish_pending, stop_job
 from raftd.scheduler.rules.dependencies import Resolution, resolve_dependencies, turn_in_job
 from raftd.scheduler.state.model import (
     MAX_TIME_MS,
@@ -192,7 +192,7 @@ def add_array(
             stop_job(ctx, state.jobs[job_id], cancel_reason)
     elif cancel_reason:
         for task in added:
-            end_pending(ctx, task, TaskState.CANCELLED, cancel_reason, revivable=True)
+            finish_pending(ctx, task, TaskState.CANCELLED, cancel_reason, revivable=True)
     return job_id
 
 
@@ -208,7 +208,7 @@ def add_resolved(
         task = add_task(ctx, spec, request_id, state.next_task_id, job_id, index, after, values)
         state.next_task_id += 1
         if resolution.cancel_reason:
-            end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
+            finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
     ctx.ended += {(type(one), one.id): one for _, resolution in tasks for one in resolution.ended}.values()
 
 

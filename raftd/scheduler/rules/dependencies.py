@@ -9,7 +9,7 @@ its dependents start.
 
 A task cannot wait for itself: a submission can only depend on tasks that exist already, and a graph with a cycle is
 refused. There is one exception. If an array has a ``max_running``, the tasks over this limit depend on their own job,
-which keeps them out of the queue. ``start_next`` removes this dependency when another task of the array has ended.
+which keeps them out of the queue. ``release_throttled`` removes this dependency when another task of the array has ended.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.cancellation import count_failed_retry, end_pending, stop_job
-from raftd.scheduler.rules.upstream_files import ReturnedFiles, refuse_source, sources_of
+from raftd.scheduler.rules.cancellation import count_failed_retry, finish_pending, stop_job
+from raftd.scheduler.rules.upstream_files import ReturnedFiles, input_sources, refuse_source
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.indexes import dependency_key, task_of
 from raftd.scheduler.state.model import Condition, Dependency, Job, Task, TaskSpec, TaskState, Value
@@ -116,7 +116,7 @@ def resolve_dependencies(
     unmet: list[Dependency] = []
     ended: list[Task | Job] = []
     cancel_reason = ""
-    sources = sources_of(inputs)
+    sources = input_sources(inputs)
     if (refusal := refuse_conditions((*after, *sources))) is not None:
         return refusal
     for one in merge_duplicates((*after, *sources)):
@@ -212,7 +212,7 @@ def _count_retries(ctx: ApplyContext) -> None:
         reason = stored_strings.DEPENDENCY_EVICTED.format(id=job_id)
         waiting = [state.tasks[task_id] for task_id in state.indexes.dependents_of(job_id, True)]
         for task in waiting:
-            end_pending(ctx, task, TaskState.CANCELLED, reason)
+            finish_pending(ctx, task, TaskState.CANCELLED, reason)
         for large_id in sorted({task.job_id or 0 for task in waiting} & state.arrays.keys()):
             stop_job(ctx, state.jobs[large_id], reason)
 
@@ -249,11 +249,11 @@ def _update_dependents_of(ctx: ApplyContext, ended: Task | Job) -> None:
             condition = next(one.condition for one in waited if one.target == ended.id and one.job == job)
             left = tuple([one for one in waited if one.target != ended.id or one.job != job])
         if not _is_met(condition, ended):
-            end_pending(ctx, task, TaskState.CANCELLED, _cancel_reason(ended), revivable=True)
+            finish_pending(ctx, task, TaskState.CANCELLED, _cancel_reason(ended), revivable=True)
             continue
         spec = files.given_to(task.spec, task.array_index, task.values) if task.spec.inputs else task.spec
         if isinstance(spec, str):
-            end_pending(ctx, task, TaskState.FAILED, spec)
+            finish_pending(ctx, task, TaskState.FAILED, spec)
         else:
             _drop_dependency(ctx, task, left, ended.id, job, spec)
     if isinstance(ended, Job) and (kept := state.jobs[ended.id]).returned:
@@ -265,7 +265,7 @@ def turn_in_job(job_id: int) -> Dependency:
     return Dependency(job_id, True, Condition.ANY)
 
 
-def start_next(ctx: ApplyContext, job: Job) -> None:
+def release_throttled(ctx: ApplyContext, job: Job) -> None:
     """Let as many tasks of a job start as its ``max_running`` allows, in the order of their ids.
 
     Tasks that this function has released earlier count as running, even if they still wait for a slot or a retry.

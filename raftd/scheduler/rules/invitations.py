@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.cancellation import end_pending
+from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.nodes import dismiss
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Invite, Uninvite
@@ -66,7 +66,7 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
         for task, _ in state.schedules():
             if task.spec.owner == command.name:
                 reason = stored_strings.INVITATION_REVOKED.format(name=command.name)
-                end_pending(ctx, task, TaskState.CANCELLED, reason)
+                finish_pending(ctx, task, TaskState.CANCELLED, reason)
     workers = [node for node in state.nodes.values() if node.invitation in ids and not node.is_locked_out]
     for node in workers:
         dismiss(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)

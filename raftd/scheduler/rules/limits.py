@@ -46,7 +46,7 @@ OWNER_SHARES = 4
 """One owner may have a quarter of ``MAX_LIMIT_NAMES`` and of ``MAX_SCHEDULES``, so that some are left for others."""
 
 
-def refuse_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
+def validate_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Check a spec against the limits, not against the state. Return why it is refused, or None."""
     if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
         return Rejection("invalid_request", f"the name of a task kind has 1 to {MAX_KIND_CHARS} characters")
@@ -135,7 +135,7 @@ def refuse_priority(priority: int) -> Rejection | None:
     )
 
 
-def refuse_kind(state: State, kind: str) -> Rejection | None:
+def validate_kind(state: State, kind: str) -> Rejection | None:
     """Refuse a kind of task that no node has ever offered; return None if the kind is known."""
     if kind in state.kinds:
         return None
@@ -288,7 +288,7 @@ def refuse_max_failures(max_failures: int) -> Rejection | None:
     return Rejection("invalid_request", f"max_failures must be 0 to {MAX_ARRAY_INDEX}, not {max_failures}")
 
 
-def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
+def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Return why these array indexes, values or limits are invalid, or None."""
     if array.size > settings.tasks_kept and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
         return Rejection(
@@ -359,7 +359,7 @@ def _refuse_filled(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
         (spec.name, *spec.inputs),
         [f"{{{name}}}" for name in array.names],  # each task also keeps its values
     ):
-        if (size_bytes := filled_bytes(texts, array, spec)) > settings.max_args_bytes:
+        if (size_bytes := expanded_bytes(texts, array, spec)) > settings.max_args_bytes:
             return Rejection(
                 "payload_too_large",
                 f"with its values, a task could have {size_bytes} bytes of arguments, the limit is "
@@ -369,7 +369,7 @@ def _refuse_filled(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
     return None
 
 
-def filled_bytes(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
+def expanded_bytes(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
     """Return the size of texts with the longest values of an array. A short text can contain a value many times."""
     longest = {"": len(str(array.index_at(array.size - 1)))}
     longest |= {one.name: max(map(len, map(str.encode, one.values))) for one in array.parameters}

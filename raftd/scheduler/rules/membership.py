@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.blob_records import forget_holder
+from raftd.scheduler.rules.blob_records import remove_holder
 from raftd.scheduler.rules.nodes import MAX_NAME_CHARS, MAX_TEXT_CHARS, MAX_U64, drop_node
 from raftd.scheduler.state.commands import (
     CountLackingOutput,
@@ -98,7 +98,7 @@ def _apply_changes(
 
 def _retire(ctx: ApplyContext, member: MemberRecord) -> None:
     """Stop placing tasks on the node of a removed member. Its attempts may continue until its lease ends."""
-    forget_holder(ctx.state, member.name)
+    remove_holder(ctx.state, member.name)
     node = ctx.state.node_of(member.store_id)
     if node is None:
         return
@@ -145,7 +145,7 @@ def _forget_hand_overs(state: State) -> None:
             state.lacking_output.pop(member.name, None)
 
 
-def check_change(state: State, changes: Sequence[MembershipChange]) -> Rejection | None:
+def validate_changes(state: State, changes: Sequence[MembershipChange]) -> Rejection | None:
     """Return why a leader must not propose these changes, or None if it may.
 
     This checks names, stores and addresses. All earlier changes must have been applied; the consensus core does not

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.blob_records import forget_holder
+from raftd.scheduler.rules.blob_records import remove_holder
 from raftd.scheduler.rules.limits import refusal_of
 from raftd.scheduler.rules.occupy_vacate import end_attempt
 from raftd.scheduler.state import stored_strings
@@ -55,7 +55,7 @@ OUT_OF_MEMORY_WINDOW_MS = 60_000
 """If a node is lost within this time after its machine ran out of memory, this is assumed to be the cause. The time
 covers the lease, and the period in which such a machine is busy reading its programs from disk again."""
 
-LOST_KEPT_MS = 3_600_000
+LOST_WORKER_TTL_MS = 3_600_000
 """How long a temporary worker stays in the list after it was lost. It may only be cut off, and come back."""
 
 MAX_NAME_CHARS = 64
@@ -69,7 +69,9 @@ MAX_U64 = (1 << 64) - 1
 def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     """Register an executor. If the node has an earlier incarnation, that one ends with all of its attempts."""
     state = ctx.state
-    refusal = refuse_values(command) or _refuse_identity(state, command) or _refuse_worker(ctx, command)
+    refusal = (
+        validate_registration(command) or _refuse_identity(state, command) or _refuse_worker(ctx, command)
+    )
     if refusal is not None:
         return refusal
     for other in _conflicting_nodes(state, command):
@@ -135,7 +137,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     slots.end_others(kept, ctx.now_ms)
     left = slots.to_record(ctx.index)
     if node.temporary and not kept:
-        left = replace(left, forget_at_ms=ctx.now_ms + LOST_KEPT_MS)
+        left = replace(left, forget_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, left)
     reason = stored_strings.NODE_LOST.format(node=node.name)
     ended = _end_attempts(ctx, node, reason, command.heard_ms, kept)
@@ -180,7 +182,7 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
 def drop_node(ctx: ApplyContext, node: Node) -> None:
     """Delete the record of a lost node, so that its name can be used again."""
     ctx.state.forget_node(node)
-    forget_holder(ctx.state, node.name)
+    remove_holder(ctx.state, node.name)
 
 
 def dismiss(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:
@@ -204,7 +206,7 @@ def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
             f"node {node.name} was removed from the cluster; its record is deleted when its lease ends",
         )
     if node.dismissal and command.eligibility is not Eligibility.DRAINING:
-        return invitation_ended(node.name)
+        return invitation_error(node.name)
     deadline_ms = 0
     if command.eligibility is Eligibility.DRAINING:
         deadline_ms = min(max(command.deadline_ms, 0), MAX_TIME_MS)
@@ -351,7 +353,7 @@ def _end_attempts(
     return len(task_ids)
 
 
-def refuse_values(command: RegisterNode) -> Rejection | None:
+def validate_registration(command: RegisterNode) -> Rejection | None:
     """Return why the values of a registration are refused, or None."""
     texts = (command.address, *(text for label in command.labels for text in label))
     well_formed = (
@@ -409,14 +411,14 @@ def _refuse_worker(ctx: ApplyContext, command: RegisterNode) -> Rejection | None
     """Return why a worker cannot register with its invitation, or None if it can."""
     old = ctx.state.node_of(command.store_id)
     if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
-        return invitation_ended(command.name)
+        return invitation_error(command.name)
     # A new incarnation would end the attempts of the old one before their leases have ended.
     if old is not None and old.dismissal and (old.is_locked_out or old.incarnation != command.incarnation):
-        return still_leaving(old)
+        return still_leaving_error(old)
     return None
 
 
-def invitation_ended(name: str) -> Rejection:
+def invitation_error(name: str) -> Rejection:
     """Return the refusal for a worker that its invitation does not admit."""
     return Rejection(
         "store_removed",
@@ -425,7 +427,7 @@ def invitation_ended(name: str) -> Rejection:
     )
 
 
-def still_leaving(node: Node) -> Rejection:
+def still_leaving_error(node: Node) -> Rejection:
     """Return the refusal for a dismissed worker that has started again. It may have a new invitation."""
     return Rejection("unavailable", f"{node.name} must wait until its old leases have ended", retryable=True)
 

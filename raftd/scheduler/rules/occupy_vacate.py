@@ -80,7 +80,7 @@ from raftd.scheduler.state.resources import MAX_MEMORY_MIB, MIB
 #   attempt that succeeded before the request reached it: its result counts. An attempt that was stopped because of a
 #   drain costs nothing, and its task returns to the queue at once.
 
-MOVES: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
+TRANSITIONS: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
     {
         TaskState.PENDING: (
             TaskState.RUNNING,
@@ -384,7 +384,7 @@ def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:
     ctx.state.put_job(replace(job, usage=total, changed_index=ctx.index))
 
 
-def write_slots(ctx: ApplyContext) -> None:
+def flush_slots(ctx: ApplyContext) -> None:
     """Write the changed slots to the records of their nodes, and start the next reserved task on each free slot.
 
     This happens after all commands of the entry. The entry may contain the ends of several short tasks that ran on the

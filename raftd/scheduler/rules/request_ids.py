@@ -33,12 +33,12 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Accepted, Rejection
 
-Identified: TypeAlias = Submit | Variant | SubmitGraph | Retry
+IdempotentCommand: TypeAlias = Submit | Variant | SubmitGraph | Retry
 """The records with a request id."""
 
 MAX_REQUEST_ID_CHARS = 128
 
-OWNER_END = "\x1f"
+OWNER_SEPARATOR = "\x1f"
 """If the name of a submitter is proved, the log has this name and this character before each of its request ids. So one
 owner cannot use up the ids of another one."""
 
@@ -51,9 +51,9 @@ MAX_TRANSIT_MS = 1_800_000
 up if it gets no acknowledgement."""
 
 
-def as_chosen(text: str) -> str:
-    """Return a request id or the name of a client as the client has chosen it, without its owner (``OWNER_END``)."""
-    return text.split(OWNER_END, 1)[-1]
+def strip_owner(text: str) -> str:
+    """Return a request id or the name of a client as the client has chosen it, without its owner (``OWNER_SEPARATOR``)."""
+    return text.split(OWNER_SEPARATOR, 1)[-1]
 
 
 def created_ms(age_ms: int, now_ms: int, settings: Settings) -> int:
@@ -111,10 +111,10 @@ def _digest(*parts: object) -> bytes:
     return hashlib.sha256(encode(plain)).digest()[:DIGEST_BYTES]
 
 
-def answer_known(ctx: ApplyContext, command: Identified) -> Accepted | Rejection | None:
+def answer_known(ctx: ApplyContext, command: IdempotentCommand) -> Accepted | Rejection | None:
     """Return the answer to a request whose id is known, too old or malformed; None if the request is new."""
     settings = ctx.state.settings
-    chosen = as_chosen(command.request_id)
+    chosen = strip_owner(command.request_id)
     known = ctx.state.requests.get(command.request_id)
     if known is not None:
         if known.digest != command.digest:
@@ -138,7 +138,7 @@ def answer_known(ctx: ApplyContext, command: Identified) -> Accepted | Rejection
 
 def record_request(
     ctx: ApplyContext,
-    command: Identified,
+    command: IdempotentCommand,
     first_task_id: int,
     count: int,
     job_id: int | None = None,

@@ -80,7 +80,7 @@ def _forget(ctx: ApplyContext, node: Node) -> None:
         state.forget_node(state.nodes[node.name])
 
 
-def without_ended_environments(frozen: FrozenState) -> FrozenState:
+def redact_environments(frozen: FrozenState) -> FrozenState:
     """Remove the environments that only ended tasks have: their keys and values, and the records of their blobs."""
     tasks = (as_task(record) for chunk in frozen.tasks for record in chunk.values())
     unfinished_jobs = {job.id for chunk in frozen.jobs for job in chunk.values() if not job.finished_at_ms}

@@ -17,7 +17,7 @@ from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.upstream_files import MAX_LISTED, MAX_TASKS, returned_by
+from raftd.scheduler.rules.upstream_files import MAX_SOURCE_FILES, MAX_TASKS, returned_by
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.indexes import order_of, task_of
 from raftd.scheduler.state.model import Job, RequestRecord, Task, TaskState
@@ -31,7 +31,7 @@ MAX_FREED = 10_000
 of hundreds of small ones."""
 
 
-def forget_old(state: State, commands_count: int, created_count: int) -> None:
+def enforce_retention(state: State, commands_count: int, created_count: int) -> None:
     """Delete records that have exceeded their age or number.
 
     Args:
@@ -105,7 +105,7 @@ def _are_files_needed(state: State, job: Job) -> bool:
 
     They get none if the job is too large or has returned too many files.
     """
-    is_usable = job.total <= MAX_TASKS and len(job.returned) <= MAX_LISTED
+    is_usable = job.total <= MAX_TASKS and len(job.returned) <= MAX_SOURCE_FILES
     return is_usable and state.indexes.has_dependents(job)
 
 

@@ -54,9 +54,9 @@ from raftd.scheduler.rules.limits import (
 )
 from raftd.scheduler.rules.pause_priority import pause_task, set_paused
 from raftd.scheduler.rules.request_ids import answer_known, record_request
-from raftd.scheduler.rules.reuse import reuse, whole_of
+from raftd.scheduler.rules.reuse import array_tasks, reuse
 from raftd.scheduler.rules.schedules import refuse_run_now, run_now
-from raftd.scheduler.rules.upstream_files import ReturnedFiles, sources_of, with_sources
+from raftd.scheduler.rules.upstream_files import ReturnedFiles, input_sources, with_sources
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Retry, SetPaused
 from raftd.scheduler.state.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
@@ -173,7 +173,7 @@ class _Request:
         """Return the new task for an ended one, with replacements as its dependencies and inputs, or a refusal."""
         state = self.ctx.state
         kept = [one for one in old.after if one != turn_in_job(old.job_id or 0)]
-        after, sources = _with_retries(state, kept), sources_of(old.spec.inputs)
+        after, sources = _with_retries(state, kept), input_sources(old.spec.inputs)
         pairs = zip(sources, _with_retries(state, sources), strict=True)
         others = {one: newest.target for one, newest in pairs if not one.job}
         if refusal := _validate_environment(old.spec, f"t{old.id}"):
@@ -457,7 +457,7 @@ def _create_tasks(request: _Request, tasks: Sequence[ResolvedTask], job: Job | N
     add_resolved(ctx, request.command.request_id, tasks, job_id)
     if job is not None and job_id is not None and job.id not in state.arrays:
         indexes = {index for (_, index, _), _ in tasks}
-        reuse(state, job_id, [task for task in whole_of(state, job) if task.index not in indexes])
+        reuse(state, job_id, [task for task in array_tasks(state, job) if task.index not in indexes])
     dependents = _replace_all(request, job, new_ids)
     _pause_rest(request, new_ids, job_id)
     return _accept(request, new_ids, job_id, dependents)

@@ -74,7 +74,7 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
     state.put_job(replace(job, size_bytes=job.size_bytes + encoded_bytes(job.reused)))
 
 
-def whole_of(state: State, job: Job) -> list[ReusedTask]:
+def array_tasks(state: State, job: Job) -> list[ReusedTask]:
     """Return the tasks of an array and those that it reuses. Do not call this for a large array."""
     indexes = {one.id: one.array_index for one in state.tasks.summaries(job.task_ids)}
     return [*(ReusedTask(task_id, indexes.get(task_id)) for task_id in job.task_ids), *job.reused]

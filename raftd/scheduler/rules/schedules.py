@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.cancellation import end_pending
+from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.creation import add_task
 from raftd.scheduler.rules.limits import OWNER_SHARES, largest_share, with_owner
 from raftd.scheduler.state import stored_strings
@@ -21,10 +21,10 @@ from raftd.scheduler.state.replies import Affected, Rejection, Reply, TaskChange
 MAX_SCHEDULES = 1_000
 """The leader looks at each of them several times a second."""
 
-MAX_MERGED = 1_000
+MAX_COALESCED = 1_000
 """The leader counts at most this many missed times, because each one takes time."""
 
-WRONG_CLOCK_MS = 3 * 3_600_000
+MAX_CLOCK_SKEW_MS = 3 * 3_600_000
 """If the last date is further ahead of the leader's clock than this, a clock is or was wrong. The schedule then goes on
 from now. Otherwise, one leader whose clock is a year ahead would stop it for a year."""
 
@@ -105,14 +105,16 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedu
     added = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=new)
     ctx.state.next_task_id += 1
     if same:
-        end_pending(ctx, same[0], TaskState.CANCELLED, stored_strings.SCHEDULE_REPLACED.format(id=added.id))
+        finish_pending(
+            ctx, same[0], TaskState.CANCELLED, stored_strings.SCHEDULE_REPLACED.format(id=added.id)
+        )
 
 
 def refuse_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejection | None:
     """Return why a schedule cannot get a run outside of its times, or None."""
     if task.state.terminal or _is_uninvited(ctx, schedule):
         return Rejection("rejected", f"the schedule t{task.id} has ended", "submit it again")
-    if has_open_run(ctx.state, schedule):
+    if has_active_run(ctx.state, schedule):
         run = f"t{schedule.last_run}"
         message = f"the schedule t{task.id} has one run at a time, and {run} has not ended"
         return Rejection("rejected", message, f"raftctl wait {run}, or raftctl cancel {run}", retryable=True)
@@ -142,7 +144,7 @@ def _is_uninvited(ctx: ApplyContext, schedule: Schedule) -> bool:
     return bool(schedule.invitation) and schedule.invitation not in ctx.state.valid_invitations(ctx.now_ms)
 
 
-def has_open_run(state: State, schedule: Schedule) -> bool:
+def has_active_run(state: State, schedule: Schedule) -> bool:
     """Return whether the last run has not ended."""
     run = state.tasks.get(schedule.last_run or 0)
     return run is not None and not run.state.terminal
@@ -160,7 +162,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     if why := _why_refused(ctx, old, command):
         return Rejection("rejected", f"t{task.id} does not fire: {why}")
     if command.error:
-        end_pending(ctx, task, TaskState.FAILED, command.error[:MAX_REASON_CHARS])
+        finish_pending(ctx, task, TaskState.FAILED, command.error[:MAX_REASON_CHARS])
         return Affected(1, TaskState.FAILED)
     new = replace(old, last_date_ms=command.date_ms, next_date_ms=command.next_date_ms)
     date = utc_text(command.date_ms)
@@ -175,7 +177,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     else:
         why = f"for {date}"
         if command.merged:
-            why += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_MERGED)}"
+            why += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_COALESCED)}"
         new = replace(new, run_date_ms=command.date_ms, last_run_by_hand=False)
         # With the request id of the schedule, deleting a run would let the cluster forget that id.
         request_id = stored_strings.SCHEDULED_RUN_REQUEST_ID.format(request_id=task.request_id, date=date)
@@ -191,12 +193,12 @@ def _why_refused(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
     if min(command.date_ms, command.next_date_ms) < 0:
         return "the date is before 1970"
     if command.is_reset:
-        return "" if schedule.last_date_ms > command.date_ms + WRONG_CLOCK_MS else "its last date is near"
+        return "" if schedule.last_date_ms > command.date_ms + MAX_CLOCK_SKEW_MS else "its last date is near"
     if command.date_ms <= schedule.last_date_ms:
         return "the date is not later than its last one"
     if _is_uninvited(ctx, schedule):
         return "its invitation has ended"
-    return "its last run has not ended" if has_open_run(ctx.state, schedule) else ""
+    return "its last run has not ended" if has_active_run(ctx.state, schedule) else ""
 
 
 def _change(ctx: ApplyContext, task: Task, schedule: Schedule, change: TaskChange, message: str) -> None:

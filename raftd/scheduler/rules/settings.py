@@ -26,13 +26,13 @@ class SettingRange:
         only_down: why the setting can be lowered but not raised; empty if it can be raised.
     """
 
-    least: int
-    most: int
+    minimum: int
+    maximum: int
     only_up: str = ""
     only_down: str = ""
 
 
-LIMITS: Mapping[str, SettingRange] = MappingProxyType(
+SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
     {
         # A larger payload must be stored as a blob before the submission.
         "max_payload_bytes": SettingRange(0, 256 * 1024),
@@ -102,13 +102,17 @@ def use_format(ctx: ApplyContext, command: UseFormat) -> Reply:
 
 
 def _refuse(settings: Settings, name: str, value: int) -> Rejection | None:
-    limits = LIMITS.get(name)
+    limits = SETTING_RANGES.get(name)
     if limits is None:
         return Rejection(
-            "invalid_request", f"there is no setting {name[:64]!r}", f"the settings are: {', '.join(LIMITS)}"
+            "invalid_request",
+            f"there is no setting {name[:64]!r}",
+            f"the settings are: {', '.join(SETTING_RANGES)}",
         )
-    if not limits.least <= value <= limits.most:
-        return Rejection("invalid_request", f"{name} {value} is not within {limits.least} to {limits.most}")
+    if not limits.minimum <= value <= limits.maximum:
+        return Rejection(
+            "invalid_request", f"{name} {value} is not within {limits.minimum} to {limits.maximum}"
+        )
     now: int = getattr(settings, name)
     if limits.only_up and value < now:
         return Rejection("rejected", f"{name} is {now} and can only be raised: {limits.only_up}")

@@ -23,7 +23,7 @@ from raftd.scheduler.rules.blob_records import (
 )
 from raftd.scheduler.rules.cancellation import cancel, enforce_max_failures, expire, mark_stopping
 from raftd.scheduler.rules.creation import create_next
-from raftd.scheduler.rules.dependencies import start_next, update_dependents
+from raftd.scheduler.rules.dependencies import release_throttled, update_dependents
 from raftd.scheduler.rules.invitations import invite, uninvite
 from raftd.scheduler.rules.key_rotation import change_keys
 from raftd.scheduler.rules.membership import (
@@ -41,10 +41,10 @@ from raftd.scheduler.rules.nodes import (
     set_labels,
     set_waiting,
 )
-from raftd.scheduler.rules.occupy_vacate import occupy, occupy_new, vacate, write_slots
+from raftd.scheduler.rules.occupy_vacate import flush_slots, occupy, occupy_new, vacate
 from raftd.scheduler.rules.pause_priority import set_paused, set_priority
 from raftd.scheduler.rules.restore import begin_again
-from raftd.scheduler.rules.retention import forget_old, purge
+from raftd.scheduler.rules.retention import enforce_retention, purge
 from raftd.scheduler.rules.retries import retry
 from raftd.scheduler.rules.schedules import fire
 from raftd.scheduler.rules.settings import set_settings, use_format
@@ -154,12 +154,12 @@ def _complete(ctx: ApplyContext) -> None:
     them, and not after each command.
     """
     while ctx.has_changes:
-        write_slots(ctx)
+        flush_slots(ctx)
         for written in ctx.write_jobs():
             enforce_max_failures(ctx, written)
             job = create_next(ctx, written) if written.uncreated else written
             if job.max_running:
-                start_next(ctx, job)
+                release_throttled(ctx, job)
         update_dependents(ctx)
 
 
@@ -168,7 +168,7 @@ class OutOfOrder(AssertionError):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ApplyResult:
     """The result of an entry: one reply for each command, and the effects, both in order."""
 
     replies: tuple[Reply, ...]
@@ -192,7 +192,7 @@ class StateMachine:
         """The index of the last applied entry."""
         return self.state.applied_index
 
-    def apply(self, index: int, batch: Batch) -> Outcome:
+    def apply(self, index: int, batch: Batch) -> ApplyResult:
         """Apply an entry with commands."""
         self._advance(index)
         state, header = self.state, batch.header
@@ -210,26 +210,26 @@ class StateMachine:
             replies.append(_RULES[kind](ctx, command))
             ctx.by = ""  # what ``_complete`` changes is only a consequence
         _complete(ctx)
-        forget_old(state, len(batch.commands), ctx.created_count)
-        return Outcome(tuple(replies), tuple(ctx.effects))
+        enforce_retention(state, len(batch.commands), ctx.created_count)
+        return ApplyResult(tuple(replies), tuple(ctx.effects))
 
-    def apply_noop(self, index: int) -> Outcome:
+    def apply_noop(self, index: int) -> ApplyResult:
         """Apply an entry without effect on the state.
 
         This is the first entry of a leader's term, or one that replaces a membership change that could not be made.
         """
         self._advance(index)
-        return Outcome((), ())
+        return ApplyResult((), ())
 
-    def apply_genesis(self, index: int, genesis: Genesis) -> Outcome:
+    def apply_genesis(self, index: int, genesis: Genesis) -> ApplyResult:
         """Apply the first entry of the cluster, which contains its id and its first members."""
         self._advance(index)
         self.state.genesis = genesis
         ctx = ApplyContext(self.state, index, 0)
         add_founding_members(ctx, genesis)
-        return Outcome((), tuple(ctx.effects))
+        return ApplyResult((), tuple(ctx.effects))
 
-    def apply_restoration(self, index: int, genesis: Genesis, stored_blobs: Collection[str]) -> None:
+    def apply_restore(self, index: int, genesis: Genesis, stored_blobs: Collection[str]) -> None:
         """Turn the state in a backup into the first state of a new cluster (``first_state.begin_again``)."""
         self._advance(index)
         ctx = ApplyContext(self.state, index, 0)
@@ -243,7 +243,7 @@ class StateMachine:
         voters: frozenset[int],
         learners: frozenset[int],
         outgoing: frozenset[int],
-    ) -> Outcome:
+    ) -> ApplyResult:
         """Apply a change of the membership.
 
         Args:
@@ -254,7 +254,7 @@ class StateMachine:
         ctx = ApplyContext(self.state, index, 0)
         change_members(ctx, changes, voters, learners, outgoing)
         _complete(ctx)
-        return Outcome((), tuple(ctx.effects))
+        return ApplyResult((), tuple(ctx.effects))
 
     def _advance(self, index: int) -> None:
         if index != self.state.applied_index + 1:

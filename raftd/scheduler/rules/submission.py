@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.after_each import pair_up
 from raftd.scheduler.rules.blob_records import record_holders, refuse_files
-from raftd.scheduler.rules.cancellation import end_pending
+from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.creation import (
     ResolvedTask,
     add_array,
@@ -28,15 +28,15 @@ from raftd.scheduler.rules.dependencies import (
 from raftd.scheduler.rules.limits import (
     MAX_LISTED_BYTES,
     array_bytes,
-    refuse_array,
     refuse_dependencies,
     refuse_inputs,
-    refuse_kind,
     refuse_max_failures,
     refuse_named_limits,
     refuse_queue,
     refuse_sizes,
-    refuse_spec,
+    validate_array,
+    validate_kind,
+    validate_spec,
 )
 from raftd.scheduler.rules.request_ids import answer_known, record_request
 from raftd.scheduler.rules.retries import validate_retry
@@ -45,9 +45,9 @@ from raftd.scheduler.rules.schedules import add_schedule, refuse_schedule, with_
 from raftd.scheduler.rules.submit_batching import can_merge, specs_of, split
 from raftd.scheduler.rules.upstream_files import (
     ReturnedFiles,
+    input_sources,
     refuse_inputs_of,
     refuse_source_in_graph,
-    sources_of,
     with_edges,
     with_task_ids,
 )
@@ -115,7 +115,7 @@ def _create_tasks(
         add_copies(ctx, task, new[1:])
     state.next_task_id += len(new)
     if resolution.cancel_reason:
-        end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
+        finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
     ctx.ended += resolution.ended
 
 
@@ -158,7 +158,9 @@ def _check_submit(
 
 def _refuse_task(state: State, spec: TaskSpec) -> Rejection | None:
     return (
-        refuse_spec(spec, state.settings) or refuse_kind(state, spec.kind) or refuse_files(state, spec.files)
+        validate_spec(spec, state.settings)
+        or validate_kind(state, spec.kind)
+        or refuse_files(state, spec.files)
     )
 
 
@@ -166,7 +168,7 @@ def _refuse_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> 
     spec, settings = command.spec, state.settings
     refusal = _refuse_task(state, spec) or refuse_schedule(state, command)
     if refusal is None and command.array is not None:
-        refusal = refuse_array(command.array, spec, settings) or refuse_reused(
+        refusal = validate_array(command.array, spec, settings) or refuse_reused(
             state, command.array, spec.owner
         )
     if refusal is None and command.variants:
@@ -177,7 +179,7 @@ def _refuse_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> 
     count = len(specs) if array is None else array.size
     created = count if array is None else min(count, settings.max_array)
     waiting = 0 if array is None or not array.max_running else max(created - array.max_running, 0)
-    after_count = len(command.after) + len(sources_of(spec.inputs))
+    after_count = len(command.after) + len(input_sources(spec.inputs))
     if after_count or waiting:
         refusal = refuse_dependencies(after_count, settings)
         refusal = refusal or refuse_edges(state, created * after_count + waiting)
@@ -274,7 +276,7 @@ def _refuse_graph(state: State, command: SubmitGraph) -> Rejection | None:
 
 
 def _count_dependencies(task: GraphTask) -> int:
-    return len(task.after) + len(task.after_others) + len(sources_of(task.spec.inputs))
+    return len(task.after) + len(task.after_others) + len(input_sources(task.spec.inputs))
 
 
 def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Rejection | None:
@@ -347,7 +349,7 @@ def _accept(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence[Resol
         )
     for new, resolution in zip(added, resolutions, strict=True):
         if resolution.cancel_reason:
-            end_pending(ctx, new, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
+            finish_pending(ctx, new, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
         ctx.ended += resolution.ended
     return record_request(ctx, command, first_task_id, count, job_id)
 
@@ -374,7 +376,7 @@ def accepts_all(state: State, command: Submit) -> bool:
     return Rejection not in map(type, (checked, *answers))
 
 
-def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Rejection | None:
+def validate_request(state: State, command: Submit | SubmitGraph | Retry) -> Rejection | None:
     """Return why this request would be refused now; None if it would be accepted, or if its id is known.
 
     So the leader need not write a refused request to the log.

@@ -24,7 +24,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.blob_records import is_lost, is_not_in_backup
+from raftd.scheduler.rules.blob_records import is_lost, is_missing_from_backup
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import GraphEdge, GraphTask
 from raftd.scheduler.state.file_names import files_for
@@ -54,10 +54,10 @@ MAX_TASKS = 20_000
 """Files can be taken from jobs with up to this many tasks.
 
 When a job ends, the same log entry reads the records of all its tasks. While a node applies an entry, it does nothing
-else. ``MAX_LISTED`` and ``MAX_COMPARISONS`` have the same reason.
+else. ``MAX_SOURCE_FILES`` and ``MAX_COMPARISONS`` have the same reason.
 """
 
-MAX_LISTED = 100_000
+MAX_SOURCE_FILES = 100_000
 """Files can be taken from jobs that have returned up to this many."""
 
 MAX_COMPARISONS = 1_000_000
@@ -67,7 +67,7 @@ MAX_PATTERN_CHARS = 1_024
 MAX_SEARCHED_CHARS = 2_000_000
 """The length of one pattern, and that of all patterns that are looked up at once. Each must be compiled."""
 
-MAX_GIVEN = 500_000
+MAX_FAN_OUT = 500_000
 """The tasks that wait for a task or job get up to this many of its files in total. Equal tasks that get the same files
 share one list, which counts once."""
 
@@ -159,7 +159,7 @@ def refuse_source(state: State, source: Task | Job) -> Rejection | None:
     return None
 
 
-def sources_of(inputs: Collection[str]) -> tuple[Dependency, ...]:
+def input_sources(inputs: Collection[str]) -> tuple[Dependency, ...]:
     """Return the tasks and jobs from which a task gets files, each once."""
     if not inputs:
         return ()
@@ -198,7 +198,7 @@ def with_sources(spec: TaskSpec, others: Mapping[Dependency, int]) -> TaskSpec:
     return spec if tuple(inputs) == spec.inputs else replace(spec, inputs=tuple(inputs))
 
 
-def files_of(task: Task) -> dict[str, str]:
+def input_files(task: Task) -> dict[str, str]:
     """Return the digests of all files that a task gets, by name: those of its submitter and those of earlier tasks.
 
     If several tasks have returned a file with the same name, each is in a directory that is named after its task. The
@@ -283,8 +283,8 @@ class ReturnedFiles:
         return given
 
     def _add(self, spec: TaskSpec, patterns: Sequence[str], limit: int) -> TaskSpec:
-        if self._given_count >= MAX_GIVEN:
-            raise _Unusable(stored_strings.FAN_OUT_LIMIT.format(source=self._name, limit=MAX_GIVEN))
+        if self._given_count >= MAX_FAN_OUT:
+            raise _Unusable(stored_strings.FAN_OUT_LIMIT.format(source=self._name, limit=MAX_FAN_OUT))
         received = {(one.task_id, one.name): one for one in spec.received}
         for pattern in patterns:
             received.update({(one.task_id, one.name): one for one in self._matching(pattern)})
@@ -295,15 +295,15 @@ class ReturnedFiles:
         for one in received.values():
             if is_lost(self._state, one.digest):
                 raise _Unusable(stored_strings.INPUT_LOST.format(file=one))
-            if is_not_in_backup(self._state, one.digest):
+            if is_missing_from_backup(self._state, one.digest):
                 raise _Unusable(stored_strings.INPUT_NOT_IN_BACKUP.format(file=one))
         self._given_count += len(received)
         return replace(spec, received=tuple(received.values()))
 
     @cached_property
     def _files(self) -> list[ReceivedFile]:
-        """All files, but not more than ``MAX_LISTED`` and one."""
-        return list(islice(self._each_file(), MAX_LISTED + 1))
+        """All files, but not more than ``MAX_SOURCE_FILES`` and one."""
+        return list(islice(self._each_file(), MAX_SOURCE_FILES + 1))
 
     def _each_file(self) -> Iterator[ReceivedFile]:
         if isinstance(self._source, Task):
@@ -348,8 +348,8 @@ class ReturnedFiles:
         Raises:
             _Unusable: there are none, or too many to compare them.
         """
-        if len(self._files) > MAX_LISTED:
-            raise _Unusable(stored_strings.SOURCE_TOO_LARGE.format(source=self._name, limit=MAX_LISTED))
+        if len(self._files) > MAX_SOURCE_FILES:
+            raise _Unusable(stored_strings.SOURCE_TOO_LARGE.format(source=self._name, limit=MAX_SOURCE_FILES))
         self._searched_chars += len(pattern)
         if len(pattern) > MAX_PATTERN_CHARS or self._searched_chars > MAX_SEARCHED_CHARS:
             raise _Unusable(stored_strings.PATTERNS_TOO_LONG.format(source=self._name))

@@ -47,7 +47,7 @@ class TaskClass(Record):
         time_ms: how long an attempt may take with its grace, rounded up; 0 if it has no run timeout.
         python: of calls, the version of Python that has pickled them.
         program: of calls, ``TaskSpec.program``. If one program avoids a node, the calls of others must still get there.
-        avoided: names of nodes that must not get the tasks. Only the planner sets it (``MissingModules.narrow``).
+        avoided: names of nodes that must not get the tasks. Only the planner sets it (``MissingModules.restrict``).
     """
 
     kind: str

@@ -104,7 +104,7 @@ JobId = Annotated[int, Meta(extra={"letter": "j"})]
 
 
 class TaskState(IntEnum):
-    """The state of a task; ``attempts.MOVES`` lists the possible moves."""
+    """The state of a task; ``attempts.TRANSITIONS`` lists the possible moves."""
 
     PENDING = 1
     RUNNING = 2
@@ -637,7 +637,7 @@ class Job(Record):
         stopping: the job was cancelled or has reached ``max_failures``: none of its pending tasks starts.
         forgotten: how many ended tasks have no record any more. The other counts still include them.
         max_running: how many tasks may run at the same time; 0 means no limit. If this many run, the next task starts
-            when one of them has ended (``dependencies.start_next``).
+            when one of them has ended (``dependencies.release_throttled``).
         uncreated: how many tasks at the end of a large array have no record yet (``creation``). They count as pending,
             or as cancelled if the job is ``stopping``: then they will never have a record.
         returned: files of tasks whose records were deleted before the job has ended. They are kept until then, because

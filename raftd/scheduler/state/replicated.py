@@ -557,7 +557,7 @@ class ApplyContext:
         ended: tasks and jobs that have just ended. Their dependents are updated later
             (``dependencies.update_dependents``).
         ended_retries: those of these tasks that count in other jobs (``Task.counts_in``).
-        slots: the slots of the nodes that commands have read or changed (``attempts.write_slots``).
+        slots: the slots of the nodes that commands have read or changed (``attempts.flush_slots``).
         replies: the replies to the previous commands of the entry.
         by: who has sent the current command, for its effects; empty if the cluster itself did.
     """

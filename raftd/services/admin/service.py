@@ -22,7 +22,7 @@ from raftd.raft.ready import Status
 from raftd.rpc.grpc_status import Context, local_context, remaining_s, rpc_handler
 from raftd.rpc.principal import current_principal
 from raftd.scheduler.rules.nodes import MAX_NAME_CHARS
-from raftd.scheduler.rules.settings import LIMITS
+from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.state.commands import (
     DeclareDead,
     ForgetNode,
@@ -285,7 +285,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         """Change all named settings, or none of them if one is refused; see admin.proto."""
         if not request.changes:
             raise InvalidRequest(
-                "the request contains no settings", try_=f"the settings are: {', '.join(LIMITS)}"
+                "the request contains no settings", try_=f"the settings are: {', '.join(SETTING_RANGES)}"
             )
         await self._execute(
             SetSettings(tuple(sorted(request.changes.items())), current_principal().user), context
@@ -388,8 +388,8 @@ def _settings(settings: Settings) -> list[pb.Setting]:
             name=field.name,
             value=getattr(settings, field.name),
             default_value=getattr(defaults, field.name),
-            least=LIMITS[field.name].least,
-            most=LIMITS[field.name].most,
+            least=SETTING_RANGES[field.name].minimum,
+            most=SETTING_RANGES[field.name].maximum,
         )
         for field in fields(Settings)
     ]

@@ -25,7 +25,7 @@ from raftd.rpc.grpc_status import (
     to_rejection,
 )
 from raftd.rpc.principal import Principal, current_principal
-from raftd.scheduler.rules.request_ids import as_chosen
+from raftd.scheduler.rules.request_ids import strip_owner
 from raftd.scheduler.state.model import Task
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
@@ -178,7 +178,7 @@ class RunStream:
         """Tell the client which of its unfinished tasks were accepted or have started."""
         self._reporting = None
         self._replies += filter(self._is_open, self._accepted)
-        self._running += (as_chosen(request_id) for request_id in self._started if request_id in self._open)
+        self._running += (strip_owner(request_id) for request_id in self._started if request_id in self._open)
         self._accepted.clear()
         self._started.clear()
         if self._replies or self._running:

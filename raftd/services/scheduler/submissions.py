@@ -39,11 +39,11 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, remaining_s, to_rejection
 from raftd.rpc.principal import current_principal, revalidate_principal
 from raftd.scheduler.reads.job_progress import spec_of
-from raftd.scheduler.rules.limits import filled_bytes, refuse_array, refuse_spec
+from raftd.scheduler.rules.limits import expanded_bytes, validate_array, validate_spec
 from raftd.scheduler.rules.request_ids import created_ms
-from raftd.scheduler.rules.submission import accepts_all, refuse_new
+from raftd.scheduler.rules.submission import accepts_all, validate_request
 from raftd.scheduler.rules.submit_batching import merge, split_replies, submission_count
-from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, sources_of
+from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, input_sources
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.capacity import other_pythons
 from raftd.scheduler.state.indexes import class_of
@@ -367,7 +367,7 @@ class Submissions(MemberService):
             await self._pause(1 + _read_count(self._member.state, request))
             refusal = _refuse_others(self._member.state, request) if ownership.is_limited() else None
             if refusal is None:
-                refusal = refuse_new(self._member.state, request)
+                refusal = validate_request(self._member.state, request)
                 if request.request_id in self._open_ids:
                     # An earlier copy of the request waits to be proposed, so only the state machine knows the answer.
                     # The check must run anyway: if a rule has a bug, it raises here, and not on all nodes.
@@ -441,7 +441,7 @@ class Submissions(MemberService):
 
     def _is_within_limits(self, spec: TaskSpec, array: ArraySpec) -> bool:
         settings = self._member.state.settings
-        return refuse_spec(spec, settings) is None and refuse_array(array, spec, settings) is None
+        return validate_spec(spec, settings) is None and validate_array(array, spec, settings) is None
 
     def _check_values(self, spec: TaskSpec, array: ArraySpec, searched_chars: int) -> int:
         """Refuse an array whose values cause too much work. Return the size of the patterns that its tasks look up.
@@ -451,7 +451,7 @@ class Submissions(MemberService):
         """
         count = min(array.size, self._member.state.settings.max_array)
         own = [text for text in spec.inputs if has_placeholder(text, array)]
-        size = count * filled_bytes(own, array, spec) if own else 0
+        size = count * expanded_bytes(own, array, spec) if own else 0
         if searched_chars + size > MAX_SEARCHED_CHARS:
             raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
         return size
@@ -536,7 +536,7 @@ def _read_count(state: State, request: Request) -> int:
         elif (task := state.tasks.get(request.task_id)) is not None:
             specs = [task.spec]
     inputs = [text for spec in specs for text in spec.inputs]
-    jobs = filter(None, [state.jobs.get(one.target) for one in sources_of(inputs) if one.job])
+    jobs = filter(None, [state.jobs.get(one.target) for one in input_sources(inputs) if one.job])
     return count + len(inputs) + sum([job.total + len(job.reused) for job in jobs if job.finished_at_ms])
 
 
@@ -544,7 +544,7 @@ def _refuse_others(state: State, request: Request) -> Rejection | None:
     """Refuse a request that would retry the task of another owner, or take its files."""
     if isinstance(request, commands.Retry):
         return ownership.refusal(state, job_name(request.job_id) or task_name(request.task_id))
-    sources = sources_of([text for spec in _specs_of(request) for text in spec.inputs])
+    sources = input_sources([text for spec in _specs_of(request) for text in spec.inputs])
     names = [job_name(one.target) if one.job else task_name(one.target) for one in sources]
     return next(filter(None, (ownership.refusal(state, name) for name in names)), None)
 

@@ -22,7 +22,7 @@ from raftd.base.config import NodeConfig
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.leader.leadership import Leadership
 from raftd.raft.types import NO_NODE, Event, Role
-from raftd.scheduler.rules.settings import LIMITS
+from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.services.context import ServingNode
 from raftd.services.member_service import ServingMember
 from raftd.storage.directory import DataDirectory, WorkerDirectory
@@ -31,7 +31,7 @@ from tests.raftctl.harness.faults import Faults, FaultyInterceptor, FaultySubmis
 from tests.raftctl.harness.slots import NoSupervisor, PlayedExecutor, PlayedSlots
 
 ELECTION_TICKS = 10_000
-LONG_MS = LIMITS["lease_ms"].most
+LONG_MS = SETTING_RANGES["lease_ms"].maximum
 ANSWER_S = 20.0
 """A client waits at least this long for the answer of a node that runs and does not hang, whatever its timeout is."""
 
