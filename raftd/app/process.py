@@ -43,7 +43,7 @@ from raftd.errors import (
 from raftd.monitoring.json_log import JsonFormatter
 from raftd.scheduler.state.resources import PYTHON_LABEL, check_labels
 from raftd.security.join_file import WORKER, JoinFile
-from raftd.slot.syscalls import boottime_ms, leave_out_sleep
+from raftd.slot.syscalls import boottime_ms, exclude_suspend
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import EntryFailed
 from raftd.tasks.builtin import PYTHON_VERSION
@@ -79,7 +79,7 @@ def serve(config: NodeConfig, joined: JoinFile, *, moved: bool = False) -> int:
     config = _with_offers(config, is_worker=joined.role == WORKER)
     raise_limit()
     if config.one_machine:
-        leave_out_sleep()
+        exclude_suspend()
     # Use one event loop for everything. gRPC may still have events for a loop that has been closed. In a second loop,
     # it would log them as errors.
     with asyncio.Runner() as runner:

@@ -26,7 +26,7 @@ from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.scheduler.state.model import BlobRef
 from raftd.slot import syscalls
-from raftd.slot.frames import BlobAnswer, Decoder, Frame, OutputPipes, QueueWriter, encode
+from raftd.slot.frames import BlobResponse, Decoder, Frame, OutputPipes, QueueWriter, encode
 
 log = logging.getLogger(__name__)
 
@@ -357,17 +357,17 @@ class BlobTransfers:
             if its_link is link:
                 task.cancel()
 
-    def _answer(self, link: SlotLink, question: str, work: Callable[[], Awaitable[BlobAnswer]]) -> None:
+    def _answer(self, link: SlotLink, question: str, work: Callable[[], Awaitable[BlobResponse]]) -> None:
         async def answer() -> None:
             try:
                 response = await work()
             except RaftdError as error:
-                response = BlobAnswer("", error=error.message, retryable=error.retryable)
+                response = BlobResponse("", error=error.message, retryable=error.retryable)
             except OSError as error:
-                response = BlobAnswer("", error=str(error))
+                response = BlobResponse("", error=str(error))
             except Exception as error:  # a bug in a blob store: log it, and let the task's call fail
                 log.exception("cannot transfer a blob for slot %d", link.slot)
-                response = BlobAnswer("", error=f"{type(error).__name__}: {error}")
+                response = BlobResponse("", error=f"{type(error).__name__}: {error}")
             response.question = question
             link.send(response)
 
@@ -375,15 +375,15 @@ class BlobTransfers:
         self._transfers[task] = link
         task.add_done_callback(lambda done: self._transfers.pop(done, None))
 
-    async def _fetch(self, digest: str) -> BlobAnswer:
+    async def _fetch(self, digest: str) -> BlobResponse:
         path = await _retry(
             lambda: self._blobs.fetch(digest), f"fetching blob {digest[:12]}", self._fetch_timeout_s
         )
-        return BlobAnswer("", path=bytes(path.absolute()))
+        return BlobResponse("", path=bytes(path.absolute()))
 
-    async def _keep(self, path: Path, task_id: int) -> BlobAnswer:
+    async def _keep(self, path: Path, task_id: int) -> BlobResponse:
         ref = await _retry(lambda: self._blobs.put_file(path, task_id), f"storing blob {path}")
-        return BlobAnswer("", digest=ref.digest)
+        return BlobResponse("", digest=ref.digest)
 
 
 async def _retry(work: Callable[[], Awaitable[Done]], what: str, timeout_s: float = math.inf) -> Done:

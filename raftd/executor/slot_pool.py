@@ -36,18 +36,18 @@ from raftd.slot.frames import (
     FetchRequest,
     Frame,
     OutputPipes,
-    ProcessEnded,
+    ProcessExited,
     ProgressReport,
     RunRequest,
     SignalRequest,
     SlotReady,
     StopRequest,
     StoreBlob,
-    owner_of,
+    interpreter_owner,
 )
 from raftd.slot.resource_limits import describe_status, is_sigkill, limit_error
-from raftd.slot.shared_memory import remove_left
-from raftd.slot.syscalls import ProcessId, end_interpreters, is_running
+from raftd.slot.shared_memory import remove_leaked
+from raftd.slot.syscalls import ProcessId, is_running, stop_interpreters
 from raftd.slot.work_dirs import remove_slot_files
 
 log = logging.getLogger(__name__)
@@ -124,7 +124,7 @@ class SlotPool(SlotPort):
             self._exiting.update(idle)
             # Not in the loop's pool of threads: slow exit handlers would delay blobs and snapshots.
             arguments = idle, self._config.node.stop_grace_ms
-            threading.Thread(target=end_interpreters, args=arguments, daemon=True).start()
+            threading.Thread(target=stop_interpreters, args=arguments, daemon=True).start()
         return has_any
 
     # --- called by the supervisor's client (SlotListener) -----------------------------------------------------------
@@ -169,7 +169,7 @@ class SlotPool(SlotPort):
         if link.run_dir is None:
             return
         if self.core.is_closed:  # the next start removes the files
-            remove_left(link.run_dir.glob("python-*"))
+            remove_leaked(link.run_dir.glob("python-*"))
         else:
             token = "" if crashed is None else crashed.token_text
             asyncio.get_running_loop().run_in_executor(None, remove_slot_files, link.run_dir, token)
@@ -222,7 +222,7 @@ class SlotPool(SlotPort):
             self._results.store_blob(link, frame.question, frame.path, task_id)
         elif isinstance(frame, OutputPipes):
             link.add_pipes(frame)
-        elif isinstance(frame, ProcessEnded):
+        elif isinstance(frame, ProcessExited):
             self._results.cancel_transfers(link)
             link.drain_output()
             self.core.on_crash(link.slot, *self._explain_end(link, "its process", frame.status))
@@ -398,5 +398,5 @@ class SlotPool(SlotPort):
         )
         if assignment.gpus or assignment.memory_bytes:
             request.gpus, request.gpu_variable = assignment.gpus, config.gpu_variable
-            request.end_first = self._idle.make_room(attempt, owner_of(request))
+            request.end_first = self._idle.make_room(attempt, interpreter_owner(request))
         return request

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from raftd.executor.slot_states import AttemptState
 from raftd.slot import syscalls
-from raftd.slot.resource_limits import cpu_ms_of_waiting
+from raftd.slot.resource_limits import sleeping_trees_cpu_ms
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class StallMonitor:
         if not pids:
             return {}
         try:
-            return await asyncio.to_thread(cpu_ms_of_waiting, pids)
+            return await asyncio.to_thread(sleeping_trees_cpu_ms, pids)
         except OSError as error:  # too many open files, for example; the next check may work
             log.warning("cannot check for stalled tasks: %s", error)
             return {}

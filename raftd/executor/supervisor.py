@@ -41,7 +41,7 @@ from raftd.slot.syscalls import (
     LOCK_FD,
     QUEUE_FD,
     SOCKET_FD,
-    Table,
+    ProcessTable,
     children,
     descendants,
     kill_descendants,
@@ -422,7 +422,7 @@ class Supervisor:
                 os.close(fd)
 
     def _slot_command(self, index: int) -> list[str]:
-        is_added, counts_sleep = index >= self._own_count, syscalls.counts_sleep()
+        is_added, counts_sleep = index >= self._own_count, syscalls.includes_suspend()
         numbers = (self._serial, self._nice, os.getpid(), int(is_added), int(counts_sleep))
         seed = os.environ.get("PYTHONHASHSEED", "")
         return [sys.executable, "-m", syscalls.SLOT_MODULE, *map(str, numbers), seed, self._work]
@@ -511,7 +511,7 @@ class Supervisor:
             self._start_at_ms[slot.index] = 0
 
 
-def update_trees(slots: list[SlotProcess], to_kill: set[int], table: Table) -> None:
+def update_trees(slots: list[SlotProcess], to_kill: set[int], table: ProcessTable) -> None:
     """Update ``SlotProcess.tree`` of all slots. A dying slot is replaced when all processes in its tree are dead.
 
     A process that was once seen below a slot still belongs to that slot when it is an orphan. If it does not die, only
@@ -556,8 +556,8 @@ def _guard(supervisor: int) -> NoReturn:
     # would kill the supervisor while raftd still stops the attempts.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    syscalls.rename_process(GUARD_NAME)
-    syscalls.adopt_orphans()
+    syscalls.set_process_title(GUARD_NAME)
+    syscalls.become_subreaper()
     while os.waitpid(-1, 0)[0] != supervisor:
         continue
     kill_descendants()
@@ -568,7 +568,7 @@ def main(arguments: list[str]) -> int:
     """Run the supervisor. Arguments: ``CONTROL_FD DATA_DIR MARK SLOTS NICE OPEN_FILES COUNTS_SLEEP``."""
     control_fd, directory, mark, slots, nice, open_files, counts_sleep = arguments
     if not int(counts_sleep):
-        syscalls.leave_out_sleep()
+        syscalls.exclude_suspend()
     # If raftd was started with ignored SIGCHLD, this process has inherited that. Then the kernel would reap all
     # children, and the guard could not wait for the supervisor.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -597,7 +597,7 @@ def main(arguments: list[str]) -> int:
     while (fd := os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)) < _FIRST_FREE_FD:
         continue
     os.close(fd)
-    syscalls.adopt_orphans()
+    syscalls.become_subreaper()
     Supervisor(control, directory, int(mark), int(slots), int(nice)).run()
     return 0
 

@@ -202,7 +202,7 @@ class SupervisorClient:
                 sys.executable, "-m", "raftd.executor.supervisor",
                 str(theirs.fileno()), str(config.node.data_dir.absolute()), str(process_mark(config)),
                 str(config.node.slots), str(config.node.slot_nice), str(INHERITED_LIMIT),
-                str(int(syscalls.counts_sleep())),
+                str(int(syscalls.includes_suspend())),
             ]  # fmt: skip
             self._process = subprocess.Popen(
                 command,

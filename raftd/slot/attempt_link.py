@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from raftd.slot.frames import (
-    BlobAnswer,
+    BlobResponse,
     Channel,
     FetchBlob,
     Frame,
@@ -255,14 +255,14 @@ class AttemptLink:
         if get_ident() != self._main:
             raise RuntimeError("a task can use blobs only in its main thread")
 
-    def _request_blob(self, make: Callable[[str], Frame], what: str) -> BlobAnswer:
+    def _request_blob(self, make: Callable[[str], Frame], what: str) -> BlobResponse:
         """Send a request for a blob and return the answer."""
         self._blob_requests += 1
         was, self._interruptible = self._interruptible, False
         question = f"{self._token}/{self._blob_requests}"
         connected = self.channel.send(make(question))
         while True:
-            answer = self.channel.take(BlobAnswer)
+            answer = self.channel.take(BlobResponse)
             if answer is not None and answer.question == question:
                 break  # other answers belong to earlier requests that were interrupted
             if answer is None:

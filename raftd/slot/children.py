@@ -183,7 +183,7 @@ class Children:
 
     def has_others(self) -> bool:
         """Return whether there is a child that ``kill_others`` can kill. Zombies count until they are reaped."""
-        return bool(syscalls.children_of_this_process() - self.kept - self._refused)
+        return bool(syscalls.own_children() - self.kept - self._refused)
 
     def kill_others(self) -> dict[int, str]:
         """Kill everything below this process except the children in ``kept``, and wait until it is gone.
@@ -195,10 +195,10 @@ class Children:
         """
         names: dict[int, str] = {}
         refused = self._refused = set()
-        while to_kill := syscalls.children_of_this_process() - self.kept - refused:
+        while to_kill := syscalls.own_children() - self.kept - refused:
             table = syscalls.process_table()
             tree = to_kill | syscalls.descendants(to_kill, table)
-            names |= {pid: name for pid in tree if pid in table and (name := syscalls.name_of(pid))}
+            names |= {pid: name for pid in tree if pid in table and (name := syscalls.process_name(pid))}
             refused |= syscalls.send_signal(tree, signal.SIGKILL)
             for pid in to_kill - refused:
                 if (usage := _reap(pid)) is not None and self._counts_orphans:

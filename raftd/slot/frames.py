@@ -22,7 +22,7 @@ import msgspec
 from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
-from raftd.slot.resource_limits import NONE, ResourceLimits
+from raftd.slot.resource_limits import NO_LIMITS, ResourceLimits
 from raftd.slot.stdio import OwnDescriptor
 from raftd.slot.syscalls import ProcessId
 
@@ -77,7 +77,7 @@ class RunRequest(Frame, tag=1):
     deadline_ms: int
     inline_bytes: int
     result_limit_bytes: int
-    limits: ResourceLimits = NONE
+    limits: ResourceLimits = NO_LIMITS
     credentials: dict[str, str] = {}
     files: dict[str, str] = {}
     outputs: tuple[str, ...] = ()
@@ -121,7 +121,7 @@ class RunRequest(Frame, tag=1):
 
 
 class InterpreterOwner(NamedTuple):
-    """To whom an interpreter belongs. It runs only attempts for which ``owner_of`` returns an equal value.
+    """To whom an interpreter belongs. It runs only attempts for which ``interpreter_owner`` returns an equal value.
 
     Attributes:
         kind: the kind of the tasks. So a rendering does not see what a function has left.
@@ -145,7 +145,7 @@ class InterpreterOwner(NamedTuple):
     reloads: str
 
 
-def owner_of(request: RunRequest) -> InterpreterOwner:
+def interpreter_owner(request: RunRequest) -> InterpreterOwner:
     """Return to whom the interpreter for this attempt belongs.
 
     Most functions of a Python project share an interpreter and a copy of the project. There are two exceptions:
@@ -176,7 +176,7 @@ class StopRequest(Frame, tag=2):
     token: str
 
 
-class BlobAnswer(Frame, tag=3):
+class BlobResponse(Frame, tag=3):
     """The answer to a ``FetchBlob`` or ``StoreBlob``.
 
     Attributes:
@@ -197,7 +197,7 @@ class Continue(Frame, tag=4):
     """The slot may take the next attempt.
 
     raftd sends this after it has read the output of an attempt that has ended, and after it has handled a
-    ``ProcessEnded``.
+    ``ProcessExited``.
     """
 
 
@@ -249,7 +249,7 @@ class FetchRequest(Frame, tag=20):
     """Ask raftd for the ``RunRequest`` of the running attempt, which was too large for the queue."""
 
 
-class ProcessEnded(Frame, tag=22):
+class ProcessExited(Frame, tag=22):
     """The process that takes the attempts of this slot from the queue has ended without a report.
 
     Only raftd can find out which attempt has crashed with it, if any: it takes back the queue, and the attempt that is
@@ -270,7 +270,7 @@ class OutputPipes(Frame, tag=23):
     interpreter: ProcessId
 
 
-TOO_LATE = "the lease had expired before the attempt reached its slot"
+LEASE_EXPIRED = "the lease had expired before the attempt reached its slot"
 
 Outcome: TypeAlias = Literal["succeeded", "failed", "stopped", "not_started"]
 """How an attempt ended on its slot; ``stopped`` means that a stop reached it while it ran."""
@@ -347,7 +347,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(
     RunRequest
     | StopRequest
-    | BlobAnswer
+    | BlobResponse
     | Continue
     | SignalRequest
     | SlotReady
@@ -355,7 +355,7 @@ _decoder = msgspec.msgpack.Decoder(
     | FetchBlob
     | StoreBlob
     | FetchRequest
-    | ProcessEnded
+    | ProcessExited
     | OutputPipes
     | EndReport
     | Idle

@@ -33,7 +33,7 @@ from raftd.base.measured import Measured
 from raftd.slot import normal_exit, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
-    TOO_LATE,
+    LEASE_EXPIRED,
     Channel,
     CommandLine,
     Continue,
@@ -46,7 +46,7 @@ from raftd.slot.frames import (
     add_failure_result,
     add_result,
     describe_error,
-    owner_of,
+    interpreter_owner,
     shorten,
     take_request,
     write_report,
@@ -139,13 +139,13 @@ class Interpreter:
         request = self._receive_from_slot()
         if request is None:
             return
-        owner = owner_of(request)
+        owner = interpreter_owner(request)
         with use_new_pipes() as readers:
             self._channel.send(
                 OutputPipes(owner.kind, owner.program, syscalls.process_id(self._pid)), readers
             )
         while request is not None:
-            if owner_of(request) != owner:
+            if interpreter_owner(request) != owner:
                 self._slot.send(request)
                 request = self._receive_from_slot()
                 continue
@@ -215,7 +215,7 @@ class Interpreter:
         except Exception as error:  # the module of a user's kind may raise anything when it is imported
             return EndReport(request.token, "not_started", reason=describe_error(error)), True
         if syscalls.boottime_ms() >= request.deadline_ms:
-            return EndReport(request.token, "not_started", reason=TOO_LATE), True
+            return EndReport(request.token, "not_started", reason=LEASE_EXPIRED), True
         if kind.program is not None:
             try:
                 kind.check_env(request.env)
@@ -424,7 +424,7 @@ def _has_left_too_much(request: RunRequest) -> bool:
         # The thread of a gRPC client ends when the client is deleted, and after joblib.Parallel that is the garbage
         # collector's work. This takes much less time than starting another process.
         gc.collect()
-    children = syscalls.children_of_this_process()
+    children = syscalls.own_children()
     return bool(children or _thread._count()) if is_strict else len(children) > MAX_CHILDREN
 
 
@@ -438,8 +438,8 @@ def serve(slot: int, interpreter: Interpreter) -> NoReturn:
     if os.getppid() != slot:
         os._exit(1)
     os.setpgid(0, 0)
-    syscalls.adopt_orphans()
-    syscalls.name_process("raftd-python")
+    syscalls.become_subreaper()
+    syscalls.set_process_name("raftd-python")
     try:
         interpreter.serve()
         if interpreter.must_exit:
@@ -461,7 +461,7 @@ def main(arguments: list[str]) -> NoReturn:
     *numbers, run_dir, own_dir = arguments
     slot, slot_fd, channel_fd, queue_fd, lock_fd, threads, in_project, counts_sleep = map(int, numbers)
     if not counts_sleep:
-        syscalls.leave_out_sleep()
+        syscalls.exclude_suspend()
     set_up_stdio()
     channels = Channel(slot_fd), Channel(channel_fd)
     queue = QueueReader(queue_fd)

@@ -20,7 +20,7 @@ from pathlib import Path
 from raftd.scheduler.state.file_names import PROJECT
 from raftd.slot import shared_memory, syscalls
 from raftd.slot.children import Children
-from raftd.slot.frames import Channel, Frame, InterpreterOwner, QueueReader, RunRequest, owner_of
+from raftd.slot.frames import Channel, Frame, InterpreterOwner, QueueReader, RunRequest, interpreter_owner
 from raftd.slot.interpreter import Interpreter, main, serve
 from raftd.slot.launch import Environment, Launch, with_gpus
 from raftd.slot.own_packages import import_node_sdk
@@ -37,7 +37,7 @@ KEPT_MS = 60_000
 ADDED_KEPT_MS = 4_000
 """The same in an added slot. The node kills that after 10 idle seconds, and its interpreters need time to exit."""
 
-KEPT_COUNT = 16
+MAX_IDLE = 16
 """How many idle interpreters a slot keeps. If there are more, it ends the one that has been idle for longest."""
 
 SCARCE_MEMORY = 0.1
@@ -107,7 +107,7 @@ class InterpreterProcess:
         self._until.close()
 
 
-class Interpreters:
+class InterpreterPool:
     """Starts, keeps and ends the interpreters of a slot.
 
     Args:
@@ -146,7 +146,7 @@ class Interpreters:
 
     def find(self, request: RunRequest) -> InterpreterProcess | None:
         """Return the interpreter for this attempt, if there is one. It is not idle any more."""
-        process = self._kept.get(owner_of(request))
+        process = self._kept.get(interpreter_owner(request))
         if process is not None:
             self._children.idle.pop(process.pid, None)
             while process.pid in self._children.exiting and not self._children.has_ended(process.pid):
@@ -167,7 +167,7 @@ class Interpreters:
         self._count += 1
         own_dir = self._run_dir / f"python-{self._count}"
         own_dir.mkdir(0o700)
-        owner = owner_of(launch.request)
+        owner = interpreter_owner(launch.request)
         for old in self._kept.values():
             if old.owner.program == owner.program and old.owner.reloads < owner.reloads:
                 self._children.ask_to_exit(old.pid)  # its code is outdated, and it may hold much memory
@@ -200,7 +200,7 @@ class Interpreters:
         self._kept.pop(process.owner, None)
         self._children.kill(process.pid)
         self._children.kill_others()
-        shared_memory.remove_left((process.own_dir,))
+        shared_memory.remove_leaked((process.own_dir,))
         process.close()
 
     # --- idle interpreters ------------------------------------------------------------------------------------------
@@ -221,7 +221,7 @@ class Interpreters:
         now_ms = syscalls.boottime_ms()
         by_age = sorted(self._kept.values(), key=lambda process: process.idle_since_ms, reverse=True)
         is_scarce = len(by_age) > 1 and syscalls.available_memory() < SCARCE_MEMORY
-        kept_count = 1 if is_scarce else KEPT_COUNT
+        kept_count = 1 if is_scarce else MAX_IDLE
         for position, process in enumerate(by_age):
             if self._children.has_ended(process.pid):
                 self.remove(process)
@@ -304,7 +304,7 @@ class Interpreters:
     ) -> int:
         fds = (slot_fd, self._channel.fileno(), self._queue.fileno(), self._lock_fd)
         in_project = PROJECT in launch.request.files
-        numbers = (os.getpid(), *fds, threads, int(in_project), int(syscalls.counts_sleep()))
+        numbers = (os.getpid(), *fds, threads, int(in_project), int(syscalls.includes_suspend()))
         env = self._environment.original | _start_variables(launch.env)
         if in_project:  # the packages in these directories would replace those of the project
             env.pop(b"PYTHONPATH", None)

@@ -63,7 +63,7 @@ _GPU_VARIABLES = frozenset(map(str.encode, capacity.GPU_VARIABLES))
 _COUNT_EVERY_MS = 10_000
 
 
-class Machine:
+class ThreadBudget:
     """Divides the cores of this machine among the slots of all nodes on it."""
 
     def __init__(self) -> None:

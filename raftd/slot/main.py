@@ -27,7 +27,7 @@ from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import Children
 from raftd.slot.frames import (
-    TOO_LATE,
+    LEASE_EXPIRED,
     Channel,
     CommandLine,
     Continue,
@@ -35,7 +35,7 @@ from raftd.slot.frames import (
     Idle,
     Isolated,
     Outcome,
-    ProcessEnded,
+    ProcessExited,
     QueueReader,
     RunRequest,
     SlotReady,
@@ -44,8 +44,8 @@ from raftd.slot.frames import (
     shorten,
     take_request,
 )
-from raftd.slot.interpreter_pool import InterpreterProcess, Interpreters
-from raftd.slot.launch import Environment, Launch, Machine
+from raftd.slot.interpreter_pool import InterpreterPool, InterpreterProcess
+from raftd.slot.launch import Environment, Launch, ThreadBudget
 from raftd.slot.programs import (
     BuildFailed,
     Programs,
@@ -93,8 +93,8 @@ class Slot:
         self._link = AttemptLink(channel, run_dir)
         self._programs = Programs(self._link, self._children)
         self._environment = Environment()
-        self._machine = Machine()
-        self._interpreters = Interpreters(
+        self._machine = ThreadBudget()
+        self._interpreters = InterpreterPool(
             self._children, self._programs, channel, queue, lock_fd, run_dir, self._environment, is_added
         )
 
@@ -127,7 +127,7 @@ class Slot:
             The next attempt, if an interpreter has taken one of another program from the queue.
         """
         self._children.exit_grace_ms = request.exit_grace_ms
-        syscalls.end_interpreters(request.end_first, request.exit_grace_ms)
+        syscalls.stop_interpreters(request.end_first, request.exit_grace_ms)
         # The slot knows only the kinds of this project. Those of other packages are imported by interpreters.
         kind = builtin.KINDS.get(request.kind)
         if kind is not None and kind.program is not None:
@@ -176,7 +176,7 @@ class Slot:
     def _run_program(self, argv: Sequence[str], request: RunRequest) -> EndReport:
         started_at_ms = syscalls.boottime_ms()
         if started_at_ms >= request.deadline_ms:
-            return EndReport(request.token, "not_started", reason=TOO_LATE)
+            return EndReport(request.token, "not_started", reason=LEASE_EXPIRED)
         report = self._try(request, lambda launch: self._programs.run(argv, launch))
         # Some programs leave their output non-blocking, for example those for Node.js. The next program has the same
         # pipes, and would lose a part of its output.
@@ -287,7 +287,7 @@ class Slot:
             report.sigterm = process.was_terminated
             self._report(report, of_interpreter=True)
         else:
-            self._channel.send(ProcessEnded(status))
+            self._channel.send(ProcessExited(status))
             self._wait_for_raftd()
 
 
@@ -313,11 +313,11 @@ def main(arguments: list[str]) -> None:
     """
     serial, nice, supervisor, is_added, counts_sleep, hash_seed, work = arguments
     if not int(counts_sleep):
-        syscalls.leave_out_sleep()
+        syscalls.exclude_suspend()
     enter_session(int(nice))
-    syscalls.name_process(syscalls.ADDED_SLOT_NAME if int(is_added) else syscalls.SLOT_NAME)
+    syscalls.set_process_name(syscalls.ADDED_SLOT_NAME if int(is_added) else syscalls.SLOT_NAME)
     syscalls.raise_oom_score()
-    syscalls.adopt_orphans()
+    syscalls.become_subreaper()
     set_up_stdio()
     run_dir = make_run_dir(Path(work), int(supervisor), int(serial))
     os.chdir(run_dir)

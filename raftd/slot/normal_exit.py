@@ -28,11 +28,11 @@ def last_handler() -> None:
     """Flush what the exit handlers of tasks have written, and kill the processes that they have left."""
     _flush_files()
     refused: set[int] = set()
-    while syscalls.children_of_this_process() and (
+    while syscalls.own_children() and (
         left := syscalls.descendants((os.getpid(),), syscalls.process_table()) - refused
     ):
         refused |= syscalls.send_signal(left, signal.SIGKILL)
-        time.sleep(syscalls.END_POLL_S)
+        time.sleep(syscalls.EXIT_POLL_S)
 
 
 def _flush_files() -> None:

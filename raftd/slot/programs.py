@@ -33,7 +33,7 @@ from raftd.slot.resource_limits import (
     is_sigkill,
     shell_status,
 )
-from raftd.slot.scripts import describe_refusal, find_fault, refusal_status, with_shell
+from raftd.slot.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
 from raftd.slot.work_dirs import visible_files
 from raftd.tasks.context import TaskFailed
 
@@ -179,8 +179,8 @@ class Programs:
             except OSError as error:
                 if error.filename is None or error.errno == errno.E2BIG:
                     raise  # the reason is not the file of the program
-                reason = describe_refusal(error, argv, str(directory), path)
-                measured = Measured(exit_status=refusal_status(error))
+                reason = describe_exec_error(error, argv, str(directory), path)
+                measured = Measured(exit_status=exec_error_status(error))
                 return EndReport(request.token, "failed", reason=shorten(reason), measured=measured)
             syscalls.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps the process, so Popen must not wait for it
@@ -210,7 +210,7 @@ class Programs:
         )
         if reason:
             only_status = reason == describe_status(status)
-            if only_status and (fault := find_fault(argv, str(directory), path)):
+            if only_status and (fault := diagnose_script(argv, str(directory), path)):
                 reason, only_status = shorten(f"{reason}: {fault}"), False
             report.outcome, report.result = "failed", "none"
             report.reason, report.only_status = reason, only_status
@@ -319,7 +319,7 @@ def hangup_pipe() -> Iterator[int]:
     killed at the same time.
     """
     reader, writer = os.pipe()
-    reader = syscalls.move_to_high_number(reader)
+    reader = syscalls.move_to_high_fd(reader)
     try:
         yield reader
     finally:

@@ -32,7 +32,7 @@ from urllib.parse import unquote, urlsplit
 from raftd.slot.work_dirs import remove_tree
 from raftd.tasks.context import TaskFailed
 
-KEPT = 10
+MAX_ENVIRONMENTS = 10
 """The number of environments that a node keeps. If there are more, it deletes the least recently used ones."""
 
 _UV = {"UV_NO_WRAP": "1"}
@@ -232,7 +232,7 @@ def _read_toml(project: Path, name: str) -> dict[str, Any]:
 
 def _remove_old(cache: Path) -> None:
     """Delete the least recently used environments, except those that tasks are using."""
-    for complete in sorted(cache.glob("*/complete"), key=_used_at, reverse=True)[KEPT:]:
+    for complete in sorted(cache.glob("*/complete"), key=_used_at, reverse=True)[MAX_ENVIRONMENTS:]:
         with open(f"{complete.parent}.lock", "w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

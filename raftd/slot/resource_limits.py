@@ -59,7 +59,7 @@ class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
     processes: int = 0
 
     def __bool__(self) -> bool:
-        return self != NONE
+        return self != NO_LIMITS
 
     def cpu_error(self) -> str:
         """Return the error text for the CPU limit."""
@@ -108,7 +108,7 @@ class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.error_for_signal(number) if number else ""
 
 
-NONE = ResourceLimits()
+NO_LIMITS = ResourceLimits()
 
 
 def limit_error(limit: int, what: str, setting: str) -> str:
@@ -116,7 +116,7 @@ def limit_error(limit: int, what: str, setting: str) -> str:
     return f"over this node's limit of {limit} {what} ({setting})"
 
 
-def asked_memory_error(used_bytes: int, asked_bytes: int) -> str:
+def memory_request_error(used_bytes: int, asked_bytes: int) -> str:
     """Return the error text for an attempt that used more memory than its task has asked for."""
     from raftd.scheduler.state.resources import MIB, format_memory, rounded_up  # slow to import
 
@@ -126,7 +126,7 @@ def asked_memory_error(used_bytes: int, asked_bytes: int) -> str:
     return f"used {used}, asked for {asked}, and may need more; try --mem {enough}"
 
 
-def describe_status(status: int | None, limits: ResourceLimits = NONE) -> str:
+def describe_status(status: int | None, limits: ResourceLimits = NO_LIMITS) -> str:
     """Describe a wait status, with the limit that explains it; return an empty string for success.
 
     None means that the status is unknown.
@@ -275,7 +275,7 @@ class UsageMonitor:
             return limits.process_count_error()
         if (used_bytes := self._memory_bytes(tree)) > self._most_bytes:
             is_asked = self._most_bytes == self._asked_bytes
-            return asked_memory_error(used_bytes, self._asked_bytes) if is_asked else limits.memory_error()
+            return memory_request_error(used_bytes, self._asked_bytes) if is_asked else limits.memory_error()
         return limits.cpu_error() if limits.cpu_ms and self._cpu_ms > limits.cpu_ms else ""
 
     def _memory_bytes(self, tree: Mapping[int, _Process]) -> int:
@@ -335,7 +335,7 @@ def _sizes(pid: int, name: str) -> dict[bytes, int]:
     return {key: 1024 * int(kib) for key, kib in found}
 
 
-def cpu_ms_of_waiting(roots: Iterable[int]) -> dict[int, int]:
+def sleeping_trees_cpu_ms(roots: Iterable[int]) -> dict[int, int]:
     """Return the CPU time of each process tree in which all threads wait.
 
     A tree is left out if any of its threads runs, is ready to run, waits for a disk, or is stopped by a signal: such a

@@ -18,7 +18,7 @@ _USER_SHELLS = {"bash": "--norc", "zsh": "--no-rcs"}
 
 UTF_8_MARK, UTF_16_MARKS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
 
-FROM_WINDOWS = r"perl -pi -e 's/^\xEF\xBB\xBF|\r$//g'"
+DOS2UNIX = r"perl -pi -e 's/^\xEF\xBB\xBF|\r$//g'"
 """Removes a byte order mark and the line ends of Windows from a file, on Linux and macOS. Their ``sed`` differ."""
 
 _FIRST_BYTES = 256
@@ -40,7 +40,7 @@ def with_shell(argv: Sequence[str], shell: str, path: str) -> Sequence[str]:
     return argv
 
 
-def describe_refusal(error: OSError, argv: Sequence[str], directory: str, path: str) -> str:
+def describe_exec_error(error: OSError, argv: Sequence[str], directory: str, path: str) -> str:
     """Return why the system has refused to start a program.
 
     Args:
@@ -52,28 +52,29 @@ def describe_refusal(error: OSError, argv: Sequence[str], directory: str, path: 
     program = argv[0]
     if not os.path.isdir(directory):
         return f"the directory {directory!r} does not exist any more"
-    if fault := find_fault(argv, directory, path):
+    if fault := diagnose_script(argv, directory, path):
         return fault
     if not isinstance(error, FileNotFoundError):
         return f"{program!r} cannot be executed on this node: {error.strerror}"
     if "/" not in program and os.path.isfile(os.path.join(directory, program)):
         advice = (
-            find_fault([f"./{program}"], directory, path) or f"for the file in this directory: ./{program}"
+            diagnose_script([f"./{program}"], directory, path)
+            or f"for the file in this directory: ./{program}"
         )
         return f"no program {program!r} on this node; {advice}"
     return f"no program {program!r} on this node"
 
 
-def refusal_status(error: OSError) -> int:
+def exec_error_status(error: OSError) -> int:
     """Return the exit status that a shell has if the system refuses to start a program with this error."""
     return 127 if isinstance(error, FileNotFoundError) else 126
 
 
-def find_fault(argv: Sequence[str], directory: str, path: str) -> str:
+def diagnose_script(argv: Sequence[str], directory: str, path: str) -> str:
     """Return what is wrong with the file of a program, and what to type; an empty string if nothing is found.
 
     Call it also if a program has failed: some faults only show after the start. For example, the system starts ``env``
-    for a script with ``#!/usr/bin/env python3``. The arguments are those of ``describe_refusal``.
+    for a script with ``#!/usr/bin/env python3``. The arguments are those of ``describe_exec_error``.
     """
     is_read = os.path.basename(argv[0]) in SHELLS and len(argv) > 1
     name = argv[1] if is_read else argv[0]
@@ -106,7 +107,7 @@ def _encoding_fault(first_bytes: bytes, quoted: str) -> str:
         return (
             f"is a text in UTF-16; to change that: iconv -f UTF-16 -t UTF-8 {quoted} > new, and use that file"
         )
-    repair = f"to repair it: {FROM_WINDOWS} {quoted}"
+    repair = f"to repair it: {DOS2UNIX} {quoted}"
     if first_bytes.startswith(UTF_8_MARK):
         return f"begins with a byte order mark; {repair}"
     if first_bytes.partition(b"\n")[0].endswith(b"\r"):

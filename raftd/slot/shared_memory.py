@@ -82,7 +82,7 @@ def _identify(path: str) -> str:
         return ""
 
 
-def remove_left(own_dirs: Iterable[Path]) -> None:
+def remove_leaked(own_dirs: Iterable[Path]) -> None:
     """Remove the files of interpreters that have ended with all their processes, unless another process uses them."""
     notes = [note.stem.partition(".") for own_dir in own_dirs for note in own_dir.glob("*.shm")]
     left = {_SHM + name for identity, _, name in notes if identity and identity == _identify(_SHM + name)}

@@ -28,7 +28,7 @@ class OwnDescriptor:
     """
 
     def __init__(self, fd: int) -> None:
-        self.fd = syscalls.move_to_high_number(fd)
+        self.fd = syscalls.move_to_high_fd(fd)
         self.file = _identify_file(self.fd)
 
     @property

@@ -28,7 +28,7 @@ LINUX = sys.platform.startswith("linux")
 SLOT_MODULE = "raftd.slot.main"
 
 SLOT_NAME = "raftd-slot"
-"""The name of the process of each slot, as ps and top show it (``name_process``)."""
+"""The name of the process of each slot, as ps and top show it (``set_process_name``)."""
 
 ADDED_SLOT_NAME = "raftd-slot-more"
 """The name of a slot that a node has added because attempts wait for other tasks."""
@@ -48,12 +48,12 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _F_SETSIG = 10
-END_POLL_S = 0.005
+EXIT_POLL_S = 0.005
 _OOM_SCORE_ADDED = 500
 _OOM_SCORE_MAX = 1_000
 _HIGH_NUMBERS_END = 1_000
 _HIGH_NUMBERS_COUNT = 100
-"""``move_to_high_number`` uses this many descriptor numbers: those just below ``_HIGH_NUMBERS_END``."""
+"""``move_to_high_fd`` uses this many descriptor numbers: those just below ``_HIGH_NUMBERS_END``."""
 _ARG_START_FIELD = 45
 """Which field of ``parse_stat`` contains the address of the command line. The next field contains its end."""
 
@@ -74,12 +74,12 @@ def boottime_ms() -> int:
     """Return the time since the machine started, in ms. All processes of a node get the same time.
 
     It includes the time that the machine has slept, because other machines may have taken over the tasks of this one
-    meanwhile. ``leave_out_sleep`` changes that.
+    meanwhile. ``exclude_suspend`` changes that.
     """
     return time.clock_gettime_ns(_Clock.number) // 1_000_000
 
 
-def leave_out_sleep() -> None:
+def exclude_suspend() -> None:
     """Let ``boottime_ms`` stop while the machine sleeps, because all nodes of the cluster run on this machine.
 
     Otherwise all running tasks would start again when a laptop wakes up.
@@ -87,7 +87,7 @@ def leave_out_sleep() -> None:
     _Clock.number = _WITHOUT_SLEEP
 
 
-def counts_sleep() -> bool:
+def includes_suspend() -> bool:
     """Return whether ``boottime_ms`` includes the time that the machine has slept."""
     return _Clock.number == _WITH_SLEEP
 
@@ -101,7 +101,7 @@ def die_with_parent(number: signal.Signals) -> None:
     _prctl(_PR_SET_PDEATHSIG, int(number))
 
 
-def adopt_orphans() -> None:
+def become_subreaper() -> None:
     """Make this process the parent of every descendant whose own parent dies (Linux; elsewhere this does nothing).
 
     So a daemon that has forked twice stays a descendant of this process and can be found.
@@ -109,7 +109,7 @@ def adopt_orphans() -> None:
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
-def move_to_high_number(fd: int) -> int:
+def move_to_high_fd(fd: int) -> int:
     """Move a descriptor to a high number, because some tasks close or use low numbers that they have not opened.
 
     Returns:
@@ -137,7 +137,7 @@ def mark_process(mark: int) -> None:
         resource.setrlimit(resource.RLIMIT_RTTIME, (mark, hard))
 
 
-def rename_process(name: str) -> None:
+def set_process_title(name: str) -> None:
     """Replace the name and command line of this process, as ps shows them (Linux)."""
     if not LINUX:
         return
@@ -146,16 +146,16 @@ def rename_process(name: str) -> None:
     start, end = map(int, fields[_ARG_START_FIELD : _ARG_START_FIELD + 2])
     title = name.encode()[: end - start - 1]
     ctypes.memmove(start, title.ljust(end - start, b"\0"), end - start)
-    name_process(name[:15])
+    set_process_name(name[:15])
 
 
-def name_process(name: str) -> None:
+def set_process_name(name: str) -> None:
     """Set the short name of this process, at most 15 characters (Linux). Forked children inherit it."""
     if LINUX:
         _libc().prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)
 
 
-def name_of(pid: int) -> str:
+def process_name(pid: int) -> str:
     """Return the short name of a process, as top shows it; an empty string if the process is gone."""
     if not LINUX:
         return "a process"
@@ -283,16 +283,16 @@ def _prctl(option: int, value: int) -> None:
         raise OSError(number, f"prctl({option}): {os.strerror(number)}")
 
 
-Table = dict[int, int]
+ProcessTable = dict[int, int]
 """Process id -> parent's process id, for every process except zombies."""
 
 _MARK_LINE = b"Max realtime timeout"
 """The line with the mark (see ``mark_process``) in ``/proc/PID/limits`` begins like this. The mark follows."""
 
 
-def process_table() -> Table:
+def process_table() -> ProcessTable:
     """Return all processes that this user can see."""
-    table: Table = {}
+    table: ProcessTable = {}
     for pid, stat in read_stats().items():
         fields = parse_stat(stat)
         if is_alive(fields):
@@ -347,9 +347,9 @@ def is_alive(fields: list[bytes]) -> bool:
     return fields[0] not in (b"Z", b"X") or int(fields[17]) > 1
 
 
-def _table_from_ps() -> Table:
+def _table_from_ps() -> ProcessTable:
     """Return the process table from ps, for systems without /proc (macOS)."""
-    table: Table = {}
+    table: ProcessTable = {}
     for line in _ps("pid", "ppid", "state").splitlines():
         pid, parent, state = line.split()[:3]
         if not state.startswith("Z"):
@@ -389,7 +389,7 @@ def children(parent: int, table: Mapping[int, int]) -> set[int]:
     return {pid for pid, its_parent in table.items() if its_parent == parent}
 
 
-def children_of_this_process() -> set[int]:
+def own_children() -> set[int]:
     """Return the children of this process, which must have only one thread. Ended ones that nothing has reaped count.
 
     This is much faster than reading the process table.
@@ -429,7 +429,7 @@ def send_signal(pids: Iterable[int], number: signal.Signals) -> set[int]:
 def kill_descendants() -> None:
     """Kill all descendants of this process, and repeat that until none is left.
 
-    This process must have called ``adopt_orphans``, so that daemons are among its descendants. If a process of
+    This process must have called ``become_subreaper``, so that daemons are among its descendants. If a process of
     another user cannot be killed, return at once, because waiting for it could take forever.
     """
     with suppress(ChildProcessError):  # a process without children has no descendants
@@ -441,12 +441,12 @@ EXIT_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGIO)
 """Asks an idle interpreter to exit. Senders repeat it, because Python misses a signal just before a system call."""
 
 
-def end_interpreters(processes: Sequence[ProcessId], grace_ms: int) -> None:
+def stop_interpreters(processes: Sequence[ProcessId], grace_ms: int) -> None:
     """Ask idle interpreters to exit, and wait for their end. Kill those that need longer than ``grace_ms``."""
     deadline_ms = boottime_ms() + grace_ms
     while boottime_ms() < deadline_ms and (pids := [one[0] for one in processes if is_running(one)]):
         send_signal(pids, EXIT_SIGNAL)
-        time.sleep(END_POLL_S)
+        time.sleep(EXIT_POLL_S)
     for process in processes:
         _end_tree(process)
 
@@ -462,7 +462,7 @@ def _end_tree(process: ProcessId) -> None:
         send_signal((pid,), signal.SIGSTOP)  # otherwise a pool of processes would replace its killed workers
         below = descendants((pid,), process_table()) - refused
         refused |= send_signal(below or (pid,), signal.SIGKILL)
-        time.sleep(END_POLL_S)
+        time.sleep(EXIT_POLL_S)
 
 
 def find_marked(mark: int) -> set[int]:

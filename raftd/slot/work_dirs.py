@@ -61,7 +61,7 @@ def _make_writable(directory: str) -> None:
 def remove_trees(paths: Iterable[Path]) -> None:
     """Remove the directories of slot processes that have ended."""
     for path in paths:
-        shared_memory.remove_left(path.glob("python-*"))
+        shared_memory.remove_leaked(path.glob("python-*"))
         remove_tree(path)
 
 
@@ -75,7 +75,7 @@ def remove_slot_files(run_dir: Path, token: str) -> None:
         token: the attempt that died with it; empty if there was none.
     """
     try:
-        shared_memory.remove_left(run_dir.glob("python-*"))
+        shared_memory.remove_leaked(run_dir.glob("python-*"))
         for entry in run_dir.iterdir():
             if entry.is_dir() and not entry.is_symlink():
                 remove_tree(entry)

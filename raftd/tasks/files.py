@@ -38,8 +38,8 @@ from raftd.tasks.failure import TaskFailed
 if TYPE_CHECKING:
     import tarfile
 
-HERE = "./"
-KEPT = "blob:"
+TASK_DIR = "./"
+PINNED_PREFIX = "blob:"
 
 FileState: TypeAlias = tuple[int, int, int, int]
 """The inode, the size and the times of a file. If a task writes the file, some of them change."""
@@ -65,13 +65,13 @@ def check_name(name: str) -> str:
     why = ""
     if "\0" in name or "" in parts or "." in parts or ".." in parts:
         why = "it must be a relative path, without . and .."
-    elif name == STDIN or name.startswith(KEPT):
+    elif name == STDIN or name.startswith(PINNED_PREFIX):
         why = "raftd uses this name itself"
     elif len(name) > MAX_FILE_NAME_CHARS:
         why = f"it has more than {MAX_FILE_NAME_CHARS} characters"
     elif name != name.encode("utf-8", "replace").decode():
         why = "it is not UTF-8 text"
-    if why and name != HERE:
+    if why and name != TASK_DIR:
         raise InvalidArguments(
             f"{name[:80]!r} cannot be the name of a task's file: {why}",
             try_="put the file into a directory, and pass that directory instead of the file",
@@ -110,14 +110,16 @@ def _begins_with(parts: Sequence[str], pattern: Sequence[str]) -> bool:
     return fits and _begins_with(parts[1:], pattern[1:])
 
 
-def inputs_of(files: Mapping[str, str]) -> dict[str, str]:
+def input_files(files: Mapping[str, str]) -> dict[str, str]:
     """Return the input files and directories among ``TaskSpec.files``: no standard input, and no ``blob:`` names."""
-    return {name: digest for name, digest in files.items() if name != STDIN and not name.startswith(KEPT)}
+    return {
+        name: digest for name, digest in files.items() if name != STDIN and not name.startswith(PINNED_PREFIX)
+    }
 
 
 def check_files(files: Mapping[str, str], outputs: Sequence[str]) -> None:
     """Check the names in the record of a task. Raises ``InvalidArguments``."""
-    for name in inputs_of(files):
+    for name in input_files(files):
         check_name(without_index(name))
     for pattern in outputs:
         check_pattern(pattern)
@@ -126,7 +128,7 @@ def check_files(files: Mapping[str, str], outputs: Sequence[str]) -> None:
 # --- archives of directories ------------------------------------------------------------------------------------------
 
 
-def files_below(directory: Path, name: str = HERE) -> dict[str, Path]:
+def list_files(directory: Path, name: str = TASK_DIR) -> dict[str, Path]:
     """Return the files in a directory and its subdirectories, by name, and the empty directories.
 
     Symlinks are followed unless they form a cycle. Sockets, pipes and devices are skipped. Raises like ``_walk``.
@@ -134,21 +136,21 @@ def files_below(directory: Path, name: str = HERE) -> dict[str, Path]:
     Args:
         name: the name of the directory itself, with a slash at the end. The names of the files begin with it.
     """
-    return dict(each_file_below(directory, name))
+    return dict(iter_files(directory, name))
 
 
-def each_file_below(
-    directory: Path, name: str = HERE, skip: Callable[[Path], bool] | None = None
+def iter_files(
+    directory: Path, name: str = TASK_DIR, skip: Callable[[Path], bool] | None = None
 ) -> Iterator[tuple[str, Path]]:
-    """Yield the items of ``files_below``, without the files and directories for which `skip` is true."""
+    """Yield the items of ``list_files``, without the files and directories for which `skip` is true."""
     for parent, entries, _ in _walk(directory, name, skip):
         if not entries and parent != directory:
             yield str(name / parent.relative_to(directory)), parent
         yield from ((entry, path) for entry, path in entries.items() if os.path.isfile(path))
 
 
-def special_below(directory: Path, name: str = HERE) -> dict[str, str]:
-    """Return what ``files_below`` leaves out: descriptions such as "a named pipe", by name."""
+def list_special_files(directory: Path, name: str = TASK_DIR) -> dict[str, str]:
+    """Return what ``list_files`` leaves out: descriptions such as "a named pipe", by name."""
     found: dict[str, str] = {}
     for _, entries, cycles in _walk(directory, name):
         found |= {entry: what for entry, path in entries.items() if (what := _describe_special(path))}
@@ -156,7 +158,7 @@ def special_below(directory: Path, name: str = HERE) -> dict[str, str]:
     return found
 
 
-def check_special(path: Path) -> None:
+def reject_special_file(path: Path) -> None:
     """Refuse what is neither a file nor a directory. Reading it might never end. Raises ``InvalidArguments``."""
     if what := _describe_special(path):
         raise InvalidArguments(
@@ -176,13 +178,13 @@ def _describe_special(path: Path) -> str:
     return "a named pipe" if stat.S_ISFIFO(mode) else "a socket" if stat.S_ISSOCK(mode) else "a device"
 
 
-def entries_of(path: Path, name: str) -> dict[str, Path]:
+def archive_entries(path: Path, name: str) -> dict[str, Path]:
     """Return what ``pack`` needs for a file or directory: itself, and all files and directories below it, by name.
 
     Raises:
         OSError: a directory cannot be read.
     """
-    found = {} if name == HERE else {name.removesuffix("/"): path}
+    found = {} if name == TASK_DIR else {name.removesuffix("/"): path}
     for _, entries, _ in _walk(path, name):
         found |= entries
     return {one: path for one, path in found.items() if not _describe_special(path)}
@@ -199,7 +201,7 @@ def _walk(
     Raises:
         OSError: a directory cannot be read, or symlinks multiply the tree beyond `_MAX_VISITS_PER_LINK`.
     """
-    pending = [(root, "" if name == HERE else name, _ancestry(root))] if root.is_dir() else []
+    pending = [(root, "" if name == TASK_DIR else name, _ancestry(root))] if root.is_dir() else []
     links, link_visits = set(), 0
     while pending:
         directory, prefix, ancestors = pending.pop()
@@ -245,7 +247,7 @@ def expand_pattern(pattern: str, root: Path) -> list[str]:
     head, tail = recursive.groups()
     matches: set[str] = set()
     for base in glob.glob(head, root_dir=root) if head else [""]:
-        tree = _walk(root / base, HERE, lambda path: path.name.startswith("."))
+        tree = _walk(root / base, TASK_DIR, lambda path: path.name.startswith("."))
         below = {base + name: path for _, entries, _ in tree for name, path in entries.items()}
         if tail is None:
             matches.update([base], below)
@@ -276,7 +278,7 @@ def _link_target(name: str, text: str) -> str:
 
 
 def pack(
-    files: Mapping[str, Path], archive: Path, root: str = HERE, *, directory_times: bool = False
+    files: Mapping[str, Path], archive: Path, root: str = TASK_DIR, *, directory_times: bool = False
 ) -> None:
     """Write files and directories to a new tar archive. Equal files, rights and times give equal archives.
 
@@ -401,7 +403,7 @@ class _Writer:
             self._links.append(member)
         elif member.isdir():
             self._withheld[member.name] = _shut_out(mode)
-            if path := self._path_of(f"{member.name}/".removeprefix(HERE)):
+            if path := self._path_of(f"{member.name}/".removeprefix(TASK_DIR)):
                 if not path.is_dir() and (time_ns := _time_ns(member)):
                     self._times_ns[path] = time_ns
                 # An existing directory may belong to another user, and stays as it is. Its new files get fewer rights.
@@ -473,7 +475,7 @@ def find_outputs(
             raise TaskFailed(f"no output file matches {pattern!r}; {_content_of(directory)}")
         files: dict[str, Path] = {}
         for name, path in matches.items():
-            files |= files_below(path, name) if path in old and path.is_dir() else {name: path}
+            files |= list_files(path, name) if path in old and path.is_dir() else {name: path}
         changed = {name: path for name, path in files.items() if old.get(path) != _state_of(path)}
         if not changed:
             raise TaskFailed(f"the task has not written or changed a file that matches {pattern!r}")
@@ -486,7 +488,7 @@ def find_old(patterns: Sequence[str], directory: Path) -> dict[Path, FileState]:
     found: dict[Path, FileState] = {}
     for pattern in patterns:
         for path in _matches(pattern, directory).values():
-            for one in (path, *files_below(path).values()):
+            for one in (path, *list_files(path).values()):
                 found[one] = _state_of(one)
     return found
 
@@ -540,7 +542,7 @@ class TaskFiles(Mapping[str, Path]):
         workdir: Callable[[], Path],
     ) -> None:
         self._fetch, self._put, self._workdir = fetch, store, workdir
-        self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in inputs_of(files).items()}
+        self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in input_files(files).items()}
         self._unpacked: dict[str, Path] = {}
         self.outputs: dict[str, tuple[str, int, int, int]] = {}
         """The digest, size, rights and time of each output file so far."""
@@ -573,7 +575,7 @@ class TaskFiles(Mapping[str, Path]):
         import shutil
 
         for name, digest in self._inputs.values():
-            target = directory / check_name(HERE if name == PROJECT else name)
+            target = directory / check_name(TASK_DIR if name == PROJECT else name)
             source = self._fetch(digest)
             if name.endswith("/"):
                 unpack(source, target)
@@ -597,8 +599,8 @@ class TaskFiles(Mapping[str, Path]):
             OSError: the file cannot be read or stored.
         """
         source = Path(path)
-        check_special(source)
-        name = check_name(name or source.name or HERE)
+        reject_special_file(source)
+        name = check_name(name or source.name or TASK_DIR)
         if len(self.outputs) >= MAX_FILES and name not in self.outputs:
             raise InvalidArguments(
                 f"the task has more than {MAX_FILES} output files",
@@ -606,7 +608,7 @@ class TaskFiles(Mapping[str, Path]):
             )
         if source.is_dir():
             name = f"{name.removesuffix('/')}/"
-            self._store_archive(entries_of(source, name), name)
+            self._store_archive(archive_entries(source, name), name)
         else:
             self._store(source, name.removesuffix("/"))
 
@@ -626,8 +628,8 @@ class TaskFiles(Mapping[str, Path]):
             return
         files: dict[str, Path] = {}
         for name, path in found.items():
-            files |= entries_of(path, name)
-        self._store_archive(files, HERE)
+            files |= archive_entries(path, name)
+        self._store_archive(files, TASK_DIR)
 
     def _store_archive(self, files: Mapping[str, Path], name: str) -> None:
         archive = self._workdir() / f".{len(self.outputs)}.tar"

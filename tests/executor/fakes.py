@@ -33,7 +33,7 @@ from raftd.scheduler.state.attach import (
     Welcome,
 )
 from raftd.scheduler.state.model import BlobRef, FencingToken, StopReason
-from raftd.slot.resource_limits import NONE, ResourceLimits
+from raftd.slot.resource_limits import NO_LIMITS, ResourceLimits
 from tests.support import eventually
 
 WAIT_S = 30.0
@@ -323,7 +323,7 @@ class Rig(AbstractAsyncContextManager["Rig"]):
     """An executor with real processes and a fake leader; all processes end with the `async with` block."""
 
     def __init__(
-        self, directory: Path, *, lease_ms: int = 20_000, limits: ResourceLimits = NONE, **settings: Any
+        self, directory: Path, *, lease_ms: int = 20_000, limits: ResourceLimits = NO_LIMITS, **settings: Any
     ) -> None:
         """``settings`` are fields of ``NodeConfig`` or of ``ExecutorConfig``."""
         self.leader = FakeLeader(lease_ms=lease_ms)

@@ -15,7 +15,7 @@ from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
-from raftd.slot.frames import EndReport, Frame, ProcessEnded, RunRequest
+from raftd.slot.frames import EndReport, Frame, ProcessExited, RunRequest
 from tests.executor.fakes import assignment, token
 
 GRACE_MS = 1_000
@@ -62,7 +62,7 @@ class FakeProcess:
         """End the process that takes the attempts, and the attempt that it runs. The slot's own process lives."""
         self._crashed, self.running = self.running, None
         self.is_blocked = True
-        self.frames.append(ProcessEnded(status))
+        self.frames.append(ProcessExited(status))
 
     def die(self) -> None:
         """End everything."""

@@ -15,7 +15,7 @@ from raftd.executor.supervisor import MESSAGE_BYTES, ExitCause, Op, SupervisorMe
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import StopReason
 from raftd.slot import syscalls
-from raftd.slot.frames import BlobAnswer, Decoder, EndReport, RunRequest, encode
+from raftd.slot.frames import BlobResponse, Decoder, EndReport, RunRequest, encode
 from raftd.slot.resource_limits import ResourceLimits, describe_status
 from raftd.slot.syscalls import descendants_in_order
 from tests.executor.fakes import FakeClock, assignment, token
@@ -103,10 +103,10 @@ def test_renewal_slower_than_the_lease_has_no_effect() -> None:
 
 
 @given(
-    st.lists(st.builds(BlobAnswer, st.text(), path=st.binary(max_size=300)), max_size=8),
+    st.lists(st.builds(BlobResponse, st.text(), path=st.binary(max_size=300)), max_size=8),
     st.lists(st.integers(1, 50), min_size=1),
 )
-def test_frames_are_decoded_from_any_pieces(frames: list[BlobAnswer], cuts: list[int]) -> None:
+def test_frames_are_decoded_from_any_pieces(frames: list[BlobResponse], cuts: list[int]) -> None:
     data = b"".join(map(encode, frames))
     decoder, seen, at, turn = Decoder(), [], 0, 0
     while at < len(data):
@@ -173,9 +173,9 @@ def test_a_sleeping_machine_uses_up_leases_only_if_others_may_take_its_tasks(
     clocks = {time.CLOCK_MONOTONIC: awake_ms, time.CLOCK_BOOTTIME: awake_ms + asleep_ms}
     monkeypatch.setattr(time, "clock_gettime_ns", lambda number: clocks[number] * 1_000_000)
     monkeypatch.setattr(syscalls._Clock, "number", syscalls._Clock.number)
-    assert (syscalls.counts_sleep(), syscalls.boottime_ms()) == (True, awake_ms + asleep_ms)
-    syscalls.leave_out_sleep()
-    assert (syscalls.counts_sleep(), syscalls.boottime_ms()) == (False, awake_ms)
+    assert (syscalls.includes_suspend(), syscalls.boottime_ms()) == (True, awake_ms + asleep_ms)
+    syscalls.exclude_suspend()
+    assert (syscalls.includes_suspend(), syscalls.boottime_ms()) == (False, awake_ms)
 
 
 def test_parents_are_listed_before_their_children() -> None:

@@ -16,7 +16,7 @@ from raftd.errors import Unavailable
 from raftd.executor.slot_states import AttemptState
 from raftd.executor.stall_monitor import StallMonitor
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.resource_limits import cpu_ms_of_waiting
+from raftd.slot.resource_limits import sleeping_trees_cpu_ms
 from tests.executor.fakes import Rig, assignment, token
 from tests.executor.test_slot_pool import with_test_kinds
 from tests.support import eventually, wait_until
@@ -91,13 +91,13 @@ async def test_only_attempts_of_kinds_with_a_timeout_are_stalled(outer_pid: int)
 @pytest.mark.parametrize("outer_pid", [WAITS], indirect=True)
 def test_cpu_time_of_a_waiting_tree_is_constant(outer_pid: int) -> None:
     def is_constant() -> bool:
-        used = cpu_ms_of_waiting([outer_pid])
-        return bool(used) and used == cpu_ms_of_waiting([outer_pid])
+        used = sleeping_trees_cpu_ms([outer_pid])
+        return bool(used) and used == sleeping_trees_cpu_ms([outer_pid])
 
     # The inner process may still import modules at first. Then the two times in ``is_constant`` are different.
     wait_until(is_constant, 30, "both processes to wait")
     os.killpg(outer_pid, signal.SIGSTOP)  # as when a node is suspended with its slots
-    wait_until(lambda: not cpu_ms_of_waiting([outer_pid]), 30, "the processes to be stopped")
+    wait_until(lambda: not sleeping_trees_cpu_ms([outer_pid]), 30, "the processes to be stopped")
 
 
 @pytest.mark.parametrize("outer_pid", [WORKS], indirect=True)
@@ -105,10 +105,10 @@ def test_tree_with_a_runnable_thread_is_left_out(outer_pid: int) -> None:
     os.setpriority(os.PRIO_PGRP, outer_pid, 19)
     # The process that runs WORKS now has the lowest priority, so it may have to wait for a CPU. But it is ready to run,
     # so it is not stalled.
-    assert [cpu_ms_of_waiting([outer_pid]) for _ in range(20)] == [{}] * 20
+    assert [sleeping_trees_cpu_ms([outer_pid]) for _ in range(20)] == [{}] * 20
 
 
 def test_ended_process_is_not_stalled() -> None:
     with subprocess.Popen(["true"]) as process:
         process.wait()
-    assert cpu_ms_of_waiting([process.pid]) == {}
+    assert sleeping_trees_cpu_ms([process.pid]) == {}

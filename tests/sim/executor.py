@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, TypeVarTuple
 from raftd.base.measured import Measured
 from raftd.executor.supervisor import ExitCause
 from raftd.slot.frames import (
-    BlobAnswer,
+    BlobResponse,
     EndReport,
     Frame,
     Outcome,
@@ -112,7 +112,7 @@ class SlotProcess(FakeProcess):
         """Receive a frame. A stop has an effect when the signal arrives (``terminate``)."""
         if isinstance(frame, StopRequest):
             self._stops.add(frame.token)
-        elif isinstance(frame, BlobAnswer):
+        elif isinstance(frame, BlobResponse):
             token, name = frame.question.split()
             if self.running is not None and self.running.token == token and not frame.error:
                 self._output_files[name] = (frame.digest, len(content_of(name.encode())), 0o600, 10**18)

@@ -23,7 +23,7 @@ from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import interpreter_pool as kept
 from raftd.slot import syscalls
 from raftd.slot.frames import RunRequest
-from raftd.slot.launch import Launch, Machine
+from raftd.slot.launch import Launch, ThreadBudget
 from raftd.tasks.context import TaskContext
 from raftd.tasks.surroundings import MainProgram, Surroundings
 from tests.executor.fakes import WAIT_S, Rig, assignment
@@ -154,9 +154,9 @@ async def test_interpreter_ends_soon_after_its_program(
 
 async def test_a_slot_keeps_only_some_idle_interpreters(tmp_path: Path) -> None:
     async with rig(tmp_path) as one:
-        count = kept.KEPT_COUNT + 2
+        count = kept.MAX_IDLE + 2
         pids = [await result(one, call(number, os.getpid), f"{number}") for number in range(1, count + 1)]
-        await eventually(lambda: len(interpreters(one)) <= kept.KEPT_COUNT, WAIT_S, "the oldest to end")
+        await eventually(lambda: len(interpreters(one)) <= kept.MAX_IDLE, WAIT_S, "the oldest to end")
         assert interpreters(one) <= set(pids[1:])
 
 
@@ -283,7 +283,7 @@ def test_the_cores_are_divided_among_the_slots_of_all_nodes(
 ) -> None:
     monkeypatch.setattr(capacity, "cores", lambda: cores)
     monkeypatch.setattr(syscalls, "count_slots", lambda: slots_on_machine)
-    assert Machine().threads_for(slots_of_task) == threads
+    assert ThreadBudget().threads_for(slots_of_task) == threads
 
 
 @pytest.mark.parametrize(
@@ -332,11 +332,13 @@ async def test_all_processes_of_a_node_use_the_same_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(syscalls._Clock, "number", syscalls._Clock.number)
-    syscalls.leave_out_sleep()
+    syscalls.exclude_suspend()
     for options in ((), ("-O",)):  # with an option, the interpreter is started anew
         async with rig(tmp_path / str(len(options))) as one:
             main = MainProgram(options=options)
-            task = sent(one, call(1, syscalls.counts_sleep), Surroundings(env=dict(os.environb), main=main))
+            task = sent(
+                one, call(1, syscalls.includes_suspend), Surroundings(env=dict(os.environb), main=main)
+            )
             assert await result(one, task) is False
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.slot.interpreter_pool import KEPT_COUNT
+from raftd.slot.interpreter_pool import MAX_IDLE
 from raftd.slot.syscalls import is_running, process_id
 from tests.executor.fakes import WAIT_S
 from tests.slot.test_needs import PID, Node, function, program
@@ -35,7 +35,7 @@ async def test_an_idle_interpreter_exits(tmp_path: Path, cause: str, hangs: bool
             await node.result(program("print(1)"), gpus=gpus, slot=1)
             assert not is_running(process)
         else:
-            for number in range(KEPT_COUNT + 1):
+            for number in range(MAX_IDLE + 1):
                 await node.result(PID, program=f"p{number}")
         await eventually(lambda: not is_running(process), WAIT_S, "the interpreter to end")
         assert not node.executor.end_interpreters("a")

@@ -18,7 +18,7 @@ from raftd.scheduler.state.file_names import PROJECT
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import projects
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.files import files_below, pack
+from raftd.tasks.files import list_files, pack
 from tests.executor.fakes import Rig, assignment
 
 UV = """#!/bin/sh
@@ -35,7 +35,7 @@ async def sent(rig: Rig, directory: Path, task: Assignment) -> Assignment:
     """Store this directory as a Python project, and return the task with the project as an input."""
     archive = directory.with_suffix(".tar")
     archive.unlink(missing_ok=True)
-    pack(files_below(directory), archive)
+    pack(list_files(directory), archive)
     digest = (await rig.store.put(archive.read_bytes())).digest
     return replace(task, files={PROJECT: digest})
 
@@ -201,12 +201,12 @@ def test_only_the_latest_environments_are_kept_and_those_that_tasks_use(tmp_path
 
     with ExitStack() as in_use:
         use(0, in_use)
-        for number in range(1, projects.KEPT + 3):
+        for number in range(1, projects.MAX_ENVIRONMENTS + 3):
             with ExitStack() as briefly:
                 use(number, briefly)
         kept = [path for path in built if Path(path).exists()]
         assert kept[0] == built[0]
-        assert len(kept) <= projects.KEPT + 1
+        assert len(kept) <= projects.MAX_ENVIRONMENTS + 1
 
 
 def write(directory: Path, files: dict[str, str]) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.scripts import FROM_WINDOWS, describe_refusal, find_fault
+from raftd.slot.scripts import DOS2UNIX, describe_exec_error, diagnose_script
 from tests.executor.fakes import Rig, assignment
 
 MARK = b"\xef\xbb\xbf"
@@ -87,12 +87,12 @@ async def test_the_reason_says_what_is_wrong_with_a_script(
 
 def test_the_name_of_a_file_is_not_enough_to_run_it(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("print(1)")
-    assert describe_refusal(FileNotFoundError(), ["train.py"], str(tmp_path), "/bin").endswith(
+    assert describe_exec_error(FileNotFoundError(), ["train.py"], str(tmp_path), "/bin").endswith(
         "; to run it: raftctl run python ./train.py"
     )
     (tmp_path / "job").write_text("#!/bin/sh\n")
     (tmp_path / "job").chmod(0o700)
-    assert describe_refusal(FileNotFoundError(), ["job"], str(tmp_path), "/bin") == (
+    assert describe_exec_error(FileNotFoundError(), ["job"], str(tmp_path), "/bin") == (
         "no program 'job' on this node; for the file in this directory: ./job"
     )
 
@@ -100,16 +100,16 @@ def test_the_name_of_a_file_is_not_enough_to_run_it(tmp_path: Path) -> None:
 def test_env_may_look_for_an_interpreter_that_does_not_exist(tmp_path: Path) -> None:
     (tmp_path / "job").write_text("#!/usr/bin/env -S python9 -u\n")
     (tmp_path / "job").chmod(0o700)
-    assert "needs the interpreter 'python9'" in find_fault(["./job"], str(tmp_path), "/bin")
+    assert "needs the interpreter 'python9'" in diagnose_script(["./job"], str(tmp_path), "/bin")
 
 
 def test_a_shell_needs_only_the_right_line_ends(tmp_path: Path) -> None:
     (tmp_path / "job").write_bytes(b"cd /\r\n")
-    assert f"{FROM_WINDOWS} job" in find_fault(["bash", "job"], str(tmp_path), "/bin")
+    assert f"{DOS2UNIX} job" in diagnose_script(["bash", "job"], str(tmp_path), "/bin")
     (tmp_path / "job").write_bytes(b"cd /\n")
-    assert find_fault(["bash", "job"], str(tmp_path), "/bin") == ""
+    assert diagnose_script(["bash", "job"], str(tmp_path), "/bin") == ""
 
 
 @pytest.mark.parametrize("argv", [[sys.executable], ["sh"], ["sh", "-c", "exit 1"], ["sh", "."], ["gone"]])
 def test_programs_without_a_fault(tmp_path: Path, argv: list[str]) -> None:
-    assert find_fault(argv, str(tmp_path), "/bin") == ""
+    assert diagnose_script(argv, str(tmp_path), "/bin") == ""

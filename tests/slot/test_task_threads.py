@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftd.slot.attempt_link import AttemptLink
-from raftd.slot.frames import BlobAnswer, Channel, StoreBlob
+from raftd.slot.frames import BlobResponse, Channel, StoreBlob
 from raftd.slot.work_dirs import WorkDir
 from tests.threads import races
 
@@ -34,7 +34,7 @@ def test_a_rejected_put_from_another_thread_leaves_the_main_threads_blob_intact(
                 link.store_blob(b"other")
             return Path(os.fsdecode(request.path)).read_bytes()
         finally:
-            node.send(BlobAnswer(request.question))
+            node.send(BlobResponse(request.question))
 
     with closing(node), closing(slot), ThreadPoolExecutor(1) as pool:
         stored = pool.submit(put_then_serve)

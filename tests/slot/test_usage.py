@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
-from raftd.slot.resource_limits import NONE, ProcessLimits, ResourceLimits, describe_status
+from raftd.slot.resource_limits import NO_LIMITS, ProcessLimits, ResourceLimits, describe_status
 from tests.executor.fakes import Rig, assignment, token
 from tests.executor.test_slot_pool import (
     interpreters,
@@ -23,7 +23,7 @@ KINDS = ("noop", "shell", "sleep", "python", "test-greedy", "test-greedy-isolate
 MIB = 1024 * 1024
 
 
-def rig(directory: Path, limits: ResourceLimits = NONE, **more: Any) -> Rig:
+def rig(directory: Path, limits: ResourceLimits = NO_LIMITS, **more: Any) -> Rig:
     made = Rig(directory, kinds=KINDS, task_env=with_test_kinds(), limits=limits, **more)
     made.leader.patience_s = 80  # reaching a CPU limit takes long on a busy machine
     return made

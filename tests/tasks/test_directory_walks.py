@@ -21,7 +21,7 @@ def link_mutually(root: Path, names: str) -> None:
 
 
 def walk(root: Path, limit: int = 5000) -> set[str]:
-    return {name for name, _ in islice(files.each_file_below(root), limit)}
+    return {name for name, _ in islice(files.iter_files(root), limit)}
 
 
 def test_a_cycle_is_followed_until_it_closes(tmp_path: Path) -> None:
@@ -30,7 +30,7 @@ def test_a_cycle_is_followed_until_it_closes(tmp_path: Path) -> None:
     expected = {"file", "b/file", "c/file", "b/c/file", "c/b/file"}
     assert walk(tmp_path / "a", 10) == expected
     assert files.find_outputs(["**/file"], tmp_path / "a").keys() == expected
-    assert files.special_below(tmp_path / "a").keys() >= {"up", "b/a", "b/c/b"}
+    assert files.list_special_files(tmp_path / "a").keys() >= {"up", "b/a", "b/c/b"}
 
 
 def test_a_factorial_number_of_paths_is_an_error(tmp_path: Path) -> None:

@@ -11,11 +11,11 @@ from raftd.errors import InvalidArguments
 from raftd.tasks.context import TaskContext, TaskFailed
 from raftd.tasks.files import (
     TaskFiles,
+    archive_entries,
     check_name,
     check_pattern,
-    entries_of,
-    files_below,
     find_outputs,
+    list_files,
     pack,
     unpack,
     unpack_to,
@@ -75,28 +75,28 @@ def test_a_directory_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
     (source / "loop").symlink_to(".")
     (source / "lost").symlink_to("nothing")
     os.mkfifo(source / "pipe")
-    for path in files_below(source).values():
+    for path in list_files(source).values():
         os.utime(path, (1_000_000, 1_000_000))  # otherwise a lost time is only noticed if a new second begins
 
-    pack(files_below(source), tmp_path / "archive")
+    pack(list_files(source), tmp_path / "archive")
     target = tmp_path / "target"
     unpack(tmp_path / "archive", target)
 
     names = [".hidden", "a b.txt", "deep/er/ü", "empty", "link", "run.sh"]
-    assert sorted(files_below(target)) == names
+    assert sorted(list_files(target)) == names
     assert (target / "deep/er/ü").read_text() == "deep/er/ü"
     assert (target / "link").read_text() == "a b.txt"
     assert (target / "empty").is_dir()
     assert os.access(target / "run.sh", os.X_OK)
     assert not (target / "a b.txt").stat().st_mode & 0o111
 
-    pack(files_below(target), tmp_path / "again")
+    pack(list_files(target), tmp_path / "again")
     assert (tmp_path / "again").read_bytes() == (tmp_path / "archive").read_bytes()
 
 
 def test_unpacking_does_not_change_the_time_of_an_existing_directory(tmp_path: Path) -> None:
     (tmp_path / "source/empty").mkdir(parents=True)
-    pack(files_below(tmp_path / "source"), tmp_path / "archive")
+    pack(list_files(tmp_path / "source"), tmp_path / "archive")
     existing = fill(tmp_path / "target/empty", "mine")
     os.utime(existing, (1_000_000, 1_000_000))
     unpack(tmp_path / "archive", tmp_path / "target")
@@ -105,7 +105,7 @@ def test_unpacking_does_not_change_the_time_of_an_existing_directory(tmp_path: P
 
 def test_unpacking_replaces_files_and_does_not_follow_links(tmp_path: Path) -> None:
     source = fill(tmp_path / "source", "a")
-    pack(files_below(source), tmp_path / "archive")
+    pack(list_files(source), tmp_path / "archive")
     outside = tmp_path / "outside"
     outside.write_text("unchanged")
     (tmp_path / "target").mkdir()
@@ -153,7 +153,7 @@ def test_unpacking_refuses_a_link_that_packing_would_follow(tmp_path: Path, link
 
 def test_a_link_is_left_out_with_its_target(tmp_path: Path) -> None:
     (fill(tmp_path / "source", "secret") / "link").symlink_to("secret")
-    pack(files_below(tmp_path / "source"), tmp_path / "archive")
+    pack(list_files(tmp_path / "source"), tmp_path / "archive")
     with (tmp_path / "archive").open("rb") as file:
         unpack_to(file, {"link": tmp_path / "link"}.get, "archive")
     assert not (tmp_path / "link").is_symlink()
@@ -162,7 +162,7 @@ def test_a_link_is_left_out_with_its_target(tmp_path: Path) -> None:
 def test_an_input_file_is_not_written_through_a_link_of_an_input_directory(tmp_path: Path) -> None:
     source = fill(tmp_path / "source", "a", "b")
     (source / "link").symlink_to("a")
-    pack(files_below(source), tmp_path / "archive")
+    pack(list_files(source), tmp_path / "archive")
     inputs = {"./": tmp_path / "archive", "link": source / "b"}
     files_of(LocalSlot(tmp_path / "slot"), inputs).write_to(tmp_path / "task")
     assert [(tmp_path / "task" / name).read_text() for name in ("a", "link")] == ["a", "b"]
@@ -173,7 +173,7 @@ def test_the_times_of_input_directories_do_not_change_the_archive(tmp_path: Path
     for time_s in (1, 2):
         for directory in (source, source / "deep"):
             os.utime(directory, (time_s, time_s))
-        pack(entries_of(source, "source/"), tmp_path / str(time_s), "source/")
+        pack(archive_entries(source, "source/"), tmp_path / str(time_s), "source/")
     assert (tmp_path / "1").read_bytes() == (tmp_path / "2").read_bytes()
 
 
@@ -185,7 +185,7 @@ def files_of(slot: LocalSlot, files: dict[str, Path]) -> TaskFiles:
 
 def test_inputs_are_copies_that_can_be_executed(tmp_path: Path) -> None:
     source = fill(tmp_path / "source", "one", "two")
-    pack(files_below(source), tmp_path / "archive")
+    pack(list_files(source), tmp_path / "archive")
     archive, one = tmp_path / "archive", source / "one"
     files = files_of(
         LocalSlot(tmp_path / "slot"),
@@ -193,7 +193,7 @@ def test_inputs_are_copies_that_can_be_executed(tmp_path: Path) -> None:
     )
     task = tmp_path / "task"
     files.write_to(task)
-    assert sorted(files_below(task)) == ["a dir/run.sh", "data/one", "data/two", "one", "two"]
+    assert sorted(list_files(task)) == ["a dir/run.sh", "data/one", "data/two", "one", "two"]
     assert os.access(task / "a dir/run.sh", os.X_OK)
     (task / "a dir/run.sh").write_text("changed")
     assert files["a dir/run.sh"].read_text() == "one"
@@ -205,7 +205,7 @@ def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
         """Count the lines of all input files."""
         Path("counts").mkdir()
         for name, path in ctx.files.items():
-            lines = sum(len(one.read_text().splitlines()) for one in files_below(path).values() or [path])
+            lines = sum(len(one.read_text().splitlines()) for one in list_files(path).values() or [path])
             Path("counts", name).write_text(str(lines))
         ctx.files.add("counts")
         ctx.files.add(Path("counts", "a.csv").absolute(), "sums/a.txt")
@@ -213,7 +213,7 @@ def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
 
     source = fill(tmp_path / "source", "one", "two")
     (source / "three").write_text("1\n2\n")
-    pack(files_below(source), tmp_path / "archive")
+    pack(list_files(source), tmp_path / "archive")
     slot = LocalSlot(tmp_path / "slot")
     files = {"a.csv": source / "three", "data/": tmp_path / "archive"}
     assert slot.run(count_lines, files=files) == "a.csv data"
@@ -238,7 +238,7 @@ def test_many_outputs_are_one_archive(tmp_path: Path) -> None:
     [(name, (digest, size_bytes, *_))] = files.outputs.items()
     assert (name, size_bytes) == ("./", slot.fetch_blob(digest).stat().st_size)
     unpack(slot.fetch_blob(digest), tmp_path / "copy")
-    assert sorted(files_below(tmp_path / "copy")) == ["empty", *names, "parts/a"]
+    assert sorted(list_files(tmp_path / "copy")) == ["empty", *names, "parts/a"]
 
 
 def test_only_files_that_the_task_has_written_or_changed_are_returned(tmp_path: Path) -> None:
@@ -247,7 +247,7 @@ def test_only_files_that_the_task_has_written_or_changed_are_returned(tmp_path: 
     (source / "empty").mkdir()
     for name in names:
         os.utime(source / name, (1_000_000, 1_000_000))  # the whole test can run within one clock tick
-    pack(files_below(source), tmp_path / "archive")
+    pack(list_files(source), tmp_path / "archive")
     task = tmp_path / "task"
 
     def outputs(*patterns: str) -> list[str]:

@@ -15,7 +15,7 @@ from raftctl.client.errors import PathRefused
 from raftctl.client.models import Submission, Task, Value
 from raftctl.client.placeholders import any_of, fill, from_utf8, placeholders
 from raftd.base.digests import digest_of, digest_of_file
-from raftd.tasks.files import HERE, is_output
+from raftd.tasks.files import TASK_DIR, is_output
 
 
 class Destination:
@@ -90,11 +90,11 @@ class Destination:
                     "which could then leave the directory",
                     "--into with only the last part of the value, as in 'out/{/}' and 'out/{name/}'",
                 )
-        if _leads_out(name) or not (Path(name).name or name == HERE):
+        if _leads_out(name) or not (Path(name).name or name == TASK_DIR):
             raise PathRefused(
                 f"{self._task_id} has returned {name[:200]!r}, which is not a name in a directory"
             )
-        if self._outputs is not None and name != HERE and not is_output(name, self._outputs):
+        if self._outputs is not None and name != TASK_DIR and not is_output(name, self._outputs):
             self.left_out.add(name)
             return None
         relative = Path(self._below, name)

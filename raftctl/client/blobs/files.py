@@ -29,15 +29,15 @@ from raftd.scheduler.state.file_names import (
 from raftd.scheduler.state.model import MAX_FILES
 from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.tasks.files import (
-    HERE,
+    TASK_DIR,
+    archive_entries,
     check_name,
     check_pattern,
-    check_special,
-    each_file_below,
-    entries_of,
-    inputs_of,
+    input_files,
+    iter_files,
+    list_special_files,
     pack,
-    special_below,
+    reject_special_file,
     unpack_to,
 )
 
@@ -48,10 +48,10 @@ __all__ = [
     "FileTransfers",
     "check_pattern",
     "files_for",
+    "input_files",
     "input_names",
-    "inputs_of",
+    "list_special_files",
     "matching_paths",
-    "special_below",
 ]
 
 _LEFT_OUT = {".git", ".venv", "__pycache__"}
@@ -109,9 +109,9 @@ class FileTransfers(BlobStore):
         if not name.endswith("/"):
             _refuse_join_files([path])
             return await self._upload_file(path)
-        return await self._upload_archive(await asyncio.to_thread(entries_of, path, name), name)
+        return await self._upload_archive(await asyncio.to_thread(archive_entries, path, name), name)
 
-    async def _upload_archive(self, files: Mapping[str, Path], root: str = HERE) -> BlobRef:
+    async def _upload_archive(self, files: Mapping[str, Path], root: str = TASK_DIR) -> BlobRef:
         await asyncio.to_thread(_refuse_join_files, files.values())
         with TemporaryDirectory(prefix="raftctl-") as directory:
             archive = Path(directory, "archive.tar")
@@ -177,7 +177,7 @@ class FileTransfers(BlobStore):
         if keeps and not name.endswith("/") and await asyncio.to_thread(keeps, target, ref.digest):
             return
         await self.blob_stat(ref.digest)  # its error says why a blob is gone
-        await asyncio.to_thread(os.makedirs, target if name == HERE else target.parent, exist_ok=True)
+        await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
         if not name.endswith("/"):
             with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns) as file:
                 await self._receive(ref, file)
@@ -186,7 +186,7 @@ class FileTransfers(BlobStore):
             with naming_file(Path(gettempdir())):
                 await self._receive(ref, archive)
                 archive.flush()
-            prefix, title = name.removeprefix(HERE), f"the directory {name!r} of {task.task_id}"
+            prefix, title = name.removeprefix(TASK_DIR), f"the directory {name!r} of {task.task_id}"
             await asyncio.to_thread(unpack_to, archive, lambda inner: prepare(prefix + inner), title, keeps)
 
 
@@ -220,7 +220,7 @@ def project_files(directory: Path) -> dict[str, Path]:
     try:
         listed = subprocess.run(listing, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):  # there is no git, or no repository
-        return dict(each_file_below(directory, skip=lambda path: path.name in _LEFT_OUT))
+        return dict(iter_files(directory, skip=lambda path: path.name in _LEFT_OUT))
     names = filter(None, os.fsdecode(listed).split("\0"))
     return {name: directory / name for name in names if (directory / name).is_file()}
 
@@ -238,7 +238,7 @@ def input_names(paths: Iterable[str | os.PathLike[str]], array: ArrayRange | Non
     found: dict[str, Path] = {}
     for index, one in _each_path(paths, array):
         for path in _matches(one):
-            check_special(path)
+            reject_special_file(path)
             name = _name_of(path) if index is None else name_for_index(index, _name_of(path))
             known = found.setdefault(name, path)
             if not known.samefile(path):
@@ -290,4 +290,4 @@ def _name_of(path: Path) -> str:
         name = Path(name).resolve().name or "root"
     if not path.is_dir():
         return check_name(name)
-    return HERE if name == "." else check_name(f"{name}/")
+    return TASK_DIR if name == "." else check_name(f"{name}/")

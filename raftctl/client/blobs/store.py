@@ -18,7 +18,7 @@ from raftctl.client.sender import Sender
 from raftd.base.digests import digest_of, digest_of_file
 from raftd.base.replacing import remove_abandoned, replacing
 from raftd.pb import blobs_pb2 as pb
-from raftd.tasks.files import check_special
+from raftd.tasks.files import reject_special_file
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _LOOK = "raftctl blob list"  # shows whether a change of names or blobs took effect
@@ -107,7 +107,7 @@ class BlobStore:
             InvalidRequest: it is not a file, but for example a named pipe.
             OSError: the file cannot be read.
         """
-        check_special(Path(path))
+        reject_special_file(Path(path))
         with await asyncio.to_thread(Path(path).open, "rb") as file:
             digest = await asyncio.to_thread(digest_of_file, file)
             ref = BlobRef(digest, file.tell())

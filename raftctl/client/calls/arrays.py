@@ -29,7 +29,7 @@ from raftctl.client.sender import Sender
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import MAP_INPUT
-from raftd.tasks.files import KEPT
+from raftd.tasks.files import PINNED_PREFIX
 
 log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
 
@@ -124,7 +124,7 @@ class NamedMap:
         message.payload, blobs = rows.finish()
         first, *others = blobs
         message.files[f"{MAP_INPUT}{os.urandom(8).hex()}-{count}"] = first
-        message.files.update({f"{KEPT}{number}": digest for number, digest in enumerate(others)})
+        message.files.update({f"{PINNED_PREFIX}{number}": digest for number, digest in enumerate(others)})
         self._blobs = {**sent.blobs, **blobs}
 
     def submit(self, timeout_s: float | None = None) -> None:

@@ -34,7 +34,7 @@ from raftctl.client.models import Accepted
 from raftctl.client.parts import NO_CALL, PickledCall
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.files import KEPT
+from raftd.tasks.files import PINNED_PREFIX
 
 FIRST_PAUSE_S = 0.02
 LONGEST_PAUSE_S = 2.0
@@ -110,7 +110,7 @@ class Call(Struct, eq=False):
             submission.request_age_ms = 0
         submission.payload = self.pickled.payload()
         for digest in self.pickled.parts:
-            submission.files[KEPT + digest] = digest
+            submission.files[PINNED_PREFIX + digest] = digest
         return submission
 
 

@@ -18,7 +18,7 @@ from types import ModuleType
 
 from raftctl.client.errors import InvalidRequest
 from raftd.base.digests import digest_of
-from raftd.tasks.files import each_file_below
+from raftd.tasks.files import iter_files
 from raftd.tasks.surroundings import (
     OF_PROJECT,
     encode_modules,
@@ -204,7 +204,7 @@ def _module_files() -> Iterator[tuple[str, Path]]:
             if place.is_file():
                 yield place.name, place
             elif place.is_dir():
-                files = each_file_below(place, f"{name}/", _is_excluded)
+                files = iter_files(place, f"{name}/", _is_excluded)
                 yield from ((file, path) for file, path in files if path.is_file())
 
 

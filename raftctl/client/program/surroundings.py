@@ -37,7 +37,7 @@ from raftd.scheduler.state.file_names import (
     SURROUNDINGS,
     SURROUNDINGS_VARIABLE,
 )
-from raftd.tasks.files import KEPT, inputs_of
+from raftd.tasks.files import PINNED_PREFIX, input_files
 from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
@@ -189,7 +189,7 @@ def _has_own_directory(submission: Submission) -> bool:
     return (
         bool(submission.outputs)
         or PROJECT in files
-        or (submission.kind == "shell" and bool(inputs_of(files) or submission.inputs))
+        or (submission.kind == "shell" and bool(input_files(files) or submission.inputs))
     )
 
 
@@ -423,7 +423,7 @@ class ProgramSurroundings:
     def _with_setup(self, sent: SentSurroundings, found: Surroundings) -> SentSurroundings:
         """Add what the setup of an executor needs. A function passes its own setup on to those that it submits."""
         if found.main is not None:
-            files = {KEPT + digest: digest for digest in found.main.setup.blobs}
+            files = {PINNED_PREFIX + digest: digest for digest in found.main.setup.blobs}
             sent = replace(sent, files={**sent.files, **files}, by_name=bool(found.main.setup.source))
         if (own := self._options.setup) is not None:
             sent = replace(sent, blobs={**sent.blobs, **own.sent[1]}, program=own.program)

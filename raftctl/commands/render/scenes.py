@@ -21,7 +21,7 @@ from typing import Final
 from raftctl.cli.input_files import read_file
 from raftd.errors import InvalidRequest
 from raftd.tasks.render import bundle
-from raftd.tasks.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML_BYTES, name_attribute
+from raftd.tasks.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML_BYTES, filename_attribute
 
 ROOT_NAME: Final = "scene.xml"
 MAX_INCLUDE_DEPTH: Final = 15
@@ -139,7 +139,7 @@ def _rewrite(
             raise BundleError(
                 f"{document}: search paths (<path>) are not supported; name files relative to the scene"
             )
-        attribute = name_attribute(element)
+        attribute = filename_attribute(element)
         if attribute is None:
             continue
         source = _find(element.get(attribute, ""), document, root)

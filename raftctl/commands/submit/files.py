@@ -23,7 +23,14 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.input_files import FREE_BYTES, MAX_STREAM_BYTES, beginning, pieces
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, input_names, special_below
+from raftctl.client.blobs.files import (
+    INLINE_BYTES,
+    PROJECT,
+    STDIN,
+    check_pattern,
+    input_names,
+    list_special_files,
+)
 from raftctl.client.errors import UnknownName
 from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill, refuse_escape, used_in
@@ -251,7 +258,7 @@ def _copy(source: Iterable[bytes], target: IO[bytes], what: str, *, is_device: b
 def _name_unsent(asked: Invocation, inputs: Mapping[str, Path]) -> None:
     """Name the pipes, sockets, devices and broken links in the input directories, because they cannot be sent."""
     for path in inputs.values():
-        unsent = special_below(path) if path.is_dir() else {}
+        unsent = list_special_files(path) if path.is_dir() else {}
         for name, what in islice(unsent.items(), _SHOWN):
             output.say(asked, f"note: {printable(str(path / name))} is not sent, because it is {what}")
         if len(unsent) > _SHOWN:

@@ -22,7 +22,7 @@ from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
 from raftctl.client import names
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import files_for, inputs_of
+from raftctl.client.blobs.files import files_for, input_files
 from raftctl.client.models import (
     MAX_REUSED,
     Accepted,
@@ -173,7 +173,7 @@ def _directory(digest: str) -> str:
 
 
 def _inputs(files: Mapping[str, str], of_tasks: Iterable[str]) -> set[tuple[str, str]]:
-    return {*inputs_of(files).items(), *((name, "") for name in of_tasks)}
+    return {*input_files(files).items(), *((name, "") for name in of_tasks)}
 
 
 async def compare(client: AsyncClient, submission: Submission, line: str) -> Comparison:

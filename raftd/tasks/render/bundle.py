@@ -262,7 +262,7 @@ class _Documents:
                 raise InvalidRequest("the scene adds a search path; name files relative to the scene instead")
             if element.tag == "default":
                 self._parameters.setdefault(element.get("name", ""), element.get("value", ""))
-            elif (named := name_attribute(element)) is not None:
+            elif (named := filename_attribute(element)) is not None:
                 file = _inside(self._root, source, element.get(named, ""))
                 if element.tag == "include":
                     file = self.read(str(file.relative_to(self._root)), depth + 1)
@@ -302,7 +302,7 @@ class _Builder(ET.TreeBuilder):
         raise InvalidRequest("the scene declares a document type")
 
 
-def name_attribute(element: ET.Element) -> str | None:
+def filename_attribute(element: ET.Element) -> str | None:
     """Return the attribute with the file name that an element refers to, or None."""
     if "filename" in element.attrib:
         return "filename"

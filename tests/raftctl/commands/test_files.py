@@ -15,7 +15,7 @@ import pytest
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS
-from raftd.tasks.files import files_below, pack, unpack
+from raftd.tasks.files import list_files, pack, unpack
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -65,7 +65,7 @@ def test_input_files_are_sent_under_the_names_that_were_typed(
     assert files == {"train.py": b"train.py", "a 1.csv": b"a 1.csv", "b.csv": b"b.csv", "other": b"other"}
     (tmp_path / "archive").write_bytes(archive)
     unpack(tmp_path / "archive", tmp_path / "copy")
-    assert list(files_below(tmp_path / "copy")) == ["deep/x"]
+    assert list(list_files(tmp_path / "copy")) == ["deep/x"]
     assert list(cluster.tasks["t1"].outputs) == ["*.png"]
 
 
@@ -238,7 +238,7 @@ def test_output_files_are_written_to_a_directory(
 ) -> None:
     shell("submit", "noop", "--array", "3-4")
     assert shell("task", "result", "j1", "--into", "out").code == ExitCode.ERROR
-    pack(files_below(here / "data"), tmp_path / "archive")
+    pack(list_files(here / "data"), tmp_path / "archive")
     archive = (tmp_path / "archive").read_bytes()
     cluster.end("t1", files={"a b/frame_3": b"3", "log": b"one", "plots/": archive})
     cluster.end("t2", files={"frame_4": b"4", "log": b"two"})
@@ -251,7 +251,7 @@ def test_output_files_are_written_to_a_directory(
 
     ran = shell("task", "result", "j1", "--into", "out/{}")
     assert ran.out == "wrote 5 files (10 KiB) to out/{}\n"
-    written = {name: path.read_text() for name, path in files_below(here / "out").items()}
+    written = {name: path.read_text() for name, path in list_files(here / "out").items()}
     assert written == {
         "3/a b/frame_3": "3", "3/log": "one", "3/plots/deep/x": "data/deep/x", "4/frame_4": "4", "4/log": "two",
     }  # fmt: skip
@@ -275,7 +275,7 @@ def test_the_files_of_a_job_are_written_although_one_task_failed(
     assert ran.out == "wrote 2 files (2 B) to out\n"
     assert ran.code == ExitCode.TASK_FAILED
     assert ran.err.startswith("error: t1 has no output files")
-    assert {name: path.read_text() for name, path in files_below(here / "out").items()} == {
+    assert {name: path.read_text() for name, path in list_files(here / "out").items()} == {
         "frame_2": "2", "frame_3": "3",
     }  # fmt: skip
     assert shell("task", "result", "t1", "--into", "out").code == ExitCode.TASK_FAILED
@@ -294,7 +294,7 @@ def test_a_project_is_sent_without_the_files_that_git_ignores(
         archive = tmp_path / task_id
         archive.write_bytes(sent(cluster, task_id)["project:/"])
         unpack(archive, tmp_path / f"{task_id} files")
-        return set(files_below(tmp_path / f"{task_id} files"))
+        return set(list_files(tmp_path / f"{task_id} files"))
 
     files = {"a 1.csv", "b.csv", "data/deep/x", "requirements.txt", "train.py"}
     assert shell(*words).out == "submitted t1\n"

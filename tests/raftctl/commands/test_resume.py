@@ -8,7 +8,7 @@ import pytest
 
 from raftctl.client.program import surroundings
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.files import files_below, pack
+from raftd.tasks.files import list_files, pack
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -96,7 +96,7 @@ def test_a_changed_link_is_kept_and_a_link_to_an_edited_file_comes_back(
     links = [Path("other", name) for name in ("changed", "deleted", "same")]
     for link in links:
         link.symlink_to("model")
-    pack(files_below(Path("other")), Path("archive"))
+    pack(list_files(Path("other")), Path("archive"))
     shell("run", "-d", *words)
     cluster.end("t1", files={"other/": Path("archive").read_bytes()})
     Path("other/model").write_text("edited")
