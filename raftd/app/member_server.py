@@ -16,22 +16,22 @@ from raftd.blobs.cluster import ClusterBlobs
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.leader.decommission import Decommissioner
 from raftd.leader.leadership import Leadership
-from raftd.leader.membership import MemberChanges
-from raftd.monitoring.measurements import Measurements
-from raftd.monitoring.raft_events import RaftEvents
+from raftd.leader.membership import MembershipManager
+from raftd.monitoring.measurements import LeaderStats
+from raftd.monitoring.raft_events import RaftEventLog
 from raftd.monitoring.trace import TraceWriter
 from raftd.node.applier import Applier
-from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, AppliedDirectory
 from raftd.node.blob_gc import BlobGarbageCollector
-from raftd.node.change_feed import AwaitedTasks, ChangeFeed
+from raftd.node.change_feed import ChangeFeed, TaskNotifier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.consistency_check import ConsistencyChecker
 from raftd.node.member_context import MemberContext, MemberLeaderWatch
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.membership_monitor import MembershipMonitor
 from raftd.node.raft_node import RaftNode
-from raftd.node.slow_elections import SlowVotes
-from raftd.node.snapshots import Snapshots, load_initial_state
+from raftd.node.slow_elections import VoteDelayer
+from raftd.node.snapshots import SnapshotManager, load_initial_state
 from raftd.node.startup import load_core
 from raftd.output.replicas import ReplicaStore
 from raftd.raft.ready import Transition
@@ -92,12 +92,12 @@ class MemberServer:
         )
         self._members = MemberDirectory(self._machine, parts.local.store_id, self._network.remote)
         self._trace = None if config.trace is None else TraceWriter(config.trace, self._name_of)
-        self._raft_events = RaftEvents(self._name_of, is_first_start=directory.incarnation == 1)
+        self._raft_events = RaftEventLog(self._name_of, is_first_start=directory.incarnation == 1)
         self._storage = StorageThread(directory.log, self._on_durable, fatal, on_full=self._on_full)
         member = self._make_member()
         self._departures = Decommissioner(member)
         self._own_membership = MembershipMonitor(member, directory, self._network.set_members)
-        self._measured = Measurements(member)
+        self._measured = LeaderStats(member)
         self.member: ServingMember = self._add_duties(member)
         self.executor = self.member.executor
         self._blob_calls = BlobsService(self.member)
@@ -114,15 +114,15 @@ class MemberServer:
             raw=raw,
             storage=self._storage,
             view=view,
-            peers=SlowVotes(self._network, config.vote_delay_ms) if config.vote_delay_ms else self._network,
+            peers=VoteDelayer(self._network, config.vote_delay_ms) if config.vote_delay_ms else self._network,
             applier=applier,
             clock=clock,
             cluster_clock=cluster_clock,
             tick_ms=config.tick_ms,
             on_fatal=parts.halt,
-            leader_reads=calls,
+            member_client=calls,
         )
-        peer_blobs = GrpcPeerBlobs(parts.caller, members.remote_named)
+        peer_blobs = GrpcPeerBlobs(parts.caller, members.remote_by_name)
         blob_directory = AppliedDirectory(self._machine, members, node)
         return MemberContext(
             config=config,
@@ -130,7 +130,7 @@ class MemberServer:
             node=node,
             applier=applier,
             members=members,
-            calls=calls,
+            client=calls,
             blobs=ClusterBlobs(
                 parts.local.name, parts.blobs, peer_blobs, blob_directory, self._enter_blob, self._drop_copies
             ),
@@ -141,7 +141,7 @@ class MemberServer:
     def _add_duties(self, member: MemberContext) -> ServingMember:
         config, parts = self._config, self._parts
         joined = read_member_file(config, member.local.cluster_id)
-        refresh = partial(member.node.read_barrier, timeout=ASK_TIMEOUT_S)
+        refresh = partial(member.node.read_barrier, timeout=REQUEST_TIMEOUT_S)
         sender = SnapshotSender(parts.caller, self._incarnation, member.members.remote)
         return ServingMember(
             **vars(member),
@@ -155,13 +155,13 @@ class MemberServer:
             network=self._network,
             forwarder=Forwarder(member.node, member.members, parts.caller),
             leadership=Leadership(member),
-            membership=MemberChanges(member, self._departures),
+            membership=MembershipManager(member, self._departures),
             comparison=ConsistencyChecker(member),
-            snapshots=Snapshots(self._directory.snapshots, sender, member.applier, member.node, config),
+            snapshots=SnapshotManager(self._directory.snapshots, sender, member.applier, member.node, config),
             backups=Backups(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
             raft_events=self._raft_events,
             history=ChangeFeed(),
-            awaited=AwaitedTasks(member.applier),
+            awaited=TaskNotifier(member.applier),
             copies=ReplicaStore(config.data_dir / "copies"),
             signing_keys=SigningKeys(member, joined),
         )
@@ -179,9 +179,9 @@ class MemberServer:
     def _subscribe(self) -> None:
         """Let the network and the applier call the parts that were made after them."""
         member = self.member
-        self._network.on_unreachable = member.node.unreachable
+        self._network.on_unreachable = member.node.report_unreachable
         self._network.on_exited = self._on_peer_ended
-        self._network.on_rejected = self._own_membership.refused
+        self._network.on_rejected = self._own_membership.on_rejected
         self._on_cuts()
         member.faults.on_change(self._on_cuts)
         member.applier.on_new_term(self._raft_events.on_new_term)
@@ -235,11 +235,11 @@ class MemberServer:
         Raises:
             StoreRemoved: this node was removed before it started, or while it did not receive the log.
         """
-        await self._own_membership.removed(self._directory.recovered.hard_state.commit)
+        await self._own_membership.wait_for_exit(self._directory.recovered.hard_state.commit)
         return "this node was removed from the cluster"
 
     async def _confirm_removal(self) -> None:
-        await self._own_membership.removal_noticed()
+        await self._own_membership.wait_for_removal()
         await self._network.probe_peers_while(lambda: True, CONFIRM_REMOVAL_S)
 
     async def stop(self, *, hand_over: bool = True) -> None:
@@ -253,7 +253,7 @@ class MemberServer:
 
     async def _hand_over(self) -> None:
         if self._handing_over:
-            await self.member.membership.hand_over(HAND_OVER_S)
+            await self.member.membership.step_down(HAND_OVER_S)
 
     async def _close_storage(self) -> None:
         if await asyncio.to_thread(self._storage.close, STORAGE_CLOSE_S):
@@ -274,11 +274,11 @@ class MemberServer:
         await self._blob_calls.drop(digests)
 
     def _on_peer_ended(self, store_id: NodeId) -> None:
-        self._raft_events.on_peer_ended(store_id)
-        self.member.node.ended(store_id)
+        self._raft_events.on_peer_exited(store_id)
+        self.member.node.report_exited(store_id)
 
     def _on_cuts(self) -> None:
-        self._raft_events.on_cuts(self._parts.local.name, self._parts.faults.cuts)
+        self._raft_events.on_partitions(self._parts.local.name, self._parts.faults.cuts)
 
     def _on_transition(self, transition: Transition) -> None:
         self._raft_events.on_transition(transition)

@@ -14,7 +14,7 @@ from raftd.app.credentials import member_node
 from raftd.app.rollback_check import poll_members
 from raftd.base.config import NodeConfig
 from raftd.errors import Remedy
-from raftd.node.snapshots import committed_state, load_initial_state, registered_incarnations
+from raftd.node.snapshots import load_initial_state, registered_incarnations, replay_committed
 from raftd.storage.directory import DataDirectory
 from raftd.storage.errors import START_MOVED, UnconfirmedCopy
 from raftd.storage.start_history import Start
@@ -37,7 +37,9 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
     identity = directory.identity
     local = member_node(config, identity)
     recovered = directory.recovered
-    committed = committed_state(load_initial_state(directory), recovered.entries, recovered.hard_state.commit)
+    committed = replay_committed(
+        load_initial_state(directory), recovered.entries, recovered.hard_state.commit
+    )
     registered = registered_incarnations(recovered.entries)
     missing: Mapping[str, str] = {}
 

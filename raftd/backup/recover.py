@@ -29,7 +29,7 @@ from raftd.codec.entries import decode_batch
 from raftd.codec.entry_summary import NO_OP, summarize_entry
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import ConfigError, StorageError, UnknownFormat, WrongIdentity
-from raftd.node.snapshots import InitialState, committed_state
+from raftd.node.snapshots import InitialState, replay_committed
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, Entry, EntryType
 from raftd.scheduler.reads import queries
@@ -334,10 +334,10 @@ def _apply(
 ) -> tuple[InitialState, EntryFailed | None]:
     """Return the state after the entry with this index. If an entry fails, return the state before it, and why."""
     try:
-        return committed_state(_base(fs, stores, chosen), chosen.entries, index), None
+        return replay_committed(_base(fs, stores, chosen), chosen.entries, index), None
     except EntryFailed as failure:
         # The entry may have changed a part of the state before it failed. So begin again.
-        return committed_state(_base(fs, stores, chosen), chosen.entries, failure.index - 1), failure
+        return replay_committed(_base(fs, stores, chosen), chosen.entries, failure.index - 1), failure
 
 
 def _base(fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog) -> InitialState:

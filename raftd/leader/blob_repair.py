@@ -14,7 +14,7 @@ from contextlib import suppress
 from raftd.base.backoff import ExponentialBackoff, until_next_multiple_s
 from raftd.blobs.local import in_groups, is_small
 from raftd.errors import RaftdError
-from raftd.node.blob_directory import ASK_TIMEOUT_S, select
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads import blob_replication
 from raftd.scheduler.state.commands import RecordBlob
@@ -36,7 +36,7 @@ RECORD_BYTES = 128
 """About the size of a command that records a new holder."""
 
 
-class Repair:
+class RepairPass:
     """One attempt to get ``wanted`` copies of some blobs on some nodes.
 
     Args:
@@ -108,7 +108,7 @@ class Repair:
             RecordBlob(one.ref, (name,), is_copy=True) for one in held if name not in one.holders
         ]:
             await self._member.node.propose(
-                commands, timeout=ASK_TIMEOUT_S, size_bytes=RECORD_BYTES * len(commands), can_wait=True
+                commands, timeout=REQUEST_TIMEOUT_S, size_bytes=RECORD_BYTES * len(commands), can_wait=True
             )
         for one in held:
             if names := self._unverified.get(one.ref.digest):
@@ -131,13 +131,13 @@ class BlobRepairer:
         member: MemberContext,
         *,
         check_s: float = CHECK_S,
-        again_s: float = AGAIN_S,
+        max_backoff_s: float = AGAIN_S,
         lost_after_ms: int = blob_replication.LOST_AFTER_MS,
     ) -> None:
         self._member = member
         self._directory = member.blobs.directory
         self._check_s = check_s
-        self._pause = ExponentialBackoff(again_s / 32, again_s)
+        self._pause = ExponentialBackoff(max_backoff_s / 32, max_backoff_s)
         self._lost_after_ms = lost_after_ms
         self._tried: set[int] = set()
         """The keys of the blobs that still lacked copies after the last check."""
@@ -150,14 +150,14 @@ class BlobRepairer:
         seen: list[str] = []
         again_at_s = 0.0
         while True:
-            leads = self._member.node.leads
-            up = list(filter(self._directory.is_up, self._directory.voters())) if leads else []
+            is_leader = self._member.node.is_leader
+            up = list(filter(self._directory.is_up, self._directory.voters())) if is_leader else []
             if up != seen:
                 self._pause.reset()
             if up != seen or loop.time() >= again_at_s:
                 self._tried, self._inputs = set(), set()
                 seen, again_at_s = up, loop.time() + self._pause.next_delay()
-            if leads:
+            if is_leader:
                 with suppress(RaftdError):  # this node has lost its leadership or its quorum
                     await self._spread_inputs(up)
                     await self._restore()
@@ -199,8 +199,8 @@ class BlobRepairer:
         else:
             log.info("%d blobs have enough copies again", len(new))
 
-    def _repair(self, nodes: Sequence[str], wanted: int) -> Repair:
-        repair = Repair(self._member, nodes, wanted, {})
+    def _repair(self, nodes: Sequence[str], wanted: int) -> RepairPass:
+        repair = RepairPass(self._member, nodes, wanted, {})
         down = (name for name in self._directory.members() if not self._directory.is_up(name))
         repair.silent = {name: f"{name} is down" for name in down}
         return repair

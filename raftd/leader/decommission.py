@@ -25,8 +25,8 @@ from dataclasses import dataclass
 from raftd.base.backoff import until_next_multiple_s
 from raftd.blobs.ref import UNREADABLE
 from raftd.errors import InvalidChange, NotLeader, RaftdError
-from raftd.leader.blob_repair import CHECK_S, Repair
-from raftd.node.blob_directory import ASK_TIMEOUT_S, select
+from raftd.leader.blob_repair import CHECK_S, RepairPass
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
 from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import members_of
 from raftd.scheduler.reads.blob_replication import majority_of, staying_voters
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 ABANDONED_S = 10.0
 """A check ends if no caller has waited for it for this long. Until then, a repeated request continues it."""
 
-LONG_HAND_OVER_S = 1.0
+SLOW_HANDOFF_S = 1.0
 """If the hand-over of output takes longer, the blobs are checked again: a voter may have failed meanwhile."""
 
 NAMED_COUNT = 3
@@ -50,7 +50,7 @@ class DecommissionProgress:
     """How far a check is, and how many blobs of the member lack verified copies elsewhere."""
 
     is_done: bool
-    lacking_count: int
+    remaining_count: int
 
 
 class Decommissioner:
@@ -87,16 +87,16 @@ class Decommissioner:
             while True:
                 await asyncio.sleep(until_next_multiple_s(self._check_s))
                 for key, check in list(self._checks.items()):
-                    if not node.leads or check.is_abandoned(self._abandoned_s):
+                    if not node.is_leader or check.is_abandoned(self._abandoned_s):
                         self._checks.pop(key).cancel()
                 names = {name for name, _ in self._checks}
                 stale = [
                     one.name for one in self._member.state.members if one.departing and one.name not in names
                 ]
-                if stale and node.leads:
+                if stale and node.is_leader:
                     with suppress(RaftdError):  # the next round or the next leader tries again
                         await node.propose(
-                            [SetDeparting(name, False) for name in stale], timeout=ASK_TIMEOUT_S
+                            [SetDeparting(name, False) for name in stale], timeout=REQUEST_TIMEOUT_S
                         )
         finally:
             for check in self._checks.values():
@@ -117,7 +117,7 @@ class _Check:
         self._waited_at_s = 0.0
         self._voters: list[str] = []
         self._lacking: list[BlobRecord] = []
-        self._repair = Repair(member, (), 0, {})
+        self._repair = RepairPass(member, (), 0, {})
 
     async def wait(self, wait_s: float | None) -> DecommissionProgress:
         if self._task is None or self._task.done():  # an earlier result may not be true any more
@@ -150,7 +150,7 @@ class _Check:
         for _ in range(2):  # the second round sends what has ended during the first
             began_s, is_repeated = loop.time(), self._name in self._member.state.lacking_output
             await self._hand_over_output()
-            if loop.time() - began_s > LONG_HAND_OVER_S:
+            if loop.time() - began_s > SLOW_HANDOFF_S:
                 await self._copy_blobs()
             elif is_repeated:
                 return
@@ -165,14 +165,16 @@ class _Check:
         before = member.state.lacking_output.get(name)
         voters = [one for one in self._voters if one not in silent]
         try:
-            count = await member.calls.hand_over_output(
+            count = await member.client.hand_off_output(
                 leaving.remote, voters, majority_of(self._voters), is_repeated=before is not None
             )
         except RaftdError as error:
             log.warning("%s has not handed over its output: %s", name, error.message)
             return
         if count != before:
-            await member.node.propose([CountLackingOutput(name, count, before or 0)], timeout=ASK_TIMEOUT_S)
+            await member.node.propose(
+                [CountLackingOutput(name, count, before or 0)], timeout=REQUEST_TIMEOUT_S
+            )
 
     async def _copy_blobs(self) -> None:
         tried: set[str] = set()
@@ -202,7 +204,7 @@ class _Check:
         member, name = self._member, self._name
         while True:
             # This is also a write barrier: it waits for records of blobs that were proposed before.
-            await member.node.propose([SetDeparting(name, True)], timeout=ASK_TIMEOUT_S, can_wait=True)
+            await member.node.propose([SetDeparting(name, True)], timeout=REQUEST_TIMEOUT_S, can_wait=True)
             members, is_member = member.state.members, self._is_member()
             if self._unverified is None:
                 parts = select(member.state, lambda _: True)
@@ -214,7 +216,9 @@ class _Check:
             has_blobs = await anext(select(member.state, self._is_meant), None) is not None
             silent = await member.blobs.silent_members() if has_blobs or is_member else {}
             wanted = 1 if name in silent else majority_of(voters)
-            repair = Repair(member, [one for one in voters if one not in silent], wanted, self._unverified)
+            repair = RepairPass(
+                member, [one for one in voters if one not in silent], wanted, self._unverified
+            )
             repair.silent = silent
             parts = select(member.state, self._is_meant)
             lacking = [one async for part in parts for one in part if repair.is_lacking(one)]
@@ -233,7 +237,7 @@ class _Check:
         state, name, silent = self._member.state, self._name, self._repair.silent
         if name in silent or not self._is_member():
             return False
-        repair = Repair(self._member, [name], 1, {})
+        repair = RepairPass(self._member, [name], 1, {})
         repair.silent = dict(silent)
         parts = select(state, lambda record: {name, *silent}.issuperset(record.holders))
         records = [record async for part in parts for record in part]
@@ -251,7 +255,7 @@ class _Check:
     def _is_member(self) -> bool:
         return any(one.name == self._name for one in self._member.state.members)
 
-    def _refusal(self, digests: Sequence[str], repair: Repair) -> InvalidChange:
+    def _refusal(self, digests: Sequence[str], repair: RepairPass) -> InvalidChange:
         name = self._name
         named = ", ".join(digest[:12] for digest in digests[:NAMED_COUNT]) + ", ..." * (
             len(digests) > NAMED_COUNT

@@ -18,7 +18,9 @@ _FIRE_COST = 20
 """Reading an expression and creating a run take about as long as counting this many missed times."""
 
 
-def due(state: State, date_ms: int, now_ms: int, in_flight: AbstractSet[int]) -> Iterator[Fire | Cancel]:
+def due_commands(
+    state: State, date_ms: int, now_ms: int, in_flight: AbstractSet[int]
+) -> Iterator[Fire | Cancel]:
     """Yield the commands for schedules to propose now. If there are many, a later call yields the rest.
 
     Args:

@@ -44,7 +44,7 @@ loop, usually for a heartbeat, but at most for this time again. It is not urgent
 WITHDRAW_CHECK_MS = 50
 """How often to check whether tasks that wait for a busy slot (reserved tasks) should move to another node."""
 
-LOOKS_PER_REST_MS = 25
+SCANS_PER_COOLDOWN_MS = 25
 """After a plan that has looked at many classes or nodes in vain, the planner rests for 1 ms for this many looks.
 
 That is several times as long as they have taken. Example: 1,000 classes wait for labels that no node has. Without the
@@ -59,7 +59,7 @@ CALENDAR_CHECK_MS = 100
 
 
 class Leadership:
-    """The duties of a leader (``raftd.node.protocols.LeaderDuties``).
+    """The duties of a leader (``raftd.node.protocols.LeaderHooks``).
 
     The attributes are valid only while the node leads. Everything that the next leader needs is in the log.
 
@@ -77,7 +77,7 @@ class Leadership:
         self._in_flight = InFlight()
         self._reservable = Prefetcher()
         self.last_plan = PlannerState()
-        self._pause_count = 0  # how many callers are within `placing_nothing`
+        self._pause_count = 0  # how many callers are within `pause_placement`
         self._is_resting = False
         self.next_plan_ms = 0
         self.wake_ms = 0
@@ -104,11 +104,11 @@ class Leadership:
         """Stop leading, and end the sessions, so that executors look for the next leader."""
         self.leases.end()
         self._in_flight = InFlight()
-        self.sessions.end_all(NoLeader("this node no longer leads"))
+        self.sessions.close_all(NoLeader("this node no longer leads"))
         log.info("this node no longer leads")
 
     def plan(self, now_ms: int) -> Sequence[Command]:
-        """Return commands to propose now; see ``LeaderDuties.plan``."""
+        """Return commands to propose now; see ``LeaderHooks.plan``."""
         if not self.leases.active:
             return ()
         cluster_ms = self._member.cluster_clock.now_ms()
@@ -133,7 +133,7 @@ class Leadership:
         observations = Observations(expired, excluded, departed, newest)
         view = PlanningView(state, self._in_flight, self._reservable, self.last_plan)
         commands = tuple(map(self._completed, plan(view, observations, cluster_ms)))
-        if (rest_ms := self.last_plan.wasted_probes // LOOKS_PER_REST_MS) >= MIN_REST_MS:
+        if (rest_ms := self.last_plan.wasted_probes // SCANS_PER_COOLDOWN_MS) >= MIN_REST_MS:
             self._is_resting = True
             asyncio.get_running_loop().call_later(min(rest_ms, LEASE_CHECK_MS) / 1000, self._end_rest)
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
@@ -143,7 +143,7 @@ class Leadership:
             if now_ms >= self._next_calendar_ms:
                 self._next_calendar_ms = now_ms + CALENDAR_CHECK_MS
                 busy = self._in_flight.firing | self._in_flight.stopping
-                commands += tuple(due_schedules.due(state, date_ms, cluster_ms, busy))
+                commands += tuple(due_schedules.due_commands(state, date_ms, cluster_ms, busy))
         self._full_plan_ms = now_ms + (IDLE_LEASE_CHECK_MS if is_idle else LEASE_CHECK_MS)
         wakeup_ms = next_wakeup_ms(state, cluster_ms)
         self._can_be_late = is_idle and wakeup_ms is None
@@ -174,7 +174,7 @@ class Leadership:
 
     def extra_commands(self, batch: Sequence[Command]) -> Sequence[Command]:
         """Return commands that start tasks in the same entry that creates them (``planner.place_new_tasks``)."""
-        if not self.leases.active or self.last_plan.wasted_probes >= MIN_REST_MS * LOOKS_PER_REST_MS:
+        if not self.leases.active or self.last_plan.wasted_probes >= MIN_REST_MS * SCANS_PER_COOLDOWN_MS:
             return ()
         view = PlanningView(self._member.state, self._in_flight, last=self.last_plan)
         observations, now_ms = Observations(disconnected=self._silent()), self._member.cluster_clock.now_ms()
@@ -183,7 +183,7 @@ class Leadership:
         return extra
 
     def can_wait(self, commands: Sequence[Command]) -> bool:
-        """See ``LeaderDuties.can_wait``.
+        """See ``LeaderHooks.can_wait``.
 
         Reserving a busy slot for a task is not urgent if another task already waits for that slot and will start first.
         """
@@ -193,8 +193,8 @@ class Leadership:
             for command in commands
         )
 
-    def planned(self, commands: Sequence[Command], error: RaftdError | None) -> None:
-        """See ``LeaderDuties.planned``."""
+    def on_settled(self, commands: Sequence[Command], error: RaftdError | None) -> None:
+        """See ``LeaderHooks.planned``."""
         self._in_flight.remove(commands)
         for command in commands:
             if isinstance(command, Occupy):
@@ -207,7 +207,7 @@ class Leadership:
             log.debug("%d planned commands were not applied: %s", len(commands), error)
 
     def stalled(self, stall_ms: int) -> None:
-        """See ``LeaderDuties.stalled``."""
+        """See ``LeaderHooks.stalled``."""
         self.leases.stalled(stall_ms)
         self._clients.stalled(stall_ms)
 
@@ -217,7 +217,7 @@ class Leadership:
         return self._member.state.settings.client_timeout_ms
 
     @contextmanager
-    def placing_nothing(self) -> Iterator[None]:
+    def pause_placement(self) -> Iterator[None]:
         """Assign no task to any node during the ``with`` block."""
         self._pause_count += 1
         try:

@@ -131,12 +131,12 @@ class NodeLeases:
         """Return whether this leader has already proposed to end all attempts of this incarnation of a node."""
         return (name, incarnation) in self._given_up
 
-    def left_ms(self, name: str, incarnation: int) -> int | None:
+    def ttl_ms(self, name: str, incarnation: int) -> int | None:
         """Return after which time tasks of this node start elsewhere if no heartbeat arrives; None without a lease."""
         deadline_ms = None if self._book is None else self._book.deadline_ms((name, incarnation))
         return None if deadline_ms is None else max(0, deadline_ms - self._member.clock.monotonic_ms())
 
-    def attempt_left_ms(self, attempt: Attempt) -> int | None:
+    def attempt_ttl_ms(self, attempt: Attempt) -> int | None:
         """Return after which time the task of an attempt starts elsewhere if no heartbeat of its node arrives."""
         if self._book is None:
             return None

@@ -36,7 +36,7 @@ COPY_AGAIN_S = 2.0
 """The pause after the data of a member that is being replaced could not be copied."""
 
 
-class MemberChanges:
+class MembershipManager:
     """Adds, promotes and removes members, and transfers the leadership.
 
     Args:
@@ -44,7 +44,7 @@ class MemberChanges:
     """
 
     def __init__(self, member: MemberContext, departures: Decommissioner) -> None:
-        self._node, self._members, self._calls = member.node, member.members, member.calls
+        self._node, self._members, self._calls = member.node, member.members, member.client
         self._departures = departures
         self._goals: dict[NodeId, int] = {}
 
@@ -110,7 +110,7 @@ class MemberChanges:
                 raise InvalidChange(f"{name} is a voter already")
             if self._has_caught_up(member.store_id):
                 if not force:
-                    await self._save_data(member.replaces, name, deadline)
+                    await self._decommission(member.replaces, name, deadline)
                 return await self._node.change_membership(
                     self._promotion(member, by), timeout=deadline - loop.time()
                 )
@@ -138,7 +138,7 @@ class MemberChanges:
         deadline = loop.time() + timeout
         member = self._named(name)
         if not force:
-            await self._save_data(member.store_id, "", deadline)
+            await self._decommission(member.store_id, "", deadline)
         kind = MembershipChangeKind.REMOVE
         change = MembershipChange(kind, member.store_id, member.name, member.address, by=by)
         return await self._node.change_membership((change,), timeout=deadline - loop.time())
@@ -174,9 +174,9 @@ class MemberChanges:
             raise DeadlinePassed("no leader is known yet", try_="see raftctl raft status") from None
         return self._members.name_of(self._node.leader), self._node.status().term
 
-    async def hand_over(self, timeout: float) -> None:
+    async def step_down(self, timeout: float) -> None:
         """Transfer the leadership before this node stops, if it leads and another node can take over."""
-        if not self._node.leads:
+        if not self._node.is_leader:
             return
         try:
             leader, term = await self.transfer("", timeout=timeout)
@@ -188,7 +188,7 @@ class MemberChanges:
         """Promote learners while this node leads, until cancelled."""
         while True:
             learns = any(member.promote and not member.voter for member in self._members.all())
-            if not self._node.leads or not learns:
+            if not self._node.is_leader or not learns:
                 self._goals.clear()
                 await self._node.leader_changed()  # this also returns when the members have changed
                 continue
@@ -215,7 +215,7 @@ class MemberChanges:
             if not member.promote or member.voter or not self._has_caught_up(member.store_id):
                 continue
             try:
-                await self._save_data(member.replaces, member.name, None)
+                await self._decommission(member.replaces, member.name, None)
             except RaftdError as error:
                 log.warning("%s is not promoted yet: %s; try: %s", member.name, error.message, error.try_)
                 await asyncio.sleep(COPY_AGAIN_S)
@@ -230,14 +230,16 @@ class MemberChanges:
                 log.info("%s has caught up and became a voter in entry %d", member.name, index)
             return
 
-    async def check_departure(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
+    async def check_decommission(
+        self, name: str, successor: str, wait_s: float | None
+    ) -> DecommissionProgress:
         """See ``Decommissioner.check``."""
         # The only voter cannot be removed, and stays if it is replaced (``_promotion``).
         if [one.name for one in self._members.all() if one.voter] == [name]:
             return DecommissionProgress(True, 0)
         return await self._departures.check(name, successor, wait_s)
 
-    async def _save_data(self, store_id: NodeId, successor: str, deadline: float | None) -> None:
+    async def _decommission(self, store_id: NodeId, successor: str, deadline: float | None) -> None:
         """Wait until a member may leave, if there is one. Raises as ``Decommissioner.check``, and ``DeadlinePassed``."""
         if not (name := self._members.name_of(store_id)):
             return
@@ -245,7 +247,7 @@ class MemberChanges:
         if deadline is not None:  # keep some of the time for the change itself and for the answer
             left_s = deadline - asyncio.get_running_loop().time()
             wait_s = left_s - min(ANSWER_S, left_s / 2)
-        if not (await self.check_departure(name, successor, wait_s)).is_done:
+        if not (await self.check_decommission(name, successor, wait_s)).is_done:
             raise DeadlinePassed(
                 f"the blobs or the output of {name} are still being verified and copied",
                 try_="repeat the command with a longer --timeout; the finished copies are kept",

@@ -17,7 +17,7 @@ START_DELAYS_S = (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 60, 300, 900, 3600, 14_400
 """Limits for the time that tasks wait for their start: 10 ms to a day."""
 
 
-class Measurements:
+class LeaderStats:
     """Measures a member while it leads. So the sum over all members is right.
 
     Args:
@@ -36,7 +36,7 @@ class Measurements:
         self._now_s = now_s
         self.round_trips_s: dict[NodeId, Histogram] = {}
         self.start_delays_s = Histogram(START_DELAYS_S)
-        self.ended: Counter[tuple[str, TaskState]] = Counter()
+        self.finished: Counter[tuple[str, TaskState]] = Counter()
         self._sent: dict[NodeId, tuple[int, float]] = {}
         """For each follower, the term and the time of the first heartbeat that it has not answered."""
         member.node.on_messages(self._on_messages)
@@ -72,14 +72,14 @@ class Measurements:
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
         """Count the starts and ends of tasks in an applied entry."""
-        if not self._member.node.leads:
+        if not self._member.node.is_leader:
             return
         for effect in effects:
             if type(effect) is not TaskChanged:
                 continue
             task = effect.task
             if task.finished_at_ms:
-                self.ended[task.spec.kind, task.state] += 1
+                self.finished[task.spec.kind, task.state] += 1
             elif effect.change is TaskChange.RUNNING:
                 self._on_start(task)
 

@@ -18,9 +18,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from raftd import __version__
 from raftd.blobs.local import LocalBlobs
 from raftd.executor.executor import Executor
-from raftd.monitoring.measurements import Measurements
+from raftd.monitoring.measurements import LeaderStats
 from raftd.monitoring.metrics_server import counter, gauge, gauges, histograms
-from raftd.monitoring.raft_events import RaftEventKind, RaftEvents
+from raftd.monitoring.raft_events import RaftEventKind, RaftEventLog
 from raftd.node.member_context import MemberContext
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
@@ -30,20 +30,20 @@ from raftd.scheduler.state.replicated import State
 from raftd.security.certificates import validity_of
 from raftd.storage.writer_thread import StorageThread
 
-KINDS_SHOWN = 50
+MAX_KIND_LABELS = 50
 """Metrics name this many kinds of tasks. All others count as ``OTHER``."""
 
 OTHER = "other"
 
 
-def shown_kinds(known: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
-    """Return numbers of tasks by kind, with at most ``KINDS_SHOWN`` kinds and ``OTHER``.
+def cap_kinds(known: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
+    """Return numbers of tasks by kind, with at most ``MAX_KIND_LABELS`` kinds and ``OTHER``.
 
     Args:
         known: all kinds, always in the same order, such as ``State.kinds``. The first ones are shown.
         counts: the numbers by kind. Kinds without a number get 0.
     """
-    shown = dict.fromkeys(islice(known, KINDS_SHOWN), 0)
+    shown = dict.fromkeys(islice(known, MAX_KIND_LABELS), 0)
     for kind, count in counts.items():
         name = kind if kind in shown else OTHER
         shown[name] = shown.get(name, 0) + count
@@ -68,7 +68,7 @@ def executor_metrics(executor: Executor) -> Iterator[Metric]:
         bool(executor.attach.attached_to),
     )
     running = Counter(one.kind for one in executor.slots.running() if one.started_at_ms)
-    shown = shown_kinds(config.kinds, running)
+    shown = cap_kinds(config.kinds, running)
     yield gauges("raftd_running_tasks", "Tasks that run on this node, by kind.", "kind", shown)
 
 
@@ -99,8 +99,8 @@ class MemberMetrics:
 
     member: MemberContext
     storage: StorageThread
-    raft_events: RaftEvents
-    measured: Measurements
+    raft_events: RaftEventLog
+    measured: LeaderStats
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics. Only the event loop may call this."""
@@ -189,20 +189,20 @@ class MemberMetrics:
         yield gauge(
             "raftd_event_loop_delay_seconds",
             "Longest delay of the event loop in the last 10 to 20 seconds.",
-            self.member.node.late_ms / 1000,
+            self.member.node.lag_ms / 1000,
         )
 
     def _tasks(self) -> Iterator[Metric]:
         """Yield the metrics of the scheduler. Gauges have values only on the leader."""
-        state, leads = self.member.state, self.member.node.leads
+        state, is_leader = self.member.state, self.member.node.is_leader
         tasks, queued, nodes, blobs = {}, {}, {}, {}
-        if leads:
+        if is_leader:
             counts = queries.counts(state)
             tasks = {"pending": counts.pending, "running": counts.running}
             ready: Counter[str] = Counter()
             for wanted, keys in state.indexes.queue.items():
                 ready[wanted.kind] += len(keys)
-            queued = shown_kinds(state.kinds, ready)
+            queued = cap_kinds(state.kinds, ready)
             found = Counter(node.health_word for node in state.nodes.values())
             nodes = {word: found[word] for word in ("up", "lost", "unreachable", "stopped")}
             lacking = shortage(state, self.member.cluster_clock.now_ms())
@@ -231,7 +231,7 @@ class MemberMetrics:
             "raftd_tasks_ended", "Tasks that have ended. Counted by the leader.", labels=("state", "kind")
         )
         for end in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED):
-            counts = {kind: count for (kind, found), count in self.measured.ended.items() if found is end}
-            for kind, count in shown_kinds(state.kinds, counts).items():
+            counts = {kind: count for (kind, found), count in self.measured.finished.items() if found is end}
+            for kind, count in cap_kinds(state.kinds, counts).items():
                 metric.add_metric((end.name.lower(), kind), count)
         return metric

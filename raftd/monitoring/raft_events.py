@@ -59,7 +59,7 @@ class RaftEventKind(StrEnum):
 
 Kind = RaftEventKind
 
-SENTENCES: dict[Kind, str] = {
+MESSAGE_TEMPLATES: dict[Kind, str] = {
     Kind.STARTED: "{node} starts in term {term}",
     Kind.PEER_ENDED: "{node} notices that the process of {peers} has ended",
     Kind.LEADER_SILENT: "{node} no longer hears the leader {peers}",
@@ -128,17 +128,17 @@ class RaftEvent:
     peers: tuple[str, ...] = ()
     index: int = 0
 
-    def sentence(self, node: str) -> str:
+    def describe(self, node: str) -> str:
         """Return the event as a sentence with this node as its subject."""
         peers = " and ".join(filter(None, (", ".join(self.peers[:-1]), *self.peers[-1:])))
-        return SENTENCES[self.kind].format(node=node, term=self.term, peers=peers, index=self.index)
+        return MESSAGE_TEMPLATES[self.kind].format(node=node, term=self.term, peers=peers, index=self.index)
 
 
 def _now_us() -> int:
     return time.time_ns() // 1000
 
 
-class RaftEvents:
+class RaftEventLog:
     """Records the Raft events of this node.
 
     Args:
@@ -239,11 +239,11 @@ class RaftEvents:
         if term >= self._term:
             self._add(Kind.TERM_BEGAN, term=term, index=index)
 
-    def on_peer_ended(self, store_id: NodeId) -> None:
+    def on_peer_exited(self, store_id: NodeId) -> None:
         """Record that the process of another node has ended."""
         self._add(Kind.PEER_ENDED, store_id)
 
-    def on_cuts(self, local: str, cuts: Iterable[Cut]) -> None:
+    def on_partitions(self, local: str, cuts: Iterable[Cut]) -> None:
         """Record what has changed in the simulated network failures of this node, whose name is ``local``."""
         before, self._cuts = self._cuts, frozenset(cuts)
         healed, cut = before - self._cuts, self._cuts - before

@@ -16,7 +16,7 @@ from raftd.codec.entries import UndecodableEntry, decode_batch, decode_conf_chan
 from raftd.errors import UnknownFormat
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.proposals import Proposer
-from raftd.node.protocols import Received
+from raftd.node.protocols import ReceivedSnapshot
 from raftd.raft.membership import LEAVE_JOINT, ConfChange, next_configuration
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Configuration, Entry, EntryType, entry_bytes
@@ -195,12 +195,12 @@ class ApplyQueue:
         self._applier = applier
         self._proposer = proposer
         self._clock = clock
-        self._waiting: deque[Entry | Received] = deque()
+        self._waiting: deque[Entry | ReceivedSnapshot] = deque()
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
-    def add(self, items: Iterable[Entry | Received]) -> None:
+    def add(self, items: Iterable[Entry | ReceivedSnapshot]) -> None:
         """Add entries and snapshots to the end of the queue."""
         self._waiting.extend(items)
 
@@ -213,7 +213,7 @@ class ApplyQueue:
         done = Applied()
         while self._waiting and (not done.index or self._clock.monotonic_ms() < until_ms):
             item = self._waiting.popleft()
-            if isinstance(item, Received):
+            if isinstance(item, ReceivedSnapshot):
                 self._restore(item)
                 done.index = item.announcement.snapshot.index
                 continue
@@ -225,7 +225,7 @@ class ApplyQueue:
             self._raw.applied(done.index)
         return done
 
-    def _restore(self, received: Received) -> None:
+    def _restore(self, received: ReceivedSnapshot) -> None:
         snapshot = received.announcement.snapshot
         if snapshot.index > self._applier.last_applied:
             self._applier.restore(received.state, snapshot.index, snapshot.term)

@@ -17,7 +17,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 
-ASK_TIMEOUT_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 
 SELECTED_AT_ONCE = 500
 """About how many blobs are copied or forgotten together."""
@@ -56,7 +56,7 @@ class AppliedDirectory:
         Raises:
             RaftdError: no leader answered, or this node did not catch up in time.
         """
-        await self._node.read_barrier(timeout=ASK_TIMEOUT_S)
+        await self._node.read_barrier(timeout=REQUEST_TIMEOUT_S)
         return self.record(digest)
 
     def voters(self) -> Sequence[str]:
@@ -96,14 +96,14 @@ class RemoteDirectory:
             RaftdError: no member could answer.
         """
         try:
-            return await self._first_voter(lambda name: self._calls.record(name, digest, ASK_TIMEOUT_S))
+            return await self._first_voter(lambda name: self._calls.record(name, digest, REQUEST_TIMEOUT_S))
         except BlobNotFound:
             return None
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.cluster.Enter``."""
         self._next_voters = await self._first_voter(
-            lambda name: self._calls.enter(name, ref, holders, task_id, ASK_TIMEOUT_S)
+            lambda name: self._calls.enter(name, ref, holders, task_id, REQUEST_TIMEOUT_S)
         )
 
     async def _first_voter(self, ask: Callable[[str], Awaitable[T]]) -> T:

@@ -21,7 +21,7 @@ from contextlib import suppress
 from raftd.base.backoff import until_next_multiple_s
 from raftd.blobs.local import Copy, LocalBlobs, in_groups
 from raftd.errors import RaftdError
-from raftd.node.blob_directory import ASK_TIMEOUT_S, select
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads.blob_replication import counted_voters, lacking_blobs
 from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
@@ -109,7 +109,7 @@ class BlobGarbageCollector:
         """
         await self._local.verify_next()
         self._damage_count = None
-        if self._member.node.leads:
+        if self._member.node.is_leader:
             await self._forget_unused()
         await self._delete(await self._old_copies())
 
@@ -125,7 +125,7 @@ class BlobGarbageCollector:
         state, count = self._member.state, 0
         async for unused in select(state, lambda record: is_unused(state, record, state.cluster_time_ms)):
             command = ForgetBlobs(tuple(record.ref.digest for record in unused))
-            await self._member.node.propose([command], timeout=ASK_TIMEOUT_S)
+            await self._member.node.propose([command], timeout=REQUEST_TIMEOUT_S)
             count += len(unused)
         if count:
             log.info("deleting %d blobs that no task or name refers to", count)

@@ -3,7 +3,7 @@
 Every node keeps the latest changes from its own applied log (``ChangeFeed``). So any node can serve a watch, and a watch
 continues by index after a change of the leader.
 
-A client that waits for its own tasks needs only their results. ``AwaitedTasks`` reports the start and the end of these
+A client that waits for its own tasks needs only their results. ``TaskNotifier`` reports the start and the end of these
 tasks, and no other changes.
 """
 
@@ -33,43 +33,43 @@ DEFAULT_CHANGES_KEPT = 20_000
 KEPT_BYTES = 32 * 1024 * 1024
 """The maximum size of the ended tasks in the changes that are kept. The state may have deleted their records."""
 
-Changed = TaskChanged | NodeChanged | JobChanged | ClusterChanged
+Change = TaskChanged | NodeChanged | JobChanged | ClusterChanged
 
-Subject: TypeAlias = tuple[str, int]
-"""What a client can follow. ``EVERYTHING`` is one subject; the functions below return the others."""
+Topic: TypeAlias = tuple[str, int]
+"""What a client can follow. ``ALL_CHANGES`` is one subject; the functions below return the others."""
 
-EVERYTHING: Subject = ("everything", 0)
+ALL_CHANGES: Topic = ("everything", 0)
 
 
-def task_subject(task_id: int) -> Subject:
+def task_topic(task_id: int) -> Topic:
     """Return the subject of the changes of one task."""
     return "task", task_id
 
 
-def job_subject(job_id: int) -> Subject:
+def job_topic(job_id: int) -> Topic:
     """Return the subject of the changes of one job, and of the ends of its retries, but not of its own tasks."""
     return "job", job_id
 
 
-def job_tasks_subject(job_id: int) -> Subject:
+def job_tasks_topic(job_id: int) -> Topic:
     """Return the subject of the changes of all tasks of one job."""
     return "tasks of job", job_id
 
 
-def subjects_of(change: Changed) -> tuple[Subject, ...]:
+def change_topics(change: Change) -> tuple[Topic, ...]:
     """Return all subjects to which a change belongs."""
     if isinstance(change, TaskChanged):
         task = change.task
         if task.counts_in and task.state.terminal:
             # If the record of such a job was deleted, nothing else would wake a client that waits for it.
-            own = () if task.job_id is None else (job_tasks_subject(task.job_id),)
-            return EVERYTHING, task_subject(task.id), *own, *map(job_subject, task.counts_in)
+            own = () if task.job_id is None else (job_tasks_topic(task.job_id),)
+            return ALL_CHANGES, task_topic(task.id), *own, *map(job_topic, task.counts_in)
         if task.job_id is None:
-            return EVERYTHING, task_subject(task.id)
-        return EVERYTHING, task_subject(task.id), job_tasks_subject(task.job_id)
+            return ALL_CHANGES, task_topic(task.id)
+        return ALL_CHANGES, task_topic(task.id), job_tasks_topic(task.job_id)
     if isinstance(change, JobChanged):
-        return EVERYTHING, job_subject(change.job.id)
-    return (EVERYTHING,)
+        return ALL_CHANGES, job_topic(change.job.id)
+    return (ALL_CHANGES,)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class Page:
         gap: whether some of the requested changes have been dropped.
     """
 
-    changes: tuple[Changed, ...]
+    changes: tuple[Change, ...]
     next_index: int
     gap: bool
 
@@ -120,12 +120,12 @@ class ChangeFeed:
 
     def __init__(self, changes_kept: int = DEFAULT_CHANGES_KEPT) -> None:
         self._kept = changes_kept
-        self._entries: deque[tuple[int, tuple[Changed, ...], int]] = deque()
+        self._entries: deque[tuple[int, tuple[Change, ...], int]] = deque()
         """The index, the changes and the ``_ended_bytes`` of each entry."""
         self._count = self._size_bytes = 0
         self._floor = 1
         self._last_index = 0
-        self._followers: dict[Subject, set[Subscriber]] = {}
+        self._subscribers: dict[Topic, set[Subscriber]] = {}
 
     def listen_to(self, applier: Applier) -> None:
         """Add the changes of all entries that are applied from now on."""
@@ -141,7 +141,7 @@ class ChangeFeed:
 
     def on_effects(self, index: int, effects: Sequence[Effect]) -> None:
         """Add the changes of an applied entry."""
-        changes = tuple([effect for effect in effects if isinstance(effect, Changed)])
+        changes = tuple([effect for effect in effects if isinstance(effect, Change)])
         if not changes:
             return
         self._last_index = index
@@ -153,10 +153,10 @@ class ChangeFeed:
             self._count -= len(dropped)
             self._size_bytes -= size_bytes
             self._floor = oldest + 1
-        if self._followers:
+        if self._subscribers:
             for change in changes:
-                for subject in subjects_of(change):
-                    for follower in self._followers.get(subject, ()):
+                for subject in change_topics(change):
+                    for follower in self._subscribers.get(subject, ()):
                         follower.notify(index)
 
     def restart(self, index: int) -> None:
@@ -165,13 +165,13 @@ class ChangeFeed:
         self._count = self._size_bytes = 0
         self._floor = index + 1
         self._last_index = index
-        for followers in self._followers.values():
+        for followers in self._subscribers.values():
             for follower in followers:
                 follower.notify(index)
 
     def page(self, from_index: int, limit: int) -> Page:
         """Return changes with an index >= ``from_index``: whole entries, until there are at least ``limit`` changes."""
-        taken: list[Changed] = []
+        taken: list[Change] = []
         position = self._position(from_index)
         for index, changes, _ in islice(self._entries, position, None):
             taken.extend(changes)
@@ -180,19 +180,19 @@ class ChangeFeed:
         return Page(tuple(taken), max(from_index, self.next_index), from_index < self._floor)
 
     @contextmanager
-    def follow(self, subjects: Collection[Subject]) -> Iterator[Subscriber]:
+    def subscribe(self, subjects: Collection[Topic]) -> Iterator[Subscriber]:
         """Return an object that waits for changes of these subjects, until the block ends."""
         follower = Subscriber()
         for subject in subjects:
-            self._followers.setdefault(subject, set()).add(follower)
+            self._subscribers.setdefault(subject, set()).add(follower)
         try:
             yield follower
         finally:
             for subject in subjects:
-                followers = self._followers[subject]
+                followers = self._subscribers[subject]
                 followers.discard(follower)
                 if not followers:
-                    del self._followers[subject]
+                    del self._subscribers[subject]
 
     def _position(self, from_index: int) -> int:
         """Return the position of the first entry with an index >= ``from_index``.
@@ -207,7 +207,7 @@ class ChangeFeed:
         return position
 
 
-def _ended_bytes(changes: Sequence[Changed]) -> int:
+def _ended_bytes(changes: Sequence[Change]) -> int:
     """Return the size of the tasks and jobs that have ended in these changes. The state limits all others."""
     tasks, size_bytes = [], 0
     for change in changes:
@@ -225,14 +225,14 @@ class Waiter(Protocol):
     def started(self, task: Task) -> None:
         """Called when a task has started."""
 
-    def ended(self, task: Task) -> None:
+    def finished(self, task: Task) -> None:
         """Called when a task has ended. The waiter receives nothing more about this task."""
 
     def interrupted(self) -> None:
-        """Called after a snapshot has replaced the state. Tasks may have ended without a call of ``ended``."""
+        """Called after a snapshot has replaced the state. Tasks may have ended without a call of ``finished``."""
 
 
-class AwaitedTasks:
+class TaskNotifier:
     """The single tasks for which clients wait, by request id.
 
     Tasks of jobs are not included: they share a request id.
@@ -268,7 +268,7 @@ class AwaitedTasks:
                 continue
             if task.finished_at_ms:
                 del waiters[task.request_id]
-                waiter.ended(task)
+                waiter.finished(task)
             elif effect.change is TaskChange.RUNNING:
                 waiter.started(task)
 

@@ -38,7 +38,7 @@ It is not a date. It is greater than 0 because some events are older than the cl
 request id a minute before the cluster started. The cluster time of that event is ``START_MS`` minus a minute.
 """
 
-STAMP_EVERY_MS = 30_000
+TIMESTAMP_INTERVAL_MS = 30_000
 """An idle leader writes an entry at this interval, to store the cluster time.
 
 After a restart of the whole cluster, the cluster time continues from the last entry. So it loses at most this much.
@@ -104,7 +104,7 @@ class LoopLag:
         self._largest_s = (0.0, 0.0)
         """The maximum delay in seconds: first in the current window of ``WINDOW_S``, then in the previous window."""
 
-    def note(self, due_s: float, now_s: float) -> None:
+    def record(self, due_s: float, now_s: float) -> None:
         """Record a delay: the event loop should have run a callback at ``due_s``, and runs it at ``now_s``."""
         window = int(now_s // WINDOW_S)
         if window != self._window:
@@ -113,13 +113,13 @@ class LoopLag:
         self._largest_s = (max(self._largest_s[0], now_s - due_s), self._largest_s[1])
 
     @property
-    def largest_ms(self) -> float:
+    def max_ms(self) -> float:
         """The maximum delay of the event loop, in milliseconds."""
         return 1000 * max(self._largest_s)
 
 
 @dataclass(frozen=True, slots=True)
-class Passed:
+class ElapsedTicks:
     """The ticks that have passed since the last turn of the loop.
 
     Attributes:
@@ -135,7 +135,7 @@ class Passed:
     stalled_ms: int
 
 
-class Ticks:
+class Ticker:
     """Counts the ticks of the Raft core, and wakes the loop for those at which the core may have something to do.
 
     Args:
@@ -170,7 +170,7 @@ class Ticks:
         if self._timer is not None:
             self._timer.cancel()
 
-    def take(self) -> Passed:
+    def take(self) -> ElapsedTicks:
         """Return the ticks that have passed since the last call."""
         self.now_ms = self._clock.monotonic_ms()
         passed = (self.now_ms - self.last_ms) // self._tick_ms
@@ -180,9 +180,9 @@ class Ticks:
         self.last_ms += passed * self._tick_ms
         quiet, self._quiet = self._quiet, 0
         if passed > quiet + TICKS_AT_ONCE:
-            return Passed(0, TICKS_AT_ONCE, (passed - TICKS_AT_ONCE) * self._tick_ms)
+            return ElapsedTicks(0, TICKS_AT_ONCE, (passed - TICKS_AT_ONCE) * self._tick_ms)
         quiet = min(passed, quiet)
-        return Passed(quiet, passed - quiet, 0)
+        return ElapsedTicks(quiet, passed - quiet, 0)
 
     def sleep(self, quiet: int) -> None:
         """Do not wake the loop for the next ``quiet`` ticks: the core has nothing to do. Other events still wake it."""
@@ -195,13 +195,13 @@ class Ticks:
                 return
             self._timer.cancel()
             # After a delay, another event may run the loop before the timer does.
-            self.lag.note(self._timer.when(), self._loop.time())
+            self.lag.record(self._timer.when(), self._loop.time())
         self._rings_ms = self._due_ms
         due_s = self._loop.time() + max(0, self._due_ms - self._clock.monotonic_ms()) / 1000
         self._timer = self._loop.call_at(due_s, self._ring, due_s)
 
     def _ring(self, due_s: float) -> None:
-        self.lag.note(due_s, self._loop.time())
+        self.lag.record(due_s, self._loop.time())
         self._timer = None
         if self._clock.monotonic_ms() < self._due_ms:
             self.sleep(self._quiet)
@@ -209,4 +209,4 @@ class Ticks:
             self._wake()
 
 
-_NONE = Passed(0, 0, 0)
+_NONE = ElapsedTicks(0, 0, 0)

@@ -73,14 +73,14 @@ class ConsistencyChecker:
         self._configuration = Configuration(())
         self._is_computing = False
         self._has_ended = False
-        self.others: set[NodeId] = set()
+        self.diverged: set[NodeId] = set()
         member.applier.on_effects(self._on_effects)
 
     async def propose(self) -> None:
         """Write the command for a comparison to the log from time to time while this node leads, until cancelled."""
         while self._member.config.comparison_s:
             await asyncio.sleep(self._member.config.comparison_s)
-            if not self._member.node.leads or len(self._member.node.configuration.members()) == 1:
+            if not self._member.node.is_leader or len(self._member.node.configuration.members()) == 1:
                 continue
             if self._is_computing:
                 continue  # the next comparison would end this one, and none would ever be complete
@@ -125,7 +125,7 @@ class ConsistencyChecker:
 
     async def _exchange(self, store_id: NodeId, own: StateDigest) -> None:
         try:
-            self._take(store_id, await self._member.calls.exchange(store_id, own, CALL_TIMEOUT_S))
+            self._take(store_id, await self._member.client.exchange(store_id, own, CALL_TIMEOUT_S))
         except RaftdError as error:
             # If the member is down, it will apply the entry after its next start, and then call this node.
             log.debug("the state was not compared with that of store %016x: %s", store_id, error.message)
@@ -154,9 +154,9 @@ class ConsistencyChecker:
                 continue
             agreeing.setdefault(one.digest, []).append(store_id)
             if one == own:
-                self.others.discard(store_id)
-            elif store_id not in self.others:
-                self.others.add(store_id)
+                self.diverged.discard(store_id)
+            elif store_id not in self.diverged:
+                self.diverged.add(store_id)
                 log.error("after entry %d, store %016x has another state than this node", own.index, store_id)
         majority = [
             digest for digest, members in agreeing.items() if has_quorum(self._configuration, members)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raftd.node.protocols import Received, Storage
+from raftd.node.protocols import ReceivedSnapshot, Storage
 from raftd.raft.messages import Message
 from raftd.raft.ready import Ready
 from raftd.raft.types import HardState
@@ -37,7 +37,7 @@ class LogWriter:
         self._view = view
         self._send = send
         self._now_ms = now_ms
-        self._writing: deque[tuple[Ready, Received | None, int]] = deque()
+        self._writing: deque[tuple[Ready, ReceivedSnapshot | None, int]] = deque()
         self._durable_number = 0
         """``Ready.number`` of the last ``Ready`` that the storage has written."""
         self._unwritten_number = 0
@@ -61,14 +61,14 @@ class LogWriter:
         """Whether a write has reached the disk since the last call of ``take_durable``."""
         return bool(self._writing) and self._writing[0][0].number <= self._durable_number
 
-    def take_durable(self) -> tuple[int, list[Received]]:
+    def take_durable(self) -> tuple[int, list[ReceivedSnapshot]]:
         """Let the core read the entries that are on disk now, and send the messages that waited for these entries.
 
         Returns:
             The last ``Ready.number`` that is on disk now (0 if none is new), and the snapshots to apply now, in order.
         """
         reached = 0
-        installed: list[Received] = []
+        installed: list[ReceivedSnapshot] = []
         durable_number = max(self._durable_number, self._unwritten_number)
         while self._writing and self._writing[0][0].number <= durable_number:
             ready, received, _ = self._writing.popleft()
@@ -96,7 +96,7 @@ class LogWriter:
             self._view.compact(index)
             self._storage.compact(index)
 
-    def write(self, ready: Ready, received: Received | None = None) -> None:
+    def write(self, ready: Ready, received: ReceivedSnapshot | None = None) -> None:
         """Start to write an output of the core, if it contains anything to write.
 
         Args:

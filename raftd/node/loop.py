@@ -20,12 +20,12 @@ from collections.abc import Callable, Sequence
 
 from raftd.errors import RaftdError, ShuttingDown
 from raftd.node.applier import Applier, ApplyQueue
-from raftd.node.clock import Clock, ClusterClock, Passed, Ticks
+from raftd.node.clock import Clock, ClusterClock, ElapsedTicks, Ticker
 from raftd.node.log_writer import LogWriter
-from raftd.node.proposals import SHARE_ENTRY_S, Proposal, Proposer, Reads
-from raftd.node.protocols import LeaderDuties, MemberCalls, Peers, Received, Storage
+from raftd.node.proposals import SHARE_ENTRY_S, Proposal, Proposer, ReadTracker
+from raftd.node.protocols import LeaderHooks, MemberClient, PeerTransport, ReceivedSnapshot, Storage
 from raftd.node.role import DiskFailover, LeadershipState
-from raftd.node.snapshots import Snapshots
+from raftd.node.snapshots import SnapshotManager
 from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
@@ -58,7 +58,7 @@ class RaftLoop:
         view: a copy in memory of the log entries that are on disk. The core reads this copy.
         cluster_clock: the time for new entries.
         on_fatal: called once if the loop cannot continue; the process must end.
-        leader_reads: asks the leader for a read index.
+        member_client: asks the leader for a read index.
         random_u64: the random number for new entries; a simulator passes its own.
     """
 
@@ -67,13 +67,13 @@ class RaftLoop:
         raw: RawNode,
         storage: Storage,
         view: LogStore,
-        peers: Peers,
+        peers: PeerTransport,
         applier: Applier,
         clock: Clock,
         cluster_clock: ClusterClock,
         tick_ms: int,
         on_fatal: Callable[[BaseException], None],
-        leader_reads: MemberCalls,
+        member_client: MemberClient,
         random_u64: Callable[[], int] = lambda: secrets.randbits(64),
     ) -> None:
         self._raw = raw
@@ -83,14 +83,14 @@ class RaftLoop:
         self._clock = clock
         self._cluster_clock = cluster_clock
         self._on_fatal = on_fatal
-        self._leader_reads = leader_reads
+        self._leader_reads = member_client
         self._leadership = LeadershipState(raw.state.id)
         self._proposer = Proposer(
             raw, applier.machine, cluster_clock, random_u64, self._leadership.not_leader, self._extra_commands
         )
         self._apply_queue = ApplyQueue(raw, applier, self._proposer, clock)
         self._disk_failover = DiskFailover(raw)
-        self._snapshots: Snapshots
+        self._snapshots: SnapshotManager
         """Set by ``start``. The loop does not run before that."""
         self._disk_full = False
         self._loop = asyncio.get_running_loop()
@@ -98,19 +98,19 @@ class RaftLoop:
         """The ``contextvars`` of the loop. Otherwise it would run with those of the caller that wakes it."""
         self._woken = False
         """Whether the event loop will soon call ``_run``."""
-        self._messages: deque[Message | Received] = deque()
-        self._arrived: list[Received] = []
+        self._messages: deque[Message | ReceivedSnapshot] = deque()
+        self._arrived: list[ReceivedSnapshot] = []
         self._unreachable: set[raft.NodeId] = set()
         self._ended: set[raft.NodeId] = set()
         self._heard_ms: dict[raft.NodeId, int] = {}
-        self._reads = Reads()
+        self._reads = ReadTracker()
         self._watchers = 0
         """How many clients of this node wait for new entries."""
         self._writes = LogWriter(storage, view, self._send, clock.monotonic_ms)
         self._tick_ms = tick_ms
         self._awaits_disk = False
         """Whether the storage thread must wake the loop as soon as a write is on disk."""
-        self._ticks = Ticks(clock, tick_ms, self._run_now)
+        self._ticks = Ticker(clock, tick_ms, self._run_now)
         self._started = False
         self._stopping = False
         self._ending = False
@@ -119,9 +119,9 @@ class RaftLoop:
 
     # --- for other parts of the process -------------------------------------------------------------------------
 
-    def start(self, leading: LeaderDuties, snapshots: Snapshots) -> None:
+    def start(self, hooks: LeaderHooks, snapshots: SnapshotManager) -> None:
         """Start the loop. It gets these two parts only now, because they call it."""
-        self._leadership.leading = leading
+        self._leadership.hooks = hooks
         self._snapshots = snapshots
         self._started = True
         self.wake()
@@ -153,12 +153,12 @@ class RaftLoop:
         heard_ms = self._heard_ms.get(store_id)
         return None if heard_ms is None else self._clock.monotonic_ms() - heard_ms
 
-    def unreachable(self, store_id: raft.NodeId) -> None:
+    def report_unreachable(self, store_id: raft.NodeId) -> None:
         """Tell the core that messages to another node may be lost."""
         self._unreachable.add(store_id)
         self.wake()
 
-    def ended(self, store_id: raft.NodeId) -> None:
+    def report_exited(self, store_id: raft.NodeId) -> None:
         """Tell the core that the process of another node has ended; see ``RawNode.report_ended``."""
         self._ended.add(store_id)
         self.wake()
@@ -191,18 +191,18 @@ class RaftLoop:
         return self._leadership.leader != raft.NO_NODE
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node leads and may answer calls, because it has applied the first entry of its own term."""
-        return self._leadership.serves
+        return self._leadership.is_serving
 
     def status(self) -> Status:
         """Return the state of the Raft core."""
         return self._raw.status()
 
     @property
-    def late_ms(self) -> float:
+    def lag_ms(self) -> float:
         """The maximum delay of this loop in the current and the previous ten-second window."""
-        return self._ticks.lag.largest_ms
+        return self._ticks.lag.max_ms
 
     @property
     def disk_full(self) -> bool:
@@ -224,7 +224,7 @@ class RaftLoop:
 
     # --- for the snapshots --------------------------------------------------------------------------------------
 
-    def receive(self, received: Received) -> None:
+    def receive(self, received: ReceivedSnapshot) -> None:
         """Handle a snapshot that has arrived completely."""
         self._messages.append(received)
         self.wake()
@@ -295,16 +295,16 @@ class RaftLoop:
                 return
             if self._clock.monotonic_ms() >= applied_until_ms:
                 break
-            if self.leads and self._applier.last_applied != last_applied:
+            if self.is_leader and self._applier.last_applied != last_applied:
                 break  # before the next plan, let the callers continue whose entries were just applied
         self.wake()
 
     def _sleep(self) -> None:
         """Let the loop sleep until the next tick at which the core may have something to do."""
         quiet = self._raw.quiet_ticks()
-        leading = self._leadership.leading
-        if self.leads and leading is not None:
-            until_plan_ms = leading.wake_ms - self._ticks.last_ms
+        hooks = self._leadership.hooks
+        if self.is_leader and hooks is not None:
+            until_plan_ms = hooks.wake_ms - self._ticks.last_ms
             quiet = min(quiet, max(0, until_plan_ms - 1) // self._tick_ms)
         self._ticks.sleep(quiet)
 
@@ -325,7 +325,7 @@ class RaftLoop:
         self._unreachable.clear()
         while self._messages:
             message = self._messages.popleft()
-            if isinstance(message, Received):
+            if isinstance(message, ReceivedSnapshot):
                 self._arrived.append(message)
                 message = message.announcement
             self._raw.step(message)
@@ -338,7 +338,7 @@ class RaftLoop:
             self._ending = True
             self._loop.call_later(LOST_ENTRIES_EXIT_S, self._on_fatal, error)
 
-    def _take_ticks(self, passed: Passed) -> None:
+    def _take_ticks(self, passed: ElapsedTicks) -> None:
         """Count the ticks at which the core may campaign or send heartbeats. Then do what is due at every tick."""
         if not passed.quiet and not passed.due:
             return
@@ -346,20 +346,20 @@ class RaftLoop:
             # The stall does not count as time (docs/internals/decisions/raft.md), but the followers have heard nothing
             # meanwhile.
             self._raw.send_heartbeats_soon()
-            if self._leadership.leading is not None:
-                self._leadership.leading.stalled(passed.stalled_ms)
+            if self._leadership.hooks is not None:
+                self._leadership.hooks.stalled(passed.stalled_ms)
         for _ in range(passed.due):
             self._raw.tick()
         self._disk_failover.check(disk_full=self._disk_full, stalled_ms=self._writes.oldest_ms)
         self._writes.flush_commit()
         self._plan()
-        if self.leads:
+        if self.is_leader:
             self._proposer.stamp_if_idle()
 
     def _take_reads(self) -> None:
         if not self._reads.queued:
             return
-        if not self.leads:
+        if not self.is_leader:
             self._reads.fail_queued(self._leadership.not_leader())
             return
         urgent = self._reads.urgent
@@ -388,7 +388,7 @@ class RaftLoop:
         if ready.soft_state is not None:
             if ready.soft_state.leader != raft.NO_NODE:
                 self._cluster_clock.run()
-            if self._leadership.become(ready.soft_state):
+            if self._leadership.update(ready.soft_state):
                 self._proposer.leadership_lost()
             self._settle_leadership()
         if ready.reads_dropped:
@@ -418,7 +418,7 @@ class RaftLoop:
         for observer in self._observers:
             observer(messages)
 
-    def _match_arrived(self, snapshot: raft.Snapshot | None) -> Received | None:
+    def _match_arrived(self, snapshot: raft.Snapshot | None) -> ReceivedSnapshot | None:
         """Return the received snapshot that the core wants to install now, or None. Discard all others."""
         wanted = None
         for received in self._arrived:
@@ -432,14 +432,14 @@ class RaftLoop:
         return wanted
 
     def _plan(self) -> None:
-        leading = self._leadership.leading
+        hooks = self._leadership.hooks
         now_ms = self._ticks.last_ms
-        if not self._leadership.serves or leading is None or now_ms < leading.next_plan_ms:
+        if not self._leadership.is_serving or hooks is None or now_ms < hooks.next_plan_ms:
             return
-        commands = tuple(leading.plan(now_ms))
+        commands = tuple(hooks.plan(now_ms))
         if commands:
-            proposal = self._planned(leading, commands)
-            if leading.can_wait(commands):
+            proposal = self._planned(hooks, commands)
+            if hooks.can_wait(commands):
                 self._share_entry(proposal)
             self._proposer.add(proposal)
             self.wake()
@@ -450,28 +450,28 @@ class RaftLoop:
         self._loop.call_at(proposal.append_at, self.wake)
 
     def _extra_commands(self, batch: Sequence[Command]) -> Proposal | None:
-        leading = self._leadership.leading
-        if not self._leadership.serves or leading is None:
+        hooks = self._leadership.hooks
+        if not self._leadership.is_serving or hooks is None:
             return None
-        commands = tuple(leading.extra_commands(batch))
-        return self._planned(leading, commands) if commands else None
+        commands = tuple(hooks.extra_commands(batch))
+        return self._planned(hooks, commands) if commands else None
 
-    def _planned(self, leading: LeaderDuties, commands: tuple[Command, ...]) -> Proposal:
+    def _planned(self, hooks: LeaderHooks, commands: tuple[Command, ...]) -> Proposal:
         done: asyncio.Future[tuple[Reply, ...]] = self._loop.create_future()
 
         def settle(future: asyncio.Future[tuple[Reply, ...]]) -> None:
             error = future.exception()
-            leading.planned(commands, error if isinstance(error, RaftdError) else None)
+            hooks.on_settled(commands, error if isinstance(error, RaftdError) else None)
             self.wake()
 
         done.add_done_callback(settle)
-        return Proposal(commands, 128 * len(commands), self._loop.time() + 3600, done, upkeep=True)
+        return Proposal(commands, 128 * len(commands), self._loop.time() + 3600, done, internal=True)
 
     def _settle_leadership(self) -> None:
-        self._leadership.settle(self._raw.state.term, self._applier.last_applied_term)
+        self._leadership.maybe_serve(self._raw.state.term, self._applier.last_applied_term)
 
     def _check_leads(self) -> None:
         if self._stopping:
             raise ShuttingDown("this node is shutting down")
-        if not self.leads:
+        if not self.is_leader:
             raise self._leadership.not_leader()

@@ -10,7 +10,7 @@ from raftd.executor.config import Leader
 from raftd.node.applier import Applier
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.member_directory import MemberDirectory
-from raftd.node.protocols import MemberCalls
+from raftd.node.protocols import MemberClient
 from raftd.node.raft_node import RaftNode
 from raftd.scheduler.state.replicated import State
 from raftd.transport.channels import LocalNode
@@ -40,7 +40,7 @@ class MemberContext:
     node: RaftNode
     applier: Applier
     members: MemberDirectory
-    calls: MemberCalls
+    client: MemberClient
     blobs: ClusterBlobs
     clock: Clock
     cluster_clock: ClusterClock

@@ -135,7 +135,7 @@ class MemberDirectory:
         # address from which the leader has sent messages.
         return self._heard_from(store_id) if member is None else member.remote
 
-    def remote_named(self, name: str) -> RemoteNode | None:
+    def remote_by_name(self, name: str) -> RemoteNode | None:
         """Return what a call to another member needs; None for this node and for unknown names."""
         return self.remote(self.store_of(name))
 

@@ -16,7 +16,7 @@ from raftd.transport.channels import RemoteNode
 
 log = logging.getLogger(__name__)
 
-REFUSAL_GRACE_S = 3.0
+REJECTION_GRACE_S = 3.0
 """If another node says that this node was removed, wait this long for the entry with the removal.
 
 That entry may already be on its way to this node.
@@ -59,11 +59,11 @@ class MembershipMonitor:
         member.applier.on_effects(self.on_effects)
         member.applier.on_restored(self.on_restored)
 
-    async def removal_noticed(self) -> None:
+    async def wait_for_removal(self) -> None:
         """Wait until this node has learned that it was removed."""
         await self._removed.wait()
 
-    async def removed(self, known: int = 0) -> None:
+    async def wait_for_exit(self, known: int = 0) -> None:
         """Wait until this node was removed from the cluster and may end.
 
         When this node learns about its removal, most other nodes may not know about it yet. If this node ended at once,
@@ -118,7 +118,7 @@ class MembershipMonitor:
         self._has_been_refused.clear()
         await self._has_been_refused.wait()
 
-    def refused(self, store_id: NodeId, error: RaftdError) -> None:
+    def on_rejected(self, store_id: NodeId, error: RaftdError) -> None:
         """Handle a peer's refusal of this node's messages.
 
         Believe a single peer if it says that this node was removed: the peer has checked the cluster and the store id,
@@ -134,7 +134,7 @@ class MembershipMonitor:
         if self._refusal is None:
             self._refusal = error
             # Wait a moment: if the removal has just been committed, its entry is still on the way to this node.
-            asyncio.get_running_loop().call_later(REFUSAL_GRACE_S, self._accept_refusal, error)
+            asyncio.get_running_loop().call_later(REJECTION_GRACE_S, self._accept_refusal, error)
 
     def _accept_refusal(self, error: StoreRemoved) -> None:
         if not self._removed.is_set():

@@ -29,7 +29,7 @@ from raftd.errors import (
     TooManyUncommitted,
     from_code,
 )
-from raftd.node.clock import STAMP_EVERY_MS, ClusterClock
+from raftd.node.clock import TIMESTAMP_INTERVAL_MS, ClusterClock
 from raftd.raft import types as raft
 from raftd.raft.membership import InvalidConfChange
 from raftd.raft.raw_node import RawNode
@@ -60,7 +60,7 @@ from raftd.scheduler.state.replies import Reply
 MAX_BATCH_BYTES = 768 * 1024
 """The maximum size of a batch, so that an entry fits into one message of 1 MiB. A single larger proposal is allowed."""
 
-MAX_UPKEEP_COMMANDS = 128
+MAX_INTERNAL_COMMANDS = 128
 """The maximum number of ends and placements in one entry. A single proposal with more commands is allowed."""
 
 MAX_UNAPPLIED_UPKEEP = 128
@@ -129,7 +129,7 @@ class Proposal:
     done: asyncio.Future[tuple[Reply, ...]]
     append_at: float = 0.0
     appended: bool = False
-    upkeep: bool = False
+    internal: bool = False
     count: int = 0
 
 
@@ -200,11 +200,11 @@ class _Queue:
         self.waiting, self.size_bytes, self.append_at = deque(), 0, math.inf
 
 
-class Proposals:
+class ProposalTracker:
     """The proposals that are not applied yet: queued ones, and those that are already in the log."""
 
     def __init__(self) -> None:
-        self._upkeep = _Queue(MAX_UPKEEP_COMMANDS, MAX_UNAPPLIED_UPKEEP)
+        self._upkeep = _Queue(MAX_INTERNAL_COMMANDS, MAX_UNAPPLIED_UPKEEP)
         self._clients = _Queue(MAX_CLIENT_COMMANDS, MAX_UNAPPLIED_OF_CLIENTS)
         self._appended: dict[int, _Appended] = {}
 
@@ -225,8 +225,8 @@ class Proposals:
         Raises:
             TooManyUncommitted: too many client proposals are queued.
         """
-        if proposal.upkeep or UPKEEP.issuperset(map(type, proposal.commands)):
-            queue, proposal.upkeep, proposal.count = self._upkeep, True, len(proposal.commands)
+        if proposal.internal or UPKEEP.issuperset(map(type, proposal.commands)):
+            queue, proposal.internal, proposal.count = self._upkeep, True, len(proposal.commands)
         else:
             queue, proposal.count = self._clients, sum(map(submission_count, proposal.commands))
             if queue.waiting and queue.size_bytes + proposal.size_bytes > MAX_QUEUED_BYTES:
@@ -245,7 +245,7 @@ class Proposals:
             queue.take(batch, now)
         return batch
 
-    def refuse_clients(self, error: RaftdError) -> None:
+    def reject_clients(self, error: RaftdError) -> None:
         """Fail all queued proposals of clients."""
         self._clients.fail(error)
 
@@ -254,7 +254,7 @@ class Proposals:
         self._appended[index] = _Appended(term, list(proposals))
         for proposal in proposals:
             proposal.appended = True
-            (self._upkeep if proposal.upkeep else self._clients).unapplied += proposal.count
+            (self._upkeep if proposal.internal else self._clients).unapplied += proposal.count
 
     def applied(self, index: int, term: int, replies: Sequence[Reply]) -> None:
         """Give the replies of the applied entry (index, term) to the callers.
@@ -265,7 +265,7 @@ class Proposals:
         if entry is None:
             return
         for proposal in entry.proposals:
-            (self._upkeep if proposal.upkeep else self._clients).unapplied -= proposal.count
+            (self._upkeep if proposal.internal else self._clients).unapplied -= proposal.count
         if entry.term != term:
             fail(
                 entry.proposals,
@@ -327,7 +327,7 @@ class Proposer:
         self._random_u64 = random_u64
         self._not_leader = not_leader
         self._extra_commands = extra_commands
-        self._proposals = Proposals()
+        self._proposals = ProposalTracker()
         self._stamped_ms = 0
         self._changes: deque[ProposedChange] = deque()
         self._appended_changes: dict[int, tuple[int, ProposedChange]] = {}
@@ -354,7 +354,7 @@ class Proposer:
         self._reserve_for_upkeep()
         more = self._proposals.is_due(now)
         while more and (batch := self._proposals.take(now)):
-            more = batch[-1].upkeep
+            more = batch[-1].internal
             # The extra commands start tasks that the batch creates. Add them at the end: an entry has one reply per
             # command, in the same order, and the first replies must be those to the batch.
             extra = self._extra_commands([command for proposal in batch for command in proposal.commands])
@@ -379,13 +379,13 @@ class Proposer:
                 change.done.set_exception(error)
 
     def stamp_if_idle(self) -> None:
-        """Append an entry without commands if no entry was appended for ``STAMP_EVERY_MS``.
+        """Append an entry without commands if no entry was appended for ``TIMESTAMP_INTERVAL_MS``.
 
         It stores the cluster time. Example: a task has a delay of one day, and the cluster is idle. Without such
         entries, the whole delay would start again if the cluster restarted after 23 hours.
         """
         stamped_ms = max(self._stamped_ms, self._machine.state.cluster_time_ms)
-        if stamped_ms and self._cluster_clock.now_ms() - stamped_ms >= STAMP_EVERY_MS:
+        if stamped_ms and self._cluster_clock.now_ms() - stamped_ms >= TIMESTAMP_INTERVAL_MS:
             self._append([], self._encode([]))
 
     def _reserve_for_upkeep(self) -> None:
@@ -395,7 +395,7 @@ class Proposer:
         """
         quota = self._raw.state.quota
         if quota.bytes * 4 > quota.limit_bytes * 3:
-            self._proposals.refuse_clients(
+            self._proposals.reject_clients(
                 TooManyUncommitted(
                     f"{quota.bytes} bytes are proposed and not committed; for clients the limit is "
                     f"{quota.limit_bytes * 3 // 4}",
@@ -519,7 +519,7 @@ Waiter = asyncio.Future[None]
 """A read waits for this future until the applied state is up to date."""
 
 
-class Reads:
+class ReadTracker:
     """Linearizable reads that wait to be confirmed and applied (thesis §6.4).
 
     All reads that were queued while the loop was busy are confirmed together, in one *round*: the leader asks a quorum

@@ -43,7 +43,7 @@ class Storage(Protocol):
         """Queue the removal of entries up to this index. Some may stay, because only whole files are deleted."""
 
 
-class Peers(Protocol):
+class PeerTransport(Protocol):
     """Sends messages to the other members (``raftd.transport.network.Network``)."""
 
     def send(self, messages: Sequence[Message]) -> None:
@@ -51,7 +51,7 @@ class Peers(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Received:
+class ReceivedSnapshot:
     """A snapshot that has arrived completely: its message, its synced file, and the decoded state."""
 
     announcement: InstallSnapshot
@@ -59,7 +59,7 @@ class Received:
     state: State
 
 
-class MemberCalls(Protocol):
+class MemberClient(Protocol):
     """Asks other members (``raftd.transport.member_client.GrpcMemberClient``). All methods raise ``RaftdError``."""
 
     async def read_index(self, leader: raft.NodeId, timeout_s: float) -> int:
@@ -71,13 +71,13 @@ class MemberCalls(Protocol):
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
         """Return if the node at this address belongs to this cluster, and has this name and store."""
 
-    async def hand_over_output(
+    async def hand_off_output(
         self, remote: RemoteNode, voters: Sequence[str], wanted_count: int, *, is_repeated: bool
     ) -> int:
         """Let a member send its output to some of these voters. Return how many outputs are on too few of them."""
 
 
-class LeaderDuties(Protocol):
+class LeaderHooks(Protocol):
     """The work of a node while it leads (``raftd.leader.leadership.Leadership``)."""
 
     def begin(self, term: int) -> None:
@@ -106,7 +106,7 @@ class LeaderDuties(Protocol):
     def can_wait(self, commands: Sequence[Command]) -> bool:
         """Return whether planned commands are not urgent, so that they can share an entry with later ones."""
 
-    def planned(self, commands: Sequence[Command], error: RaftdError | None) -> None:
+    def on_settled(self, commands: Sequence[Command], error: RaftdError | None) -> None:
         """Called when commands from ``plan`` are applied, or have failed.
 
         Args:

@@ -116,7 +116,7 @@ class RaftNode(RaftLoop):
         """
         try:
             async with asyncio.timeout(timeout):
-                if self.leads or self._stopping:
+                if self.is_leader or self._stopping:
                     return await self._read_as_leader()
                 await self._until_applied(await self._leader_reads.read_index(self._known_leader(), timeout))
                 return self._applier.last_applied
@@ -179,7 +179,7 @@ class RaftNode(RaftLoop):
         return tuple(reversed(found))
 
     @contextmanager
-    def watched(self) -> Iterator[None]:
+    def watch(self) -> Iterator[None]:
         """Ask the leader to send new entries without delay, because a client waits for changes on this node."""
         self._change_watchers(+1)
         try:

@@ -7,7 +7,7 @@ import logging
 
 from raftd.base.backoff import ExponentialBackoff
 from raftd.errors import NotLeader, RaftdError, no_leader
-from raftd.node.protocols import LeaderDuties
+from raftd.node.protocols import LeaderHooks
 from raftd.raft import types as raft
 from raftd.raft.progress import ProgressState
 from raftd.raft.raw_node import RawNode
@@ -38,11 +38,11 @@ class LeadershipState:
         self.role = raft.Role.FOLLOWER
         self.leader: raft.NodeId = raft.NO_NODE
         self.term = 0
-        self.leading: LeaderDuties | None = None
+        self.hooks: LeaderHooks | None = None
         self._changed = asyncio.Event()
 
     @property
-    def serves(self) -> bool:
+    def is_serving(self) -> bool:
         """Whether this node leads and may answer calls, because it has applied the first entry of its own term."""
         return self.term != 0
 
@@ -50,7 +50,7 @@ class LeadershipState:
         """Wait until the leader changes, or until this node starts or stops serving as the leader."""
         await self._changed.wait()
 
-    def become(self, soft: raft.SoftState) -> bool:
+    def update(self, soft: raft.SoftState) -> bool:
         """Store the new role and leader from the core; return whether this node has just lost the leadership."""
         lost = self.role is raft.Role.LEADER and soft.role is not raft.Role.LEADER
         if soft.role is not self.role and soft.role in _ELECTION:
@@ -63,7 +63,7 @@ class LeadershipState:
         self.announce()
         return lost
 
-    def settle(self, term: int, applied_term: int) -> None:
+    def maybe_serve(self, term: int, applied_term: int) -> None:
         """Begin to serve as the leader once the first entry of this term is applied.
 
         Then this node has applied all entries that were committed in earlier terms, too.
@@ -71,18 +71,18 @@ class LeadershipState:
         if (
             self.role is raft.Role.LEADER
             and not self.term
-            and self.leading is not None
+            and self.hooks is not None
             and applied_term == term
         ):
             self.term = term
-            self.leading.begin(term)
+            self.hooks.begin(term)
             self.announce()
 
     def end(self) -> None:
         """Stop serving as the leader."""
-        if self.term and self.leading is not None:
+        if self.term and self.hooks is not None:
             self.term = 0
-            self.leading.end()
+            self.hooks.end()
 
     def not_leader(self) -> RaftdError:
         """Return the error for a call that only the leader can answer, because this node does not lead."""

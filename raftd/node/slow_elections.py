@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from raftd.node.protocols import Peers
+from raftd.node.protocols import PeerTransport
 from raftd.raft.messages import Message, RequestVote, RequestVoteReply
 
 
-class SlowVotes:
+class VoteDelayer:
     """Sends messages like ``peers``, but holds back requests for votes and their answers.
 
     This is safe, because a network could delay them just as well.
@@ -20,7 +20,7 @@ class SlowVotes:
             pre-votes, the request for votes, and the answers. So the election timeout must be longer.
     """
 
-    def __init__(self, peers: Peers, delay_ms: int) -> None:
+    def __init__(self, peers: PeerTransport, delay_ms: int) -> None:
         self._peers = peers
         self._delay_ms = delay_ms
 

@@ -22,7 +22,7 @@ from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, Un
 from raftd.node.applier import Applier, OfflineCore
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.member_directory import MemberView, members_of
-from raftd.node.protocols import Received
+from raftd.node.protocols import ReceivedSnapshot
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Entry, EntryType, NodeId, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
@@ -51,7 +51,7 @@ interrupted only briefly.
 CLOSE_S = 5.0
 """The maximum time that a node waits for the disk when it stops."""
 
-Blocking = Callable[..., Awaitable[Any]]
+ThreadRunner = Callable[..., Awaitable[Any]]
 """Runs a function in another thread (``asyncio.to_thread``), so that it does not block the event loop."""
 
 
@@ -86,7 +86,7 @@ class SnapshotHost(Protocol):
     def configuration(self) -> Configuration:
         """The voters and learners that the core uses now."""
 
-    def receive(self, received: Received) -> None:
+    def receive(self, received: ReceivedSnapshot) -> None:
         """Pass a snapshot that has arrived to the core."""
 
     def report_snapshot(self, receiver: NodeId, ok: bool) -> None:
@@ -104,7 +104,7 @@ class SnapshotHost(Protocol):
         """
 
 
-async def _run_to_end(blocking: Blocking, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
+async def _run_to_end(blocking: ThreadRunner, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
     """Run a blocking function, and wait for its end even if this task is cancelled.
 
     Otherwise a file might be closed while another thread still writes to it.
@@ -117,7 +117,7 @@ async def _run_to_end(blocking: Blocking, work: Callable[..., Any], *args: Any, 
         raise
 
 
-class Snapshots:
+class SnapshotManager:
     """Takes, sends and receives the snapshots of one node.
 
     Args:
@@ -131,7 +131,7 @@ class Snapshots:
         applier: Applier,
         core: SnapshotHost,
         config: NodeConfig,
-        blocking: Blocking = asyncio.to_thread,
+        blocking: ThreadRunner = asyncio.to_thread,
         chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
         self._chunk_bytes = chunk_bytes
@@ -339,7 +339,7 @@ class IncomingSnapshot:
     """A snapshot that is being received, chunk by chunk."""
 
     def __init__(
-        self, files: SnapshotFiles, core: SnapshotHost, blocking: Blocking, announcement: InstallSnapshot
+        self, files: SnapshotFiles, core: SnapshotHost, blocking: ThreadRunner, announcement: InstallSnapshot
     ) -> None:
         self._files = files
         self._core = core
@@ -378,7 +378,7 @@ class IncomingSnapshot:
                 f"{state.applied_index}"
             )
         self._given_away = True
-        self._core.receive(Received(self._announcement, file, state))
+        self._core.receive(ReceivedSnapshot(self._announcement, file, state))
 
     async def abort(self) -> None:
         """Delete the file, unless the core has already received the snapshot. Idempotent."""
@@ -443,7 +443,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
     )
 
 
-def committed_state(start: InitialState, entries: Iterable[Entry], commit_index: int) -> InitialState:
+def replay_committed(start: InitialState, entries: Iterable[Entry], commit_index: int) -> InitialState:
     """Return the state and the members after the committed entries of a log. This changes ``start.state``.
 
     Raises the errors of ``Applier.apply``.

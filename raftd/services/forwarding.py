@@ -120,7 +120,7 @@ class Forwarder:
         failure: RaftdError | None = None
         while True:
             try:
-                if self._node.leads:
+                if self._node.is_leader:
                     return await self._local(local)
                 leader = self.leader()
                 if leader is not None and forwarded:
@@ -260,7 +260,7 @@ class Forwarder:
 
         Otherwise a read that waits for a frozen leader would fail at its deadline, although another node leads by then.
         """
-        if self._node.leads:
+        if self._node.is_leader:
             return await self._node.read_barrier(timeout=timeout_s)
         changed = asyncio.ensure_future(self._node.leader_changed())
         reading = asyncio.ensure_future(self._node.read_barrier(timeout=timeout_s))

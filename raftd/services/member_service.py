@@ -12,12 +12,12 @@ from google.protobuf.message import Message
 from raftd.backup.create import Backups
 from raftd.errors import from_code
 from raftd.leader.leadership import Leadership
-from raftd.leader.membership import MemberChanges
-from raftd.monitoring.raft_events import RaftEvents
-from raftd.node.change_feed import AwaitedTasks, ChangeFeed
+from raftd.leader.membership import MembershipManager
+from raftd.monitoring.raft_events import RaftEventLog
+from raftd.node.change_feed import ChangeFeed, TaskNotifier
 from raftd.node.consistency_check import ConsistencyChecker
 from raftd.node.member_context import MemberContext
-from raftd.node.snapshots import Snapshots
+from raftd.node.snapshots import SnapshotManager
 from raftd.output.replicas import ReplicaStore
 from raftd.rpc.grpc_status import Context, remaining_s
 from raftd.scheduler.state.commands import Command
@@ -51,13 +51,13 @@ class ServingMember(MemberContext, ServingNode):
     network: Network
     forwarder: Forwarder
     leadership: Leadership
-    membership: MemberChanges
+    membership: MembershipManager
     comparison: ConsistencyChecker
-    snapshots: Snapshots
+    snapshots: SnapshotManager
     backups: Backups
-    raft_events: RaftEvents
+    raft_events: RaftEventLog
     history: ChangeFeed
-    awaited: AwaitedTasks
+    awaited: TaskNotifier
     copies: ReplicaStore
     signing_keys: SigningKeys
 

@@ -119,7 +119,7 @@ class MemberCallers(CredentialVerifier):
 
     def _unless_leader(self, unknown: str) -> None:
         """Send the caller to another node, unless this node leads and so has applied all that a caller can know."""
-        if not self._member.node.leads:
+        if not self._member.node.is_leader:
             raise NoLeader(f"{self._member.local.name} does not know {unknown} yet", try_="ask the leader")
 
 

@@ -35,7 +35,7 @@ HAND_OVER_STALL_S = 20.0
 
 
 class GrpcMemberClient:
-    """Calls other members (``raftd.node.protocols.MemberCalls``).
+    """Calls other members (``raftd.node.protocols.MemberClient``).
 
     Args:
         remote: returns the node of a store id, or None if it is not known.
@@ -95,7 +95,7 @@ class GrpcMemberClient:
                 try_="check which data directory the node at this address uses",
             )
 
-    async def hand_over_output(
+    async def hand_off_output(
         self, remote: RemoteNode, voters: Sequence[str], wanted_count: int, *, is_repeated: bool
     ) -> int:
         """Let a member send its output to some of these voters. Return how many outputs are on too few of them."""

@@ -39,7 +39,7 @@ async def main(directory: Path, listen: str, entries: int) -> None:
     create_bootstrap_dir(directory, joined.name, joined.cluster_id, joined.members, config.segment_bytes)
     server = MemberServer(config, DataDirectory.open(str(directory)), _end)
     await server.start()
-    while not server.member.node.leads:
+    while not server.member.node.is_leader:
         await server.member.node.leader_changed()
     pid = os.getpid()
     began_s, first, most = time.monotonic(), memory_mib(pid), 0.0

@@ -103,7 +103,7 @@ async def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: P
 
         await eventually(has_succeeded, 30, "the task's end")
     async with running(config) as (server, stub):
-        await eventually(lambda: server.member.node.leads, 30, "it leads again")
+        await eventually(lambda: server.member.node.is_leader, 30, "it leads again")
         got = await stub.Get(pb.GetRequest(task_id=task_id), timeout=20)
         assert got.task.task_id == task_id
 
@@ -112,7 +112,7 @@ async def test_the_trace_contains_every_start_of_a_node(tmp_path: Path) -> None:
     config = founded(tmp_path, 1, trace=tmp_path / "trace")
     for _ in range(2):
         async with running(config) as (server, _):
-            await eventually(lambda server=server: server.member.node.leads, 30, "it leads")  # type: ignore[misc]  # bound now
+            await eventually(lambda server=server: server.member.node.is_leader, 30, "it leads")  # type: ignore[misc]  # bound now
     lines = [json.loads(line) for line in (tmp_path / "trace").read_text().splitlines()]
     assert [(line["node"], line["event"], line["term"]) for line in lines] == [
         ("n1", "started", 1),
@@ -185,7 +185,7 @@ async def test_the_started_parts_are_stopped_if_another_part_fails_to_start(
             await server.start()
     # Port, lock and storage can be used again by the same process.
     async with running(config) as (again, _):
-        await eventually(lambda: again.member.node.leads, 30, "it leads")
+        await eventually(lambda: again.member.node.is_leader, 30, "it leads")
 
 
 def joined(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -> NodeConfig:
@@ -218,7 +218,7 @@ async def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path
                 "n2",
                 newcomer.member.node.status().term,
             )
-            await eventually(lambda: newcomer.member.node.leads, 30, "it leads")
+            await eventually(lambda: newcomer.member.node.is_leader, 30, "it leads")
             await newcomer.member.membership.remove("n1", timeout=20)
             await asyncio.wait_for(founder.finished(), 30)
             assert newcomer.member.node.configuration.voters == (2,)
@@ -239,7 +239,7 @@ async def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path
 async def test_a_learner_that_was_removed_while_it_was_down_ends_itself(tmp_path: Path) -> None:
     first, second = founded(tmp_path, 1), joined(tmp_path, 2)
     async with running(first) as (founder, _):
-        await eventually(lambda: founder.member.node.leads, 30, "it leads")
+        await eventually(lambda: founder.member.node.is_leader, 30, "it leads")
         async with running(second) as (newcomer, _):
             await founder.member.membership.add(
                 "n2", 2, second.address, learner=True, replaces="", timeout=20
@@ -311,7 +311,7 @@ async def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) 
     first, second = founded(tmp_path, 1), joined(tmp_path, 2)
     stranger = joined(tmp_path, 3, cluster_id=0xC2)
     async with running(first) as (founder, _), running(stranger):
-        await eventually(lambda: founder.member.node.leads, 30, "it leads")
+        await eventually(lambda: founder.member.node.is_leader, 30, "it leads")
         add = partial(founder.member.membership.add, learner=True, replaces="", timeout=20)
         with pytest.raises(PeerUnreachable, match="cannot reach n2 at"):
             await add("n2", 2, second.address)
@@ -334,7 +334,7 @@ async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path
     """The node was started once after the copy was made. A start from the copy would use the same incarnation again."""
     first, second = founded(tmp_path, 1), joined(tmp_path, 2)
     async with running(first) as (founder, _):
-        await eventually(lambda: founder.member.node.leads, 30, "it leads")
+        await eventually(lambda: founder.member.node.is_leader, 30, "it leads")
         async with running(second) as (newcomer, _):
             await founder.member.membership.add(
                 "n2", 2, second.address, learner=True, replaces="", timeout=20

@@ -11,7 +11,7 @@ from raftd.backup.restore import check_restorable
 from raftd.base.formats import FORMAT
 from raftd.codec.entries import encode_batch, encode_conf_change
 from raftd.errors import StorageError, UnknownFormat
-from raftd.node.snapshots import committed_state, load_initial_state
+from raftd.node.snapshots import load_initial_state, replay_committed
 from raftd.raft.types import Entry, EntryType, HardState
 from raftd.scheduler.rules import state_machine
 from raftd.scheduler.state.commands import Batch, Header, MembershipChange, MembershipChangeKind, Submit
@@ -72,7 +72,7 @@ FAILURES = {
 @pytest.mark.parametrize("kind", FAILURES)
 def test_the_error_of_a_node_names_the_entry_the_cause_and_the_next_step(tmp_path: Path, kind: str) -> None:
     with cluster_with(tmp_path, FAILURES[kind]).running(1) as directory, pytest.raises(EntryFailed) as caught:
-        committed_state(load_initial_state(directory), directory.recovered.entries, FAILING)
+        replay_committed(load_initial_state(directory), directory.recovered.entries, FAILING)
     error = caught.value
     assert f"entry {FAILING} ({type(error.__cause__).__name__}" in error.message
     assert "\n" not in error.message

@@ -257,16 +257,16 @@ class FakeMember:
         state: what this member has applied. A test can replace it, to let the member lag.
     """
 
-    def __init__(self, name: str, network: FakeNetwork, directory: FakeDirectory, *, leads: bool) -> None:
+    def __init__(self, name: str, network: FakeNetwork, directory: FakeDirectory, *, is_leader: bool) -> None:
         self.local = SimpleNamespace(name=name)
         self.blobs = network.blobs(name, directory)
         self.state: State = directory.world.state
         self.cluster_clock = SimpleNamespace(now_ms=lambda: directory.world.now_ms)
-        self.node = self.calls = self
-        self.leads = leads
+        self.node = self.client = self
+        self.is_leader = is_leader
         self.propose = directory.propose
 
-    async def hand_over_output(self, *_: object, **__: object) -> int:
+    async def hand_off_output(self, *_: object, **__: object) -> int:
         return 0
 
     def as_member(self) -> MemberContext:

@@ -10,7 +10,7 @@ from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.download import open_left
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.errors import BlobNotFound, DiskFull, InvalidChange, StorageError
-from raftd.leader.blob_repair import Repair
+from raftd.leader.blob_repair import RepairPass
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.scheduler.state.commands import ForgetBlobs
@@ -33,7 +33,7 @@ class Cluster:
         self.directory = FakeDirectory(NAMES)
 
     def member(self, name: str) -> FakeMember:
-        return FakeMember(name, self.network, self.directory, leads=name == "n1")
+        return FakeMember(name, self.network, self.directory, is_leader=name == "n1")
 
     @property
     def holders(self) -> tuple[str, ...]:
@@ -63,7 +63,7 @@ class Cluster:
 
     async def repair(self) -> None:
         leader = self.member("n1").as_member()
-        await Repair(leader, NAMES, 2, {}).run(leader.state.blobs.values())
+        await RepairPass(leader, NAMES, 2, {}).run(leader.state.blobs.values())
 
 
 def files(path: Path) -> list[Path]:

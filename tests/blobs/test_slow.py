@@ -91,7 +91,7 @@ async def test_no_copy_is_deleted_while_another_one_is_on_its_way(scene: Scene) 
     scene.directory.down, scene.slow = {"n3"}, {"n2"}
     cleanups = []
     for name in ("w1", "n1"):
-        member = FakeMember(name, scene.network, scene.directory, leads=False)
+        member = FakeMember(name, scene.network, scene.directory, is_leader=False)
         cleanups.append(asyncio.create_task(BlobGarbageCollector(member.as_member(), lambda: sleep(0)).run()))
     assert (await scene.blobs["w1"].store([DATA]))[1] == ("n1", "n2")
     assert scene.network.holders(DATA) == {"w1", "n1", "n2"}

@@ -66,7 +66,7 @@ async def _start_member(name: str) -> MemberServer:
 async def _start_cluster() -> list[MemberServer]:
     servers = await asyncio.gather(*map(_start_member, ADDRESSES))
     await asyncio.sleep(3)
-    assert servers[0].member.node.leads
+    assert servers[0].member.node.is_leader
     return servers
 
 

@@ -18,7 +18,7 @@ from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
-from raftd.node.snapshots import committed_state, load_initial_state
+from raftd.node.snapshots import load_initial_state, replay_committed
 from raftd.output.replicas import ReplicaStore
 from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import TaskState
@@ -59,7 +59,7 @@ def test_member_recovers_its_snapshot_and_log(cluster: ClusterDirectory) -> None
         assert directory.starts.latest(peer).number
         snapshot, log = load_initial_state(directory), directory.recovered
         assert len(snapshot.state.tasks) == 1
-        tasks = committed_state(snapshot, log.entries, log.hard_state.commit).state.tasks
+        tasks = replay_committed(snapshot, log.entries, log.hard_state.commit).state.tasks
     assert (tasks[1].state, tasks[2].state) == (TaskState.SUCCEEDED, TaskState.PENDING)
 
 

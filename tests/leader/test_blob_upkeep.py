@@ -33,11 +33,11 @@ class Scene:
     def __init__(self, path: Path, lost_after_ms: int) -> None:
         self.network = FakeNetwork(path, NAMES)
         self.directory = FakeDirectory(NAMES)
-        self.member = FakeMember("n1", self.network, self.directory, leads=True)
+        self.member = FakeMember("n1", self.network, self.directory, is_leader=True)
         self.upkeep = BlobRepairer(
             self.member.as_member(),
             check_s=1e-9,
-            again_s=1e6,
+            max_backoff_s=1e6,
             lost_after_ms=lost_after_ms,
         )
 
@@ -99,20 +99,20 @@ async def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
 
 async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
     async with running_upkeep(tmp_path) as scene:
-        scene.member.leads = False
+        scene.member.is_leader = False
         ref = await scene.put(b"tile", "n2")
         for _ in range(100):
             await asyncio.sleep(0)
         assert scene.holders(ref) == {"n2"}
-        scene.member.leads = True
+        scene.member.is_leader = True
         await eventually(lambda: len(scene.holders(ref)) == 3, 20, "three of it")
 
 
 async def test_many_small_blobs_share_the_calls_and_the_entries(tmp_path: Path) -> None:
     async with running_upkeep(tmp_path) as scene:
-        scene.member.leads, scene.padding_bytes = False, 0
+        scene.member.is_leader, scene.padding_bytes = False, 0
         refs = [await scene.put(b"%d" % number, "n2", "n3") for number in range(20)]
-        scene.member.leads = True
+        scene.member.is_leader = True
         await eventually(lambda: all(len(scene.holders(ref)) == 3 for ref in refs), 60, "three of each")
         assert (len(scene.network.pulls), len(scene.network.pushes), scene.directory.entry_count) == (1, 0, 1)
 

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.base.cron import fire_times
-from raftd.leader.due_schedules import due
+from raftd.leader.due_schedules import due_commands
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules import schedules
 from raftd.scheduler.rules.schedules import MAX_COALESCED
@@ -63,7 +63,7 @@ class Scheduled(SchedulerWorld):
         self.events: list[tuple[str, str]] = []
 
     def due(self, date_ms: int) -> list[Command]:
-        return list(due(self.state, date_ms, self.now_ms, frozenset()))
+        return list(due_commands(self.state, date_ms, self.now_ms, frozenset()))
 
     def commit(self, commands: list[Command], *, ends: bool = True) -> None:
         """Apply commands. With ``ends``, the run that they create ends at once, and its record is deleted."""
@@ -204,8 +204,8 @@ def test_a_run_is_created_although_the_queue_is_full_and_finds_the_payload_of_it
 def test_many_schedules_that_are_due_together_are_fired_in_several_plans() -> None:
     world = SchedulerWorld(["n1"])
     world.apply(*[replace(new_schedule("* * * * *"), request_id=f"r{number}") for number in range(60)])
-    first = {command.task_id or 0 for command in due(world.state, NOON + MINUTE, 0, frozenset())}
-    second = {command.task_id or 0 for command in due(world.state, NOON + MINUTE, 0, first)}
+    first = {command.task_id or 0 for command in due_commands(world.state, NOON + MINUTE, 0, frozenset())}
+    second = {command.task_id or 0 for command in due_commands(world.state, NOON + MINUTE, 0, first)}
     assert second
     assert sorted([*first, *second]) == list(range(1, 61))
 

@@ -28,7 +28,7 @@ class Scene:
         self.network = FakeNetwork(path, NAMES)
         self.directory = FakeDirectory(NAMES[:3])
         self.directory.elect("n1", "n2", "n3", n4="n3")
-        self.member = FakeMember("n1", self.network, self.directory, leads=True)
+        self.member = FakeMember("n1", self.network, self.directory, is_leader=True)
         self.departures = Decommissioner(self.member.as_member(), check_s=1e-3, abandoned_s=0)
 
     async def put(self, data: bytes, *holders: str) -> None:
@@ -157,11 +157,11 @@ async def test_a_check_ends_with_the_leadership_and_the_next_leader_removes_its_
     scene.network.pull_gate.clear()
     running, checking = asyncio.create_task(scene.departures.run()), asyncio.create_task(scene.check())
     await eventually(lambda: scene.network.pulls, 60, "the copy begins")
-    scene.member.leads = False
+    scene.member.is_leader = False
     with pytest.raises(NotLeader):
         await checking
     assert scene.directory.next_voters() == ["n1", "n2", "n4"]
-    scene.member.leads = True
+    scene.member.is_leader = True
     await eventually(lambda: scene.directory.next_voters() == ["n1", "n2", "n3"], 60, "the mark is removed")
     running.cancel()
 
@@ -175,8 +175,8 @@ async def test_the_blobs_are_checked_again_after_a_long_hand_over_even_if_it_fai
 
     scene = Scene(tmp_path)
     await scene.put(data, "n1", "n2", "n3")
-    monkeypatch.setattr("raftd.leader.decommission.LONG_HAND_OVER_S", -1)
-    monkeypatch.setattr(scene.member, "hand_over_output", hand_over)
+    monkeypatch.setattr("raftd.leader.decommission.SLOW_HANDOFF_S", -1)
+    monkeypatch.setattr(scene.member, "hand_off_output", hand_over)
     assert await scene.check() == DONE
     assert "n4" in await scene.others_with(data)
     assert "n3" not in scene.member.state.lacking_output

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import IncarnationLost, NameTaken, NoLeader, OldCopy, Unavailable, WrongIdentity
 from raftd.leader import leadership
-from raftd.leader.attach.session import registration
+from raftd.leader.attach.session import register_command
 from raftd.scheduler.state.attach import AttachUp, AttemptLease
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import AttemptOutcome, Health, TaskSpec, TaskState
@@ -221,7 +221,7 @@ async def test_a_worker_that_leaves_while_it_has_a_task_keeps_its_lease() -> Non
         await eventually(lambda: old.started, 10, "assignment")
         old.leave()
         await old.detach()
-        left_ms = leader.leadership.leases.left_ms("w1", 1)
+        left_ms = leader.leadership.leases.ttl_ms("w1", 1)
         assert left_ms is not None
         assert left_ms > 0
 
@@ -267,7 +267,7 @@ async def test_of_two_workers_that_register_with_one_name_only_one_gets_tasks() 
         await eventually(lambda: second.welcomed, 10, "the welcome")
         # The first worker has sent its registration before, but it is applied only now.
         first = a_worker(101)
-        await leader.node.propose([registration(first.hello)], timeout=30)
+        await leader.node.propose([register_command(first.hello)], timeout=30)
         await submitted(leader, "a")
         second.beat(1)
         await eventually(lambda: second.error or second.renewals, 10, "an answer")
@@ -301,7 +301,7 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
         await eventually(is_unreachable, 20, "the end of the node's lease")
         assert leader.state.tasks[long_id].state is TaskState.RUNNING
         assert leader.state.tasks[short_id].state is TaskState.PENDING
-        left_ms = leader.leadership.leases.attempt_left_ms(leader.state.tasks[long_id].attempts[-1])
+        left_ms = leader.leadership.leases.attempt_ttl_ms(leader.state.tasks[long_id].attempts[-1])
         assert left_ms is not None
         assert left_ms > 30_000
 
@@ -313,7 +313,7 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
 
         # A new leader does not know when the lease began, and waits for its whole length.
         leader.leadership.begin(leader.node.status().term)
-        left_ms = leader.leadership.leases.attempt_left_ms(leader.state.tasks[long_id].attempts[-1])
+        left_ms = leader.leadership.leases.attempt_ttl_ms(leader.state.tasks[long_id].attempts[-1])
         assert left_ms is not None
         assert left_ms > 55_000
 
@@ -378,7 +378,7 @@ async def test_executors_of_other_stores_are_refused() -> None:
 async def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(leadership, "LOOKS_PER_REST_MS", 1)
+    monkeypatch.setattr(leadership, "SCANS_PER_COOLDOWN_MS", 1)
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)

@@ -12,7 +12,7 @@ import pytest
 
 from raftd.leader import membership as member_changes
 from raftd.leader.decommission import Decommissioner
-from raftd.leader.membership import MemberChanges
+from raftd.leader.membership import MembershipManager
 from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import MemberDirectory
 from raftd.raft.ready import ProgressStatus, Status
@@ -50,7 +50,7 @@ def status(commit: int, learner: ProgressStatus) -> Status:
 class ToldNode:
     """A fake leader. Each call of `status` returns the next of the given answers."""
 
-    leads = True
+    is_leader = True
 
     def __init__(self, *answers: Status) -> None:
         self.answers = list(answers)
@@ -69,8 +69,8 @@ async def promoted_after(*answers: Status) -> int:
     state = State()
     state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
     node = ToldNode(*answers)
-    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), calls=None)
-    membership = MemberChanges(cast("MemberContext", member), cast("Decommissioner", NothingToCopy()))
+    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
+    membership = MembershipManager(cast("MemberContext", member), cast("Decommissioner", NothingToCopy()))
     assert await membership.promote("n4", timeout=30) == 99
     (change,) = node.changes
     assert (change.kind, change.store_id) == (MembershipChangeKind.ADD_VOTER, 4)
@@ -112,9 +112,9 @@ async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
     node, upkeep = ToldNode(), NothingToCopy()
     monkeypatch.setattr(node, "status", lambda: status(50, LEARNER))
     upkeep.with_only_copy.add("n2")
-    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), calls=None)
+    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
     promoting = asyncio.create_task(
-        MemberChanges(cast("MemberContext", member), cast("Decommissioner", upkeep)).run()
+        MembershipManager(cast("MemberContext", member), cast("Decommissioner", upkeep)).run()
     )
     await eventually(lambda: node.changes or upkeep.refused_count > 1, 10, "two tries")
     assert not node.changes

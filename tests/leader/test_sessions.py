@@ -24,12 +24,12 @@ from raftd.errors import (
     WrongIdentity,
 )
 from raftd.leader.attach.session import (
+    MAX_HANDLERS,
     MAX_PROGRESS_CHARS,
     MAX_QUEUED_MESSAGES,
-    MAX_WORK,
     MESSAGE_BYTES,
     Session,
-    registration,
+    register_command,
 )
 from raftd.scheduler.state.attach import (
     Assignment,
@@ -120,7 +120,7 @@ async def test_an_invalid_hello_is_refused_before_it_is_in_the_log(changes: dict
 
 @pytest.mark.parametrize("role", ["voter", "learner", "worker"])
 def test_every_role_can_attach(role: str) -> None:
-    assert registration(replace(HELLO, role=role)).role is NodeRole[role.upper()]
+    assert register_command(replace(HELLO, role=role)).role is NodeRole[role.upper()]
 
 
 async def test_the_state_machine_accepts_every_checked_hello() -> None:
@@ -218,7 +218,7 @@ async def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended()
         assert silence_ms >= 3_000
         cluster.wire.isolate(leader.store_id)
         leader.time_out()
-        await eventually(lambda: not leader.node.leads, 20, "leadership is lost")
+        await eventually(lambda: not leader.node.is_leader, 20, "leadership is lost")
         assert leader.sessions.silence_ms("n1") is None, "other leaders may have received messages since then"
 
 
@@ -314,10 +314,12 @@ async def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> 
         cluster.wire.isolate(leader.store_id)
         for sequence in range(1000):
             executor.beat(sequence + 2)
-        await eventually(lambda: len(session.work) >= MAX_WORK, 10, "the leader reads no further messages")
+        await eventually(
+            lambda: len(session.work) >= MAX_HANDLERS, 10, "the leader reads no further messages"
+        )
         for _ in range(1000):
             await asyncio.sleep(0)
-        assert len(session.work) <= MAX_WORK + 1
+        assert len(session.work) <= MAX_HANDLERS + 1
         leader.time_out()
         await eventually(lambda: executor.error, 10, "the end of the stream")
         assert isinstance(executor.error, NoLeader)
@@ -361,7 +363,7 @@ async def test_a_stream_ends_although_the_executor_reads_nothing() -> None:
 
         serving = asyncio.create_task(leader.sessions.serve(incoming(), deaf))
         await eventually(lambda: leader.sessions.session("n1"), 10, "the session")
-        leader.sessions.end_all(NoLeader("this node does not lead any more"))
+        leader.sessions.close_all(NoLeader("this node does not lead any more"))
         with pytest.raises(NoLeader):
             await asyncio.wait_for(serving, 30)
 
@@ -372,7 +374,7 @@ async def test_the_queue_for_an_executor_that_does_not_read_is_limited() -> None
         session.push(AttachDown(renewal=Renewal(sequence)))
     assert session.error is None
     session.push(AttachDown(renewal=Renewal(0)))
-    assert isinstance(await session.ended(), Unavailable)
+    assert isinstance(await session.wait_closed(), Unavailable)
 
 
 @pytest.mark.parametrize(

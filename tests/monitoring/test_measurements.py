@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from raftd.base.histogram import Histogram
-from raftd.monitoring.measurements import Measurements
+from raftd.monitoring.measurements import LeaderStats
 from raftd.node.applier import EffectsListener
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.scheduler.state.model import AttemptOutcome, TaskState
@@ -27,8 +27,8 @@ class Leader:
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self.leads = True
-        self.measured = Measurements(
+        self.is_leader = True
+        self.measured = LeaderStats(
             cast("Any", SimpleNamespace(node=self, applier=self, local=simulated_node(1, 1, "n1"))),
             lambda: self.now_s,
         )
@@ -83,7 +83,7 @@ def test_a_heartbeat_of_an_earlier_leadership_does_not_count() -> None:
 def test_starts_and_ends_of_tasks_are_counted_by_the_leader_only() -> None:
     world = SchedulerWorld(["n1"])
     nodes = Leader(), Leader()
-    nodes[1].leads = False
+    nodes[1].is_leader = False
     leader, follower = (node.measured for node in nodes)
 
     def count() -> None:
@@ -97,12 +97,12 @@ def test_starts_and_ends_of_tasks_are_counted_by_the_leader_only() -> None:
     count()
     world.end(task_id, AttemptOutcome.FAILED)
     count()
-    assert (leader.start_delays_s.total, sum(leader.start_delays_s.counts), leader.ended) == (2, 1, {})
+    assert (leader.start_delays_s.total, sum(leader.start_delays_s.counts), leader.finished) == (2, 1, {})
     world.later(100_000)
     world.occupy(task_id)
     count()
     world.end(task_id)
     count()
     assert sum(leader.start_delays_s.counts) == 1, "a retry is not a first start"
-    assert leader.ended == {("noop", TaskState.SUCCEEDED): 1}
-    assert (sum(follower.start_delays_s.counts), follower.ended) == (0, {})
+    assert leader.finished == {("noop", TaskState.SUCCEEDED): 1}
+    assert (sum(follower.start_delays_s.counts), follower.finished) == (0, {})

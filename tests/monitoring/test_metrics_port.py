@@ -14,7 +14,7 @@ import pytest
 from raftd.base.histogram import Histogram
 from raftd.errors import ConfigError
 from raftd.monitoring import metrics_server
-from raftd.monitoring.metrics import KINDS_SHOWN, OTHER, certificate_metrics, shown_kinds
+from raftd.monitoring.metrics import MAX_KIND_LABELS, OTHER, cap_kinds, certificate_metrics
 from raftd.monitoring.metrics_server import Metrics, MetricsServer, gauge, histograms
 from raftd.security.certificates import create_key, create_signer, issue, public_key, validity_of
 from raftd.security.tls import CertificateSubject
@@ -104,9 +104,9 @@ async def test_a_port_in_use_is_reported() -> None:
 
 
 def test_the_number_of_kinds_is_limited() -> None:
-    known = [f"k{number}" for number in range(KINDS_SHOWN + 2)]
-    shown = shown_kinds(known, {known[0]: 3, known[-2]: 4, known[-1]: 5})
-    assert len(shown) == KINDS_SHOWN + 1
+    known = [f"k{number}" for number in range(MAX_KIND_LABELS + 2)]
+    shown = cap_kinds(known, {known[0]: 3, known[-2]: 4, known[-1]: 5})
+    assert len(shown) == MAX_KIND_LABELS + 1
     assert (shown[known[0]], shown[known[1]], shown[OTHER]) == (3, 0, 9)
 
 

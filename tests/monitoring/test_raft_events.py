@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 
-from raftd.monitoring.raft_events import SENTENCES, RaftEventKind, RaftEvents
+from raftd.monitoring.raft_events import MESSAGE_TEMPLATES, RaftEventKind, RaftEventLog
 from raftd.raft.messages import AppendEntries, Message, RequestVote, RequestVoteReply
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
@@ -21,10 +21,10 @@ def name_of(store_id: int) -> str:
     return NAMES.get(store_id, "")
 
 
-def recorder(*, is_first_start: bool = True, events_kept: int = 100) -> RaftEvents:
+def recorder(*, is_first_start: bool = True, events_kept: int = 100) -> RaftEventLog:
     """Return a recorder whose clock shows 1, 2, 3, and so on."""
     clock = count(1)
-    return RaftEvents(
+    return RaftEventLog(
         name_of, is_first_start=is_first_start, now_us=lambda: next(clock), events_kept=events_kept
     )
 
@@ -67,7 +67,7 @@ class Member:
         """Return the sentences of the new events."""
         found = self.events.after(self._said)
         self._said += len(found)
-        return [event.sentence("n1") for event in found]
+        return [event.describe("n1") for event in found]
 
     def _carry_out(self) -> None:
         while self.raw.has_ready():
@@ -79,7 +79,7 @@ class Member:
 
 
 def test_every_kind_of_event_has_a_sentence() -> None:
-    assert SENTENCES.keys() == set(RaftEventKind)
+    assert MESSAGE_TEMPLATES.keys() == set(RaftEventKind)
 
 
 def test_a_voter_says_for_whom_it_votes() -> None:
@@ -114,7 +114,7 @@ def test_a_node_that_is_cut_off_for_long_does_not_fill_the_list() -> None:
         return asks[0] >= 20
 
     assert member.wait(has_asked_often) == ["n1 starts in term 4", "n1 asks who would vote for it in term 5"]
-    member.events.on_peer_ended(2)
+    member.events.on_peer_exited(2)
     member.wait(lambda: sum(isinstance(one, RequestVote) for one in member.sent) > asks[0])
     assert member.events.after(0)[-1].kind is RaftEventKind.ASKS_FOR_PRE_VOTES, (
         "after another event, it is new"
@@ -134,10 +134,12 @@ def test_a_node_that_catches_up_reports_only_its_latest_term() -> None:
 
 def test_cuts_name_all_nodes_and_the_direction() -> None:
     events = recorder()
-    events.on_cuts("n1", ())
-    events.on_cuts("n1", [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("n1", "n4"), ("n5", "n1")])
-    events.on_cuts("n1", [("n1", "n4")])
-    assert [event.sentence("n1") for event in events.after(0)] == [
+    events.on_partitions("n1", ())
+    events.on_partitions(
+        "n1", [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("n1", "n4"), ("n5", "n1")]
+    )
+    events.on_partitions("n1", [("n1", "n4")])
+    assert [event.describe("n1") for event in events.after(0)] == [
         "n1 is cut off from n2 and n3",
         "messages from n1 to n4 are dropped",
         "messages to n1 from n5 are dropped",
@@ -147,11 +149,11 @@ def test_cuts_name_all_nodes_and_the_direction() -> None:
 
 def test_a_new_member_is_named_although_its_name_is_learned_later() -> None:
     names: dict[int, str] = {}
-    events = RaftEvents(lambda store_id: names.get(store_id, ""), is_first_start=True)
-    events.on_peer_ended(7)
+    events = RaftEventLog(lambda store_id: names.get(store_id, ""), is_first_start=True)
+    events.on_peer_exited(7)
     assert events.after(0)[0].peers == ("0000000000000007",)
     names[7] = "n7"
-    events.on_peer_ended(7)
+    events.on_peer_exited(7)
     del names[7]
     assert [event.peers for event in events.after(0)] == [("n7",), ("n7",)], "also after it was removed"
 
@@ -165,7 +167,7 @@ def test_each_change_of_the_members_is_named() -> None:
     events.on_transition(changed(configuration=Configuration((1, 2, 3), (7,))))
     events.on_transition(changed(configuration=Configuration((1, 2, 7), (), (1, 2, 3))))
     events.on_transition(changed(configuration=Configuration((1, 2, 7))))
-    assert [event.sentence("n1") for event in events.after(0)] == [
+    assert [event.describe("n1") for event in events.after(0)] == [
         "n1 learns that 0000000000000007 gets the log from now on, without a vote",
         "n1 learns that 0000000000000007 votes from now on",
         "n1 learns that n3 is not a member any more",

@@ -51,7 +51,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/leader/membership.py",
-                "await self._save_data(member.replaces, member.name, None)",
+                "await self._decommission(member.replaces, member.name, None)",
                 "pass",
             ),
         ),

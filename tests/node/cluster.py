@@ -24,17 +24,17 @@ from raftd.codec.state_digest import StateDigest
 from raftd.errors import InvalidChange, PeerUnreachable
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.leader.leadership import Leadership
-from raftd.leader.membership import MemberChanges
+from raftd.leader.membership import MembershipManager
 from raftd.node.applier import Applier
-from raftd.node.change_feed import AwaitedTasks, ChangeFeed
+from raftd.node.change_feed import ChangeFeed, TaskNotifier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.consistency_check import ConsistencyChecker
 from raftd.node.member_context import MemberContext as RealMember
 from raftd.node.member_directory import MemberDirectory
-from raftd.node.protocols import MemberCalls
+from raftd.node.protocols import MemberClient
 from raftd.node.raft_node import RaftNode
 from raftd.node.role import DiskFailover
-from raftd.node.snapshots import IncomingSnapshot, SnapshotFiles, Snapshots
+from raftd.node.snapshots import IncomingSnapshot, SnapshotFiles, SnapshotManager
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState, Role
@@ -79,7 +79,7 @@ class Wire:
 
     members: dict[int, Member] = field(default_factory=dict)
     cut: set[tuple[int, int]] = field(default_factory=set)
-    reads: dict[int, MemberCalls] = field(default_factory=dict)
+    reads: dict[int, MemberClient] = field(default_factory=dict)
     """By store id: the nodes that ask the leader for a read index over gRPC. The others call the leader directly."""
     servers: dict[int, RemoteNode] = field(default_factory=dict)
     """By store id: the nodes that have a gRPC server."""
@@ -132,7 +132,7 @@ class WireMembers(MemberDirectory):
 
 
 class WireCalls:
-    """Asks other members, unless they are cut off (``raftd.node.protocols.MemberCalls``)."""
+    """Asks other members, unless they are cut off (``raftd.node.protocols.MemberClient``)."""
 
     def __init__(self, wire: Wire, asker: int) -> None:
         self._wire = wire
@@ -154,7 +154,7 @@ class WireCalls:
     async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
         """Accept every node."""
 
-    async def hand_over_output(self, *_: object, **__: object) -> int:
+    async def hand_off_output(self, *_: object, **__: object) -> int:
         return 0
 
 
@@ -243,7 +243,7 @@ class Member:
             cluster_clock=cluster_clock,
             tick_ms=tick_ms,
             on_fatal=self.fatal.append,
-            leader_reads=WireCalls(wire, self.store_id),
+            member_client=WireCalls(wire, self.store_id),
         )
         self.disk_failover = self.node._disk_failover = PatientFailover(self.raw)
         self.parts = RealMember(
@@ -252,7 +252,7 @@ class Member:
             node=self.node,
             applier=self.applier,
             members=WireMembers(wire, self.machine, self.store_id),
-            calls=WireCalls(wire, self.store_id),
+            client=WireCalls(wire, self.store_id),
             blobs=wire.small_blobs,
             clock=clock,
             cluster_clock=cluster_clock,
@@ -262,12 +262,12 @@ class Member:
         self.history = ChangeFeed()
         self.history.listen_to(self.applier)
         self.applier.on_effects(self._on_effects)
-        self.awaited = AwaitedTasks(self.applier)
-        self.snapshots = Snapshots(
+        self.awaited = TaskNotifier(self.applier)
+        self.snapshots = SnapshotManager(
             cast("SnapshotFiles", files), wire.streams, self.applier, self.node, snapshot_config
         )
         self.upkeep = NothingToCopy()
-        self.membership = MemberChanges(self.parts, cast("Decommissioner", self.upkeep))
+        self.membership = MembershipManager(self.parts, cast("Decommissioner", self.upkeep))
         self._promoting: asyncio.Task[None] | None = None
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
@@ -389,7 +389,7 @@ class MemberCluster:
 
         def leading() -> Member | None:
             self._elect(but)
-            found = [member for member in self.members if member.node.leads and member.store_id != but]
+            found = [member for member in self.members if member.node.is_leader and member.store_id != but]
             return max(found, key=lambda member: member.node.status().term, default=None)
 
         found = await eventually(leading, 20, "a leader", poll_s=0.001)

@@ -30,7 +30,7 @@ class Scene:
         self.network = FakeNetwork(path, NAMES, clock_ms=lambda: self.now_ms)
         self.directory = FakeDirectory(NAMES)
         self.members = {
-            name: FakeMember(name, self.network, self.directory, leads=name == "n1") for name in NAMES
+            name: FakeMember(name, self.network, self.directory, is_leader=name == "n1") for name in NAMES
         }
         self.during_barrier: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
         self._cleanups = {

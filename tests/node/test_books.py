@@ -9,18 +9,18 @@ import pytest
 from msgspec import structs
 
 from raftd.errors import DeadlinePassed, NotLeader, OutcomeUnknown, ShuttingDown, TooManyUncommitted
-from raftd.node.change_feed import ChangeFeed, task_subject
+from raftd.node.change_feed import ChangeFeed, task_topic
 from raftd.node.clock import ClusterClock
 from raftd.node.member_context import MemberLeaderWatch
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.proposals import (
     MAX_BATCH_BYTES,
     MAX_CLIENT_COMMANDS,
+    MAX_INTERNAL_COMMANDS,
     MAX_QUEUED_BYTES,
-    MAX_UPKEEP_COMMANDS,
     Proposal,
-    Proposals,
-    Reads,
+    ProposalTracker,
+    ReadTracker,
     Waiter,
 )
 from raftd.node.role import LeadershipState
@@ -137,20 +137,20 @@ def an_end(*, commands: int = 1) -> Proposal:
 
 
 async def test_batches_are_limited_in_bytes_and_commands_but_never_empty() -> None:
-    book = Proposals()
+    book = ProposalTracker()
     for size in (MAX_BATCH_BYTES * 2, MAX_BATCH_BYTES - 10, 10, 1):
         book.add(a_proposal(size_bytes=size))
     assert [len(book.take(0)) for _ in range(4)] == [1, 2, 1, 0]
     for commands in (MAX_CLIENT_COMMANDS - 1, 1, 1, MAX_CLIENT_COMMANDS + 1, 1):
         book.add(a_proposal(commands=commands))
     assert [len(book.take(0)) for _ in range(5)] == [2, 1, 1, 1, 0]
-    for commands in (MAX_UPKEEP_COMMANDS - 1, 1, 1):
+    for commands in (MAX_INTERNAL_COMMANDS - 1, 1, 1):
         book.add(an_end(commands=commands))
     assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
 
 
 async def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> None:
-    book = Proposals()
+    book = ProposalTracker()
     for _ in range(3):
         proposal = a_proposal()
         proposal.commands = tuple(merge(numbered(MAX_CLIENT_COMMANDS // 2)))
@@ -159,9 +159,9 @@ async def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> 
 
 
 async def test_each_entry_takes_some_ends_and_some_commands_of_clients() -> None:
-    book = Proposals()
+    book = ProposalTracker()
     flood = [a_proposal(commands=MAX_CLIENT_COMMANDS) for _ in range(100)]
-    ends = [an_end(commands=MAX_UPKEEP_COMMANDS) for _ in range(100)]
+    ends = [an_end(commands=MAX_INTERNAL_COMMANDS) for _ in range(100)]
     for proposal in flood + ends:
         book.add(proposal)
     assert [book.take(0) for _ in flood] == [list(pair) for pair in zip(ends, flood, strict=True)]
@@ -171,7 +171,7 @@ async def test_each_entry_takes_some_ends_and_some_commands_of_clients() -> None
 async def test_a_backlog_stays_in_its_queue_so_that_the_other_queue_can_overtake_it(
     clients_flood: bool,
 ) -> None:
-    book = Proposals()
+    book = ProposalTracker()
     many, other = (a_proposal, an_end()) if clients_flood else (an_end, a_proposal())
     flood = [many(commands=100) for _ in range(100)]
     for proposal in flood:
@@ -192,15 +192,15 @@ async def test_a_backlog_stays_in_its_queue_so_that_the_other_queue_can_overtake
 
 
 async def test_a_plan_never_overtakes_an_end_whatever_commands_it_has() -> None:
-    book = Proposals()
-    queued = [an_end(commands=MAX_UPKEEP_COMMANDS), an_end(), replace(a_proposal(), upkeep=True)]
+    book = ProposalTracker()
+    queued = [an_end(commands=MAX_INTERNAL_COMMANDS), an_end(), replace(a_proposal(), internal=True)]
     for proposal in queued:
         book.add(proposal)
     assert book.take(0) + book.take(0) == queued
 
 
 async def test_the_queue_for_client_proposals_is_limited_and_the_error_names_the_limit() -> None:
-    book = Proposals()
+    book = ProposalTracker()
     part = MAX_QUEUED_BYTES // 4
     queued = [a_proposal(size_bytes=part) for _ in range(4)]
     for proposal in queued:
@@ -213,14 +213,14 @@ async def test_the_queue_for_client_proposals_is_limited_and_the_error_names_the
     assert book.take(0) == [end]
     assert book.take(0) == queued[:1]
     book.add(a_proposal(size_bytes=part))
-    book.refuse_clients(TooManyUncommitted("full"))
+    book.reject_clients(TooManyUncommitted("full"))
     assert isinstance(queued[1].done.exception(), TooManyUncommitted)
     for proposal in [a_proposal(size_bytes=part) for _ in range(4)]:
         book.add(proposal)
 
 
 async def test_expired_and_cancelled_proposals_are_skipped() -> None:
-    book = Proposals()
+    book = ProposalTracker()
     late, gone, kept = a_proposal(expires_at=1), a_proposal(), a_proposal()
     for proposal in (late, gone, kept):
         book.add(proposal)
@@ -231,7 +231,7 @@ async def test_expired_and_cancelled_proposals_are_skipped() -> None:
 
 
 async def test_each_caller_gets_its_own_replies_from_a_shared_entry() -> None:
-    book = Proposals()
+    book = ProposalTracker()
     first, gone, last = a_proposal(commands=2), a_proposal(), a_proposal()
     book.appended(7, 3, [first, gone, last])
     gone.done.cancel()
@@ -243,7 +243,7 @@ async def test_each_caller_gets_its_own_replies_from_a_shared_entry() -> None:
 
 
 async def test_a_proposal_fails_if_another_leaders_entry_replaced_it() -> None:
-    book = Proposals()
+    book = ProposalTracker()
     proposal = a_proposal()
     book.appended(7, 3, [proposal])
     book.applied(6, 3, ())
@@ -253,7 +253,7 @@ async def test_a_proposal_fails_if_another_leaders_entry_replaced_it() -> None:
 
 
 async def test_appended_and_queued_proposals_fail_with_different_errors() -> None:
-    book = Proposals()
+    book = ProposalTracker()
     queued, appended = a_proposal(), a_proposal()
     book.add(queued)
     book.appended(7, 3, [appended])
@@ -274,7 +274,7 @@ def a_waiter() -> Waiter:
 
 
 async def test_queued_reads_share_a_round_and_wait_for_their_index() -> None:
-    book = Reads()
+    book = ReadTracker()
     first, second, later = a_waiter(), a_waiter(), a_waiter()
     book.add(first)
     book.add(second)
@@ -295,7 +295,7 @@ async def test_queued_reads_share_a_round_and_wait_for_their_index() -> None:
 
 
 async def test_a_read_that_the_leader_confirmed_waits_only_for_its_index() -> None:
-    book = Reads()
+    book = ReadTracker()
     waiter = a_waiter()
     book.add_confirmed(7, waiter)
     assert not book.queued
@@ -306,7 +306,7 @@ async def test_a_read_that_the_leader_confirmed_waits_only_for_its_index() -> No
 
 
 async def test_reads_of_a_dropped_round_fail_and_unknown_rounds_are_ignored() -> None:
-    book = Reads()
+    book = ReadTracker()
     dropped, gone = a_waiter(), a_waiter()
     book.add(dropped)
     book.add(gone)
@@ -319,7 +319,7 @@ async def test_reads_of_a_dropped_round_fail_and_unknown_rounds_are_ignored() ->
 
 
 async def test_all_reads_fail_at_shutdown() -> None:
-    book = Reads()
+    book = ReadTracker()
     waiters = [a_waiter() for _ in range(3)]
     book.add(waiters[0])
     book.confirmed([ReadState(book.start_round(), 100)])
@@ -362,7 +362,7 @@ class CountedReigns:
     def can_wait(self, commands: object) -> bool:
         return False
 
-    def planned(self, commands: object, error: object) -> None: ...
+    def on_settled(self, commands: object, error: object) -> None: ...
 
     def stalled(self, stall_ms: int) -> None: ...
 
@@ -370,15 +370,15 @@ class CountedReigns:
 def test_a_leader_serves_after_the_first_entry_of_its_term_is_applied() -> None:
     reigns = CountedReigns()
     leadership = LeadershipState(1)
-    leadership.leading = reigns
-    assert not leadership.become(SoftState(Role.LEADER, 1))
+    leadership.hooks = reigns
+    assert not leadership.update(SoftState(Role.LEADER, 1))
     serves = []
     for applied_term in (3, 4, 4):
-        leadership.settle(4, applied_term)
-        serves.append(leadership.serves)
-    assert leadership.become(SoftState(Role.FOLLOWER, 2))
-    leadership.settle(5, applied_term=5)
-    serves.append(leadership.serves)
+        leadership.maybe_serve(4, applied_term)
+        serves.append(leadership.is_serving)
+    assert leadership.update(SoftState(Role.FOLLOWER, 2))
+    leadership.maybe_serve(5, applied_term=5)
+    serves.append(leadership.is_serving)
     assert serves == [False, True, True, False]
     assert (reigns.terms, reigns.ended) == ([4], 1)
 
@@ -484,7 +484,7 @@ def test_the_changes_do_not_keep_large_tasks_in_memory(monkeypatch: pytest.Monke
 
 async def test_a_follower_wakes_only_for_its_subjects() -> None:
     history = ChangeFeed()
-    with history.follow((task_subject(1), task_subject(2))) as follower:
+    with history.subscribe((task_topic(1), task_topic(2))) as follower:
         waiting = asyncio.create_task(follower.changed())
         await asyncio.sleep(0)
         history.on_effects(3, [a_change(3)])

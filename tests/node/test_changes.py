@@ -88,7 +88,7 @@ async def test_a_snapshot_compacts_the_log_except_for_its_last_entries() -> None
 async def test_a_node_restarts_from_its_snapshot_and_the_rest_of_its_log() -> None:
     async with MemberCluster(3, snapshot_config=EAGER) as cluster:
         ids = await submit_many(cluster, "r", 25)
-        follower = next(member for member in cluster.members if not member.node.leads)
+        follower = next(member for member in cluster.members if not member.node.is_leader)
         await eventually(lambda: follower.view.first_index > 5, 20, "a compacted log")
         await follower.stop()
         ids += await submit_many(cluster, "s", 2)
@@ -104,7 +104,7 @@ async def test_a_node_restarts_from_its_snapshot_and_the_rest_of_its_log() -> No
 async def test_a_follower_that_lacks_compacted_entries_gets_a_snapshot(break_after: int | None) -> None:
     async with MemberCluster(3, snapshot_config=EAGER) as cluster:
         await submit_many(cluster, "r", 3)
-        follower = next(member for member in cluster.members if not member.node.leads)
+        follower = next(member for member in cluster.members if not member.node.is_leader)
         await follower.stop()
         ids = await submit_many(cluster, "s", 40)
         leader = await cluster.leader()
@@ -397,8 +397,8 @@ async def test_a_single_voter_cannot_transfer_the_leadership() -> None:
         leader = await cluster.leader()
         with pytest.raises(InvalidChange):
             await leader.membership.transfer("", timeout=10)
-        await leader.membership.hand_over(1)
-        assert leader.node.leads
+        await leader.membership.step_down(1)
+        assert leader.node.is_leader
 
 
 # --- a full disk --------------------------------------------------------------------------------------------------
@@ -420,7 +420,7 @@ async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_su
         other = await cluster.leader(but=full.store_id)
         await submit_many(cluster, "s", 2)
         await other.membership.transfer(full.name, timeout=10)
-        await eventually(lambda: full.node.leads, 10, "it leads again")
+        await eventually(lambda: full.node.is_leader, 10, "it leads again")
         graph = (GraphTask(TaskSpec(kind="noop")),)
         for work in (
             a_submit("x"),
@@ -429,7 +429,7 @@ async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_su
         ):
             with pytest.raises(DiskFull):
                 await full.node.propose([work], timeout=10)
-        assert full.node.leads, "transfers between leaders with full disks would not help"
+        assert full.node.is_leader, "transfers between leaders with full disks would not help"
         full.node.storage_full(False)
         await eventually(lambda: not full.node.disk_full, 10, "there is room")
         await full.node.propose([a_submit("x")], timeout=10)

@@ -96,7 +96,7 @@ async def test_a_node_with_another_state_than_the_majority_ends(leads: bool) -> 
         assert isinstance(wrong.fatal.pop(), WrongState)
         for member in cluster.members:
             if member is not wrong:
-                assert comparisons[member.store_id].others == {wrong.store_id}
+                assert comparisons[member.store_id].diverged == {wrong.store_id}
                 assert not member.fatal
 
 
@@ -104,12 +104,12 @@ async def test_nodes_go_on_if_no_majority_agrees() -> None:
     async with compared(2) as (cluster, comparisons):
         change_by_hand(cluster.members[0])
         await compare(cluster)
-        await eventually(lambda: comparisons[1].others and comparisons[2].others, 20, "a difference")
-        assert (comparisons[1].others, comparisons[2].others) == ({2}, {1})
+        await eventually(lambda: comparisons[1].diverged and comparisons[2].diverged, 20, "a difference")
+        assert (comparisons[1].diverged, comparisons[2].diverged) == ({2}, {1})
         (task,) = cluster.members[0].state.tasks.values()
         cluster.members[1].state.tasks.put(task.id, task)
         await compare(cluster)
-        await eventually(lambda: not (comparisons[1].others or comparisons[2].others), 20, "equal states")
+        await eventually(lambda: not (comparisons[1].diverged or comparisons[2].diverged), 20, "equal states")
 
 
 async def test_a_node_that_was_down_compares_its_state_later() -> None:
@@ -132,7 +132,7 @@ async def test_only_states_of_the_same_version_are_compared() -> None:
         for version, others in (("another version", set()), (own.version, {2, 3})):
             for store_id in (2, 3):
                 comparisons[1].receive(store_id, StateDigest(own.index, version, b"another digest"))
-            assert comparisons[1].others == others
+            assert comparisons[1].diverged == others
         (member,) = [member for member in cluster.members if member.store_id == 1]
         await eventually(lambda: member.fatal, 20, "the node to end")
         member.fatal.clear()
@@ -148,7 +148,7 @@ async def test_the_leader_begins_a_comparison_from_time_to_time() -> None:
             return found is not None and found.index > first.index
 
         await eventually(is_next, 20, "another digest")
-        assert not any(comparison.others for comparison in comparisons.values())
+        assert not any(comparison.diverged for comparison in comparisons.values())
 
 
 def test_code_version_covers_subpackages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

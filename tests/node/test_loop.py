@@ -102,7 +102,7 @@ async def test_a_leader_that_was_paused_for_longer_than_a_lease_follows_the_new_
         proposed = old.node.status().last_index
         old.clock.shift_ms += 60_000
         cluster.wire.heal()
-        await eventually(lambda: not old.node.leads, 10, "it steps down")
+        await eventually(lambda: not old.node.is_leader, 10, "it steps down")
         await eventually(lambda: old.node.leader == new.store_id, 10, "it follows")
         assert old.node.status().last_index >= proposed
         await cluster.agree()
@@ -170,7 +170,7 @@ async def test_reads_of_an_earlier_term_of_leadership_fail() -> None:
         reading = asyncio.create_task(leader.node.read_barrier(timeout=30))
         await eventually(lambda: leader.node.status().pending_reads, 10, "the read waits")
         leader.time_out()
-        await eventually(lambda: not leader.node.leads, 20, "leadership is lost")
+        await eventually(lambda: not leader.node.is_leader, 20, "leadership is lost")
         (answer,) = await asyncio.gather(reading, return_exceptions=True)
         assert isinstance(answer, RaftdError)
         cluster.wire.heal()
@@ -186,7 +186,7 @@ async def test_a_restarted_leader_reads_only_what_it_has_applied() -> None:
         replies = [await submit(first, f"r{number}") for number in range(50)]
         await first.stop()
         again = cluster.start(1)
-        await eventually(lambda: again.node.leads, 20, "it leads again")
+        await eventually(lambda: again.node.is_leader, 20, "it leads again")
         await again.node.read_barrier(timeout=10)
         for reply in replies:
             assert isinstance(reply, Accepted)
@@ -217,7 +217,7 @@ async def test_long_applies_are_interrupted_for_other_work() -> None:
 
         again.applier.on_effects(takes_long)
         running = asyncio.create_task(others())
-        await eventually(lambda: again.node.leads, 20, "it leads again")
+        await eventually(lambda: again.node.is_leader, 20, "it leads again")
         running.cancel()
         assert len(seen) >= 11
         assert len(set(seen)) == len(seen)
@@ -231,7 +231,7 @@ async def test_a_refused_plan_is_not_repeated_in_every_turn() -> None:
         assert isinstance(await submit(leader, "a"), Accepted)
         await eventually(lambda: executor.started, 10, "the assignment")
         leader.leadership.plan(leader.clock.monotonic_ms())
-        leader.leadership.planned((), Unavailable("refused"))
+        leader.leadership.on_settled((), Unavailable("refused"))
         assert not leader.leadership.plan(leader.clock.monotonic_ms())
         await executor.detach()
 
@@ -281,7 +281,7 @@ async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.Monk
         monkeypatch.setattr(leader.storage, "submit", block_until_written)
         await leader.node.propose([a_submit("x")], timeout=60)
         assert not leader.raw.status().transfer_target
-        assert leader.node.leads
+        assert leader.node.is_leader
 
 
 async def test_submissions_are_refused_before_upkeep_if_much_data_is_uncommitted() -> None:

@@ -89,8 +89,8 @@ async def test_a_leader_knows_on_which_nodes_clients_wait_for_changes() -> None:
         def watched() -> bool:
             return leader.raw.state.tracker.progress[follower.store_id].watched
 
-        with follower.node.watched():
-            with follower.node.watched():
+        with follower.node.watch():
+            with follower.node.watch():
                 await eventually(watched, 20, "the leader to learn of the first watch")
             assert follower.raw.state.watched
         await eventually(lambda: not watched(), 20, "the leader to learn that there is no watch any more")
@@ -135,7 +135,7 @@ async def test_an_isolated_leader_steps_down_and_confirms_nothing() -> None:
         write, read = await lost
         assert isinstance(write, RaftdError)
         assert isinstance(read, RaftdError)
-        await eventually(lambda: not old.node.leads, 20, "the old leader steps down")
+        await eventually(lambda: not old.node.is_leader, 20, "the old leader steps down")
         cluster.wire.heal()
         await cluster.agree()
         assert old.state.requests.get("kept") is not None

@@ -27,7 +27,7 @@ from tests.support import eventually
 
 @pytest.fixture(autouse=True)
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.node.membership_monitor.REFUSAL_GRACE_S", 0.05)
+    monkeypatch.setattr("raftd.node.membership_monitor.REJECTION_GRACE_S", 0.05)
 
 
 class Watched:
@@ -68,7 +68,7 @@ class Watched:
     def refuse(self, *stores: int) -> None:
         """Let these nodes report that store 1 was removed."""
         for store in stores:
-            self.own_membership.refused(store, StoreRemoved("n1, store 0000000000000001, was removed"))
+            self.own_membership.on_rejected(store, StoreRemoved("n1, store 0000000000000001, was removed"))
 
     def register(self, store_id: int, incarnation: int) -> None:
         """Register a node with the name n1 in the state."""
@@ -86,15 +86,15 @@ async def test_only_a_node_that_was_removed_before_its_start_ends_with_an_error(
         watched.refuse(2)
         if refused:
             with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-                await watched.own_membership.removed(known)
+                await watched.own_membership.wait_for_exit(known)
         else:
-            await watched.own_membership.removed(known)
+            await watched.own_membership.wait_for_exit(known)
 
 
 async def test_a_node_removed_while_it_was_down_learns_it_only_from_that_refusal() -> None:
     watched = Watched()
-    watched.own_membership.refused(2, WrongIdentity("n1 is of cluster 00000000000000c1, n2 of another"))
-    removed = asyncio.ensure_future(watched.own_membership.removed(99))
+    watched.own_membership.on_rejected(2, WrongIdentity("n1 is of cluster 00000000000000c1, n2 of another"))
+    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit(99))
     await asyncio.sleep(0)
     assert not removed.done()
     watched.refuse(2)
@@ -104,7 +104,7 @@ async def test_a_node_removed_while_it_was_down_learns_it_only_from_that_refusal
 
 async def test_a_node_that_is_refused_during_its_removal_ends_without_an_error() -> None:
     watched = Watched()
-    removed = asyncio.ensure_future(watched.own_membership.removed())
+    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
     watched.refuse(2)
     await asyncio.sleep(0)
     assert not removed.done()
@@ -116,7 +116,7 @@ def test_a_node_ends_if_its_store_is_used_twice() -> None:
     watched = Watched()
     fatal = [StoreTwice("two"), OldCopy("a later one")]
     for error in (NoLeader("no leader"), *fatal):
-        watched.own_membership.refused(2, error)
+        watched.own_membership.on_rejected(2, error)
     assert watched.fatal == fatal
     assert not watched.own_membership.is_removed
 
@@ -141,14 +141,14 @@ async def test_a_removed_node_learns_of_its_removal() -> None:
         known.append(watched.own_membership.is_removed)
     assert known == [False, True]
     watched.refuse(2)
-    await asyncio.wait_for(watched.own_membership.removed(), 10)
+    await asyncio.wait_for(watched.own_membership.wait_for_exit(), 10)
 
 
 async def test_a_node_removed_according_to_its_snapshot_ends_when_others_confirm_it() -> None:
     before = Watched()
     before.apply("n2", removed=frozenset({1}))
     watched = Watched(state=before.state)
-    removed = asyncio.ensure_future(watched.own_membership.removed())
+    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
     await asyncio.sleep(0)
     assert not removed.done()
     watched.refuse(2)
@@ -160,7 +160,7 @@ async def test_a_removed_node_runs_until_a_majority_of_the_others_knows_it() -> 
     """Until then, the removed node may be the only one that can tell the others about the removal."""
     watched = Watched()
     watched.apply("n2", "n3", "n4", removed=frozenset({1}))
-    removed = asyncio.ensure_future(watched.own_membership.removed())
+    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
     for store in (2, 2, 9):
         watched.refuse(store)
         await asyncio.sleep(0)
@@ -176,9 +176,9 @@ async def test_a_node_removed_according_to_a_refusal_runs_until_a_majority_refus
     """Other members may not know about the removal yet, and may need the vote of this node. So it continues to run."""
     watched = Watched()
     watched.apply("n1", "n2", "n3", "n4")
-    removed = asyncio.ensure_future(watched.own_membership.removed())
+    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
     watched.refuse(2)
-    await asyncio.wait_for(watched.own_membership.removal_noticed(), 10)
+    await asyncio.wait_for(watched.own_membership.wait_for_removal(), 10)
     await asyncio.sleep(0)
     assert not removed.done()
     watched.refuse(4)
@@ -197,7 +197,7 @@ async def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(
     monkeypatch.setattr("raftd.node.membership_monitor.REMOVAL_WAIT_S", 0.05)
     watched = Watched()
     watched.apply("n2", "n3", removed=frozenset({1}))
-    removed = asyncio.ensure_future(watched.own_membership.removed())
+    removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
     await eventually(
         lambda: "keeps running until one of n2, n3" in caplog.text, 10, "the log names the other voters"
     )

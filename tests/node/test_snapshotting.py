@@ -14,8 +14,8 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.protocols import Received
-from raftd.node.snapshots import Blocking, IncomingSnapshot, SnapshotFiles, Snapshots
+from raftd.node.protocols import ReceivedSnapshot
+from raftd.node.snapshots import IncomingSnapshot, SnapshotFiles, SnapshotManager, ThreadRunner
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, NodeId, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
@@ -32,10 +32,10 @@ class ToldCore:
     configuration = CONFIGURATION
 
     def __init__(self) -> None:
-        self.received: list[Received] = []
+        self.received: list[ReceivedSnapshot] = []
         self.reports: list[tuple[NodeId, bool]] = []
 
-    def receive(self, received: Received) -> None:
+    def receive(self, received: ReceivedSnapshot) -> None:
         self.received.append(received)
 
     def report_snapshot(self, receiver: NodeId, ok: bool) -> None:
@@ -62,7 +62,7 @@ def bytes_of(entries: int) -> bytes:
 class Arrival:
     """Receives a snapshot that was announced as the state after entry 4."""
 
-    def __init__(self, blocking: Blocking = at_once) -> None:
+    def __init__(self, blocking: ThreadRunner = at_once) -> None:
         self.files = MemoryFiles()
         self.core = ToldCore()
         self.announcement = InstallSnapshot(2, 1, 7, Snapshot(4, 6, CONFIGURATION, 100))
@@ -146,7 +146,9 @@ async def test_a_new_stream_to_a_follower_ends_the_previous_one() -> None:
     files.newest = Snapshot(4, 1, CONFIGURATION)
     files.published[files.newest] = b"state"
     applier = Applier(StateMachine(), ClusterClock(SystemClock()), (0, 0))
-    snapshots = Snapshots(cast("SnapshotFiles", files), streams, applier, core, NodeConfig(Path()), at_once)
+    snapshots = SnapshotManager(
+        cast("SnapshotFiles", files), streams, applier, core, NodeConfig(Path()), at_once
+    )
     unneeded, other, new = (
         InstallSnapshot(1, to, term, files.newest) for to, term in ((3, 1), (2, 1), (3, 2))
     )

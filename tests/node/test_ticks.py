@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftd.node.clock import Passed, Ticks
+from raftd.node.clock import ElapsedTicks, Ticker
 from tests.node.cluster import ShiftedClock
 from tests.support import eventually
 
@@ -17,30 +17,30 @@ TICK_MS = 1_000_000
 @pytest.mark.parametrize(
     ("quiet", "ticks", "passed"),
     [
-        (0, 0, Passed(0, 0, 0)),
-        (0, 2, Passed(0, 2, 0)),
-        (0, 3, Passed(0, 2, TICK_MS)),
-        (4, 3, Passed(3, 0, 0)),
-        (4, 6, Passed(4, 2, 0)),
-        (4, 7, Passed(0, 2, 5 * TICK_MS)),
+        (0, 0, ElapsedTicks(0, 0, 0)),
+        (0, 2, ElapsedTicks(0, 2, 0)),
+        (0, 3, ElapsedTicks(0, 2, TICK_MS)),
+        (4, 3, ElapsedTicks(3, 0, 0)),
+        (4, 6, ElapsedTicks(4, 2, 0)),
+        (4, 7, ElapsedTicks(0, 2, 5 * TICK_MS)),
     ],
     ids=["none", "late", "stalled", "woken early", "slept as planned", "stalled while asleep"],
 )
 async def test_planned_sleep_counts_as_time_and_a_stall_does_not(
-    quiet: int, ticks: int, passed: Passed
+    quiet: int, ticks: int, passed: ElapsedTicks
 ) -> None:
     clock = ShiftedClock()
-    counted = Ticks(clock, TICK_MS, lambda: None)
+    counted = Ticker(clock, TICK_MS, lambda: None)
     counted.sleep(quiet)
     clock.shift_ms += ticks * TICK_MS
     assert counted.take() == passed
-    assert counted.take() == Passed(0, 0, 0)
+    assert counted.take() == ElapsedTicks(0, 0, 0)
     counted.stop()
 
 
 async def test_a_later_sleep_does_not_wake_the_loop_earlier() -> None:
     clock, woken = ShiftedClock(), asyncio.Event()
-    ticks = Ticks(clock, 10, woken.set)
+    ticks = Ticker(clock, 10, woken.set)
     ticks.sleep(0)
     ticks.sleep(TICK_MS)
     await eventually(lambda: clock.monotonic_ms() > ticks.last_ms + 30, 10, "three ticks")

@@ -9,7 +9,7 @@ import pytest
 
 from raftd.errors import OutcomeUnknown
 from raftd.leader.leases import ClientLeases
-from raftd.node.clock import STAMP_EVERY_MS
+from raftd.node.clock import TIMESTAMP_INTERVAL_MS
 from tests.node.cluster import Member, MemberCluster
 from tests.node.test_node import a_submit, register
 from tests.support import eventually
@@ -29,20 +29,20 @@ async def test_an_idle_cluster_keeps_its_time_over_a_restart() -> None:
         await leader.node.propose([register(), a_submit("a", delay_ms=3_600_000)], timeout=10)
         began_ms = leader.cluster_clock.now_ms()
         for stamps in range(1, 11):
-            leader.clock.shift_ms += STAMP_EVERY_MS
-            due_ms = began_ms + stamps * STAMP_EVERY_MS
+            leader.clock.shift_ms += TIMESTAMP_INTERVAL_MS
+            due_ms = began_ms + stamps * TIMESTAMP_INTERVAL_MS
             await eventually(partial(_is_stamped, leader, due_ms), 10, "a stamp")
         await leader.stop()
         again = cluster.start(1)
         await cluster.leader()
-        assert again.cluster_clock.now_ms() >= began_ms + 10 * STAMP_EVERY_MS
+        assert again.cluster_clock.now_ms() >= began_ms + 10 * TIMESTAMP_INTERVAL_MS
 
 
 async def test_no_entries_are_written_for_the_time_if_no_task_needs_it() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         applied = leader.applier.last_applied
-        leader.clock.shift_ms += STAMP_EVERY_MS
+        leader.clock.shift_ms += TIMESTAMP_INTERVAL_MS
         await leader.node.read_barrier(timeout=10)
         assert leader.applier.last_applied == applied
 

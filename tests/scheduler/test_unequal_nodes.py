@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from raftd.base.measured import Measured
-from raftd.leader.attach.session import vacate
+from raftd.leader.attach.session import vacate_command
 from raftd.scheduler.planning.missing_modules import AVOID_MS, MAX_RETURNS
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.demand import Offer, demand
@@ -36,7 +36,9 @@ def lacks(world: SchedulerWorld, task_id: int, node: str, module: str = "numpy")
     )
     end = replace(end, measured=Measured(missing_module=module))
     world.do(
-        vacate(world.last_plan.missing.resolve_outcome(world.state, end, world.now_ms), world.state.settings)
+        vacate_command(
+            world.last_plan.missing.resolve_outcome(world.state, end, world.now_ms), world.state.settings
+        )
     )
     world.later(RETURN_BACKOFF_MAX_MS)
     return world.task(task_id)

@@ -95,7 +95,7 @@ class FakeNode:
     """A node that leads or knows the leader, as set by the test."""
 
     def __init__(self) -> None:
-        self.leads = False
+        self.is_leader = False
         self.leader = 0
         self._changed = asyncio.Event()
         self.confirm_read: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
@@ -106,7 +106,7 @@ class FakeNode:
 
     def follow(self, leader: int, *, leads: bool = False) -> None:
         """Set the leader that this node knows (0: none), and whether this node serves as the leader."""
-        self.leader, self.leads = leader, leads
+        self.leader, self.is_leader = leader, leads
         self._changed.set()
         self._changed = asyncio.Event()
 

@@ -18,7 +18,7 @@ from typing import cast
 from raftd.backup.create import Backups
 from raftd.errors import BlobNotFound, InvalidArguments
 from raftd.executor.executor import Executor
-from raftd.monitoring.raft_events import RaftEvents
+from raftd.monitoring.raft_events import RaftEventLog
 from raftd.node.consistency_check import ConsistencyChecker
 from raftd.output.replicas import ReplicaStore
 from raftd.output.store import OutputStore
@@ -179,7 +179,7 @@ class ServedCluster:
             comparison=ConsistencyChecker(member.parts),
             snapshots=member.snapshots,
             backups=cast("Backups", backups),
-            raft_events=RaftEvents(members.name_of, is_first_start=False),
+            raft_events=RaftEventLog(members.name_of, is_first_start=False),
             history=member.history,
             awaited=member.awaited,
             copies=copies,

@@ -109,7 +109,7 @@ async def test_raft_events_are_sent_at_once_and_when_they_happen(tmp_path: Path)
 
         watch = aiter(leader.admin.WatchRaft(pb.WatchRaftRequest(follow=True)))
         assert list((await anext(watch)).events) == [began]
-        events.on_peer_ended(1)
+        events.on_peer_exited(1)
         later = await anext(watch)
         assert [(event.event, list(event.peers)) for event in later.events] == [("peer_ended", ["n1"])]
 

@@ -66,7 +66,7 @@ async def test_an_executor_learns_why_the_leader_has_ended_its_stream(tmp_path: 
         async with attached(leader, tmp_path) as stream:
             session = leader.member.sessions.session("w9")
             assert session is not None
-            session.end(NoLeader("this node no longer leads"))
+            session.close(NoLeader("this node no longer leads"))
             with pytest.raises(NoLeader, match="no longer leads"):
                 await asyncio.wait_for(renewal(stream), 30)
             with pytest.raises(Unavailable):

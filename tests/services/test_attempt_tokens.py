@@ -134,7 +134,7 @@ async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attemp
         directory=SimpleNamespace(recovered=SimpleNamespace(hard_state=SimpleNamespace(commit=0))),
         local=SimpleNamespace(name="n1"),
         forwarder=SimpleNamespace(until_current=until_current),
-        node=SimpleNamespace(leads=False),
+        node=SimpleNamespace(is_leader=False),
         executor=SimpleNamespace(slots=SimpleNamespace(has_token=lambda _, shown: shown == token)),
     )
     callers = MemberCallers(cast("Any", member))

@@ -96,7 +96,7 @@ async def test_reads_continue_after_a_change_of_leader(tmp_path: Path) -> None:
         third = next(one for one in served.served.values() if one is not old and one.member is not new)
         got = await third.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
         assert got.read.answered_by == third.member.name
-        await eventually(lambda: not old.member.node.leads, 10, "it steps down")
+        await eventually(lambda: not old.member.node.is_leader, 10, "it steps down")
         code, _ = await failure_of(old.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=0.5))
         assert code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
         assert follower.member in served.cluster.members

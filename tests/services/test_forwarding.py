@@ -97,7 +97,7 @@ async def test_a_node_that_becomes_the_leader_asks_again_whether_the_caller_is_a
     node = FakeNode()
 
     def check() -> None:
-        if node.leads:  # only now it has applied the withdrawal
+        if node.is_leader:  # only now it has applied the withdrawal
             raise errors.Unauthenticated("withdrawn")
 
     async def submit() -> pb.SubmitResponse:

@@ -13,7 +13,7 @@ import pytest
 
 from raftd.codec.api import encode_change
 from raftd.errors import NotLeader
-from raftd.node.change_feed import Changed, Page
+from raftd.node.change_feed import Change, Page
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Command, SetSettings
 from raftd.scheduler.state.dates import Dates
@@ -504,7 +504,7 @@ async def test_a_change_wakes_only_the_clients_that_wait_for_it(tmp_path: Path) 
         for watch in watches:
             await watch.read()
         history, wake_ups = leader.member.history, 0
-        await eventually(lambda: len(history._followers) >= 32, 10, "all streams wait")
+        await eventually(lambda: len(history._subscribers) >= 32, 10, "all streams wait")
         read_page = history.page
 
         def page(from_index: int, limit: int) -> Page:
@@ -543,9 +543,9 @@ async def test_a_watch_pauses_only_after_a_message(tmp_path: Path, monkeypatch: 
 async def test_a_change_is_encoded_once_for_all_who_watch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    encoded: list[Changed] = []
+    encoded: list[Change] = []
 
-    def counted(change: Changed, dates: Dates) -> pb.Change:
+    def counted(change: Change, dates: Dates) -> pb.Change:
         encoded.append(change)
         return encode_change(change, dates)
 

@@ -22,7 +22,7 @@ from raftd.blobs.ref import SMALL_BYTES
 from raftd.errors import NoLeader, Unavailable
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.leader.decommission import Decommissioner
-from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, AppliedDirectory
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.state.commands import Command, DropCopies, ForgetBlobs, RecordBlob
@@ -123,7 +123,7 @@ class NodeBlobs:
     def duties(self, member: MemberContext) -> tuple[BlobRepairer, Decommissioner, BlobGarbageCollector]:
         idle_ms = round(1000 * GRACE_S)
         return (
-            BlobRepairer(member, again_s=6.0, lost_after_ms=10_000),
+            BlobRepairer(member, max_backoff_s=6.0, lost_after_ms=10_000),
             Decommissioner(member, abandoned_s=3.0),
             BlobGarbageCollector(
                 member,
@@ -162,11 +162,11 @@ class NodeBlobs:
 
     async def _write_barrier(self) -> None:
         await self._propose(ForgetBlobs(()))
-        await self._host.node.read_barrier(timeout=ASK_TIMEOUT_S)
+        await self._host.node.read_barrier(timeout=REQUEST_TIMEOUT_S)
 
     async def _propose(self, command: Command) -> Reply:
         async def propose(leader: SimulatedNode) -> Reply:
-            return (await leader.node.propose([command], timeout=ASK_TIMEOUT_S))[0]
+            return (await leader.node.propose([command], timeout=REQUEST_TIMEOUT_S))[0]
 
         if not (leader := self._host.members.name_of(self._host.node.leader)):
             raise NoLeader("no leader is known")

@@ -395,7 +395,7 @@ class Client:
 
         The others stay in the log, because only large entries fill segments and span sectors.
         """
-        if not host.node.leads or request.digest[0] >= 256 * self._world.plan.blobs:
+        if not host.node.is_leader or request.digest[0] >= 256 * self._world.plan.blobs:
             return request
         (ref,), holders = await host.blobs.cluster.store([request.spec.payload + request.digest[1:2]])
         return replace(

@@ -20,7 +20,7 @@ from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import ExecutorConfig
 from raftd.leader.leadership import Leadership
-from raftd.leader.membership import MemberChanges
+from raftd.leader.membership import MembershipManager
 from raftd.node.applier import Applier
 from raftd.node.change_feed import ChangeFeed
 from raftd.node.clock import ClusterClock
@@ -29,7 +29,7 @@ from raftd.node.member_context import MemberContext, MemberLeaderWatch
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.membership_monitor import MembershipMonitor
 from raftd.node.raft_node import RaftNode
-from raftd.node.snapshots import IncomingSnapshot, Snapshots, load_initial_state
+from raftd.node.snapshots import IncomingSnapshot, SnapshotManager, load_initial_state
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
@@ -192,7 +192,7 @@ class SnapshotStream:
 
 
 class Calls:
-    """Asks other members (``raftd.node.protocols.MemberCalls``)."""
+    """Asks other members (``raftd.node.protocols.MemberClient``)."""
 
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
@@ -219,7 +219,7 @@ class Calls:
     async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
         """Accept every node."""
 
-    async def hand_over_output(self, remote: RemoteNode, *_: object, **__: object) -> int:
+    async def hand_off_output(self, remote: RemoteNode, *_: object, **__: object) -> int:
         async def ask(_: Host) -> int:
             return 0  # simulated tasks print nothing
 
@@ -282,7 +282,7 @@ class SimulatedNode:
             tick_ms=plan.tick_ms,
             on_fatal=self._fatal,
             random_u64=lambda: machine.random.getrandbits(64),
-            leader_reads=Calls(self),
+            member_client=Calls(self),
         )
         self.blobs = NodeBlobs(self)
         self.member = MemberContext(
@@ -297,7 +297,7 @@ class SimulatedNode:
             node=self.node,
             applier=self.applier,
             members=self.members,
-            calls=Calls(self),
+            client=Calls(self),
             blobs=self.blobs.cluster,
             clock=machine.clock,
             cluster_clock=cluster_clock,
@@ -306,7 +306,7 @@ class SimulatedNode:
         self._make_executor(plan)
 
     def _make_duties(self, plan: Plan) -> None:
-        self.snapshots = Snapshots(
+        self.snapshots = SnapshotManager(
             WatchedFiles(self, self.directory.snapshots),
             SnapshotStream(self),
             self.applier,
@@ -317,7 +317,7 @@ class SimulatedNode:
         )
         self.comparison = ConsistencyChecker(self.member)
         self.upkeep, self.departures, self.cleanup = self.blobs.duties(self.member)
-        self.membership = MemberChanges(self.member, self.departures)
+        self.membership = MembershipManager(self.member, self.departures)
         self.own_membership = MembershipMonitor(self.member, self.directory, self._set_peers)
         self.leadership = Leadership(self.member)
         self.sessions = self.leadership.sessions
@@ -387,7 +387,7 @@ class SimulatedNode:
         """Stop the node gracefully."""
         await self._stop_executor()
         if self.machine.random.random() < 0.7:
-            await self.membership.hand_over(2.0)
+            await self.membership.step_down(2.0)
         await self.snapshots.close()
         await self.node.stop()
         self.storage.close()
@@ -422,10 +422,10 @@ class SimulatedNode:
         self.node.deliver((message,))
 
     def unreachable(self, store_id: int) -> None:
-        self.node.unreachable(store_id)
+        self.node.report_unreachable(store_id)
 
     def ended(self, store_id: int) -> None:
-        self.node.ended(store_id)
+        self.node.report_exited(store_id)
 
     async def serve_attach(self, stream: AttachPipe) -> None:
         try:

@@ -124,13 +124,13 @@ class Operator:
     async def _remove(self, member: MemberRecord) -> None:
         self._world.copies.should_leave(member.name)
         self._being_removed.add(member.name)
-        led = any(host.node.leads and host.store_id == member.store_id for host in self._world.hosts)
+        led = any(host.node.is_leader and host.store_id == member.store_id for host in self._world.hosts)
         if await self._ask(lambda host: host.membership.remove(member.name, timeout=CHANGE_S)):
             self._world.trace.count("leader removed" if led else "member removed")
 
     async def _ask(self, what: Callable[[SimulatedNode], Awaitable[object]]) -> bool:
         """Send a request to the apparent leader; return whether it is known to have succeeded."""
-        leaders = [host.store_id for host in self._world.hosts if host.node.leads]
+        leaders = [host.store_id for host in self._world.hosts if host.node.is_leader]
         if not leaders:
             return False
 

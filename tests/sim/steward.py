@@ -112,7 +112,7 @@ class Steward:
 
     async def _say(self, words: tuple[Command, ...]) -> None:
         """Send commands to a node that believes it is the leader. ``ledger`` and ``books`` check their effects."""
-        leaders = [host.store_id for host in self._world.hosts if host.node.leads]
+        leaders = [host.store_id for host in self._world.hosts if host.node.is_leader]
         if not leaders:
             return
 

@@ -24,7 +24,7 @@ class Story(SimulatedWorld):
         for machine in self.machines:
             machine.start()
         await sleep(5)  # by then, all executors are attached
-        leader, one, other = sorted(self.hosts, key=lambda host: not host.node.leads)
+        leader, one, other = sorted(self.hosts, key=lambda host: not host.node.is_leader)
         spec = TaskSpec("sleep", (str(task_ms),))
         submits = [Submit(name, request_digest(spec, None), 0, spec, None) for name in "abc"]
         await leader.process.spawn(leader.node.propose(submits, timeout=10))

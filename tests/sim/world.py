@@ -194,7 +194,7 @@ class SimulatedWorld:
         """Return the leader if it is the only one, no node is down, and all nodes follow it; otherwise None."""
         if self.faults_ended:
             self.operator.retire_non_members()
-        leaders = [host for host in self.hosts if host.node.leads]
+        leaders = [host for host in self.hosts if host.node.is_leader]
         away = [machine for machine in self.machines if not (machine.up or machine.gone or machine.retired)]
         if len(leaders) != 1 or away:
             return None
@@ -251,7 +251,7 @@ class SimulatedWorld:
 
     def _situation(self) -> str:
         nodes = [
-            f"{host.name} {host.raw.state.role} t{host.raw.state.term} leads {host.node.leads} "
+            f"{host.name} {host.raw.state.role} t{host.raw.state.term} leads {host.node.is_leader} "
             f"last {host.raw.state.log.last_index} commit {host.raw.state.log.commit} "
             f"applied {host.applier.last_applied} attached {host.attach.attached_to or '-'}"
             for host in self.hosts

@@ -43,9 +43,9 @@ from raftd.leader.attach.session import (
     check_hello,
     checked_end,
     in_cluster_time,
-    registration,
+    register_command,
     split_vacates,
-    vacate,
+    vacate_command,
 )
 from raftd.leader.leases import NodeLeases
 from raftd.node.member_context import MemberContext
@@ -182,7 +182,7 @@ class SessionManager:
         try:
             # Do not call ``write`` here, but in ``writer``. If the executor reads nothing, ``write`` blocks, and this
             # node could not stop.
-            raise await session.ended()
+            raise await session.wait_closed()
         finally:
             for task in (reader, writer, *session.work):
                 task.cancel()
@@ -217,15 +217,15 @@ class SessionManager:
     def _on_removed(self, stores: set[int]) -> None:
         for session in self._sessions.values():
             if session.hello.store_id in stores:
-                session.end(StoreRemoved(f"{session.hello.name} was removed from the cluster"))
+                session.close(StoreRemoved(f"{session.hello.name} was removed from the cluster"))
 
-    def end_all(self, error: RaftdError) -> None:
+    def close_all(self, error: RaftdError) -> None:
         """End all sessions, because this node no longer leads."""
         self.attached = frozenset()
         self._heard_ms.clear()
         self._starts.clear()
         for session in self._sessions.values():
-            session.end(error)
+            session.close(error)
 
     # --- one session --------------------------------------------------------------------------------------------
 
@@ -247,7 +247,7 @@ class SessionManager:
         before = self._sessions.get(hello.name)
         session.earlier_heard_ms = self._heard_ms.get(hello.name) if before is None else before.last_heard_ms
         if before is not None:
-            before.end(Unavailable("the executor has opened another stream"))
+            before.close(Unavailable("the executor has opened another stream"))
         self._sessions[hello.name] = session
         if hello.left_ms:
             session.ends_at_ms = self._member.cluster_clock.now_ms() + min(hello.left_ms, MAX_DURATION_MS)
@@ -423,7 +423,7 @@ class SessionManager:
                     await self._member.node.propose((stopped,), timeout=COMMIT_TIMEOUT_S)
                     raise IncarnationLost(f"{session.hello.name} has stopped")
                 await session.room()
-            session.end(Unavailable("the executor has closed its stream"))
+            session.close(Unavailable("the executor has closed its stream"))
         except Exception as error:
             self._fail(session, error)
 
@@ -486,10 +486,10 @@ class SessionManager:
     def _fail(self, session: Session, error: BaseException) -> None:
         """End a session because of an error. An unexpected error is logged, and ends only this session."""
         if isinstance(error, RaftdError):
-            session.end(error)
+            session.close(error)
             return
         log.error("the stream of executor %s has failed", session.hello.name, exc_info=error)
-        session.end(Unavailable(f"the stream to {session.hello.name} failed: {type(error).__name__}"))
+        session.close(Unavailable(f"the stream to {session.hello.name} failed: {type(error).__name__}"))
 
     async def _register(self, session: Session, *, out_of_memory: bool = False) -> None:
         heard_ms = 0
@@ -498,7 +498,7 @@ class SessionManager:
                 self._member.clock.monotonic_ms() - session.earlier_heard_ms
             )
         command = replace(
-            registration(session.hello),
+            register_command(session.hello),
             out_of_memory=out_of_memory,
             heard_ms=heard_ms,
             invitation=session.invitation,
@@ -532,7 +532,7 @@ class SessionManager:
             for end in ended
         ]
         ended = await self._store_results(ended, settings.max_inline_result_bytes)
-        for part, size in split_vacates([vacate(end, settings) for end in ended]):
+        for part, size in split_vacates([vacate_command(end, settings) for end in ended]):
             replies = await self._member.node.propose(
                 part,
                 timeout=COMMIT_TIMEOUT_S,
@@ -635,15 +635,15 @@ class SessionManager:
         incarnation = session.hello.incarnation
         if effect.node.store_id != session.hello.store_id:
             # Both have tried to register at the same time. This session must not get the tasks of the other node.
-            session.end(
+            session.close(
                 Unavailable(f"store {effect.node.store_id:016x} has registered as {effect.node.name}")
             )
         elif effect.change in (NodeChange.LOST, NodeChange.STOPPED) or effect.node.incarnation > incarnation:
-            session.end(IncarnationLost(f"incarnation {incarnation} of {effect.node.name} counts as lost"))
+            session.close(IncarnationLost(f"incarnation {incarnation} of {effect.node.name} counts as lost"))
         elif effect.change is NodeChange.UNREACHABLE:
             # The executor must compare its attempts with the record again before its lease is renewed: it may still
             # have some that can start elsewhere now.
-            session.end(Unavailable(f"{effect.node.name} counts as unreachable, and must register again"))
+            session.close(Unavailable(f"{effect.node.name} counts as unreachable, and must register again"))
         elif effect.node.incarnation == incarnation:
             session.registered = True
 

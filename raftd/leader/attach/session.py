@@ -45,7 +45,7 @@ MAX_QUEUED_MESSAGES = 4096
 If there are more, the stream ends, and the executor must open a new one.
 """
 
-MAX_WORK = 64
+MAX_HANDLERS = 64
 """How many heartbeats and results of one executor are handled at the same time. Further ones wait in its stream."""
 
 MAX_PROGRESS_CHARS = 200
@@ -100,7 +100,7 @@ class Session:
     def push(self, message: AttachDown) -> None:
         """Queue a message for the executor."""
         if len(self._queue) >= MAX_QUEUED_MESSAGES:
-            self.end(Unavailable(f"{self.hello.name} does not read its messages"))
+            self.close(Unavailable(f"{self.hello.name} does not read its messages"))
             return
         self._queue.append(message)
         self._wake.set()
@@ -134,22 +134,22 @@ class Session:
             await self._wake.wait()
         return self._take() if self.error is None else None
 
-    def end(self, error: RaftdError) -> None:
+    def close(self, error: RaftdError) -> None:
         """End the stream with this error. Only the first error counts."""
         if self.error is None:
             self.error = error
             self._ended.set()
             self._wake.set()
 
-    async def ended(self) -> RaftdError:
+    async def wait_closed(self) -> RaftdError:
         """Wait for the end of the stream; return the reason."""
         await self._ended.wait()
         assert self.error is not None, "set before the event"
         return self.error
 
     async def room(self) -> None:
-        """Wait until fewer than ``MAX_WORK`` messages are being handled."""
-        while len(self.work) >= MAX_WORK:
+        """Wait until fewer than ``MAX_HANDLERS`` messages are being handled."""
+        while len(self.work) >= MAX_HANDLERS:
             await asyncio.wait(tuple(self.work), return_when=asyncio.FIRST_COMPLETED)
 
     def progressed(self, current: Collection[FencingToken], progress: Iterable[AttemptProgress]) -> None:
@@ -231,7 +231,7 @@ def check_hello(hello: Hello) -> None:
     texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
     if (
         hello.role not in _ROLES
-        or validate_registration(registration(hello)) is not None
+        or validate_registration(register_command(hello)) is not None
         or len(hello.secret) > SECRET_BYTES
         or len(hello.version) > MAX_NAME_CHARS
         or not all(text.isprintable() for text in texts)
@@ -242,7 +242,7 @@ def check_hello(hello: Hello) -> None:
         )
 
 
-def registration(hello: Hello) -> RegisterNode:
+def register_command(hello: Hello) -> RegisterNode:
     """Return the command that registers an executor."""
     return RegisterNode(
         name=hello.name,
@@ -302,7 +302,7 @@ def _without_result(end: AttemptEnded, reason: str) -> AttemptEnded:
     return replace(end, result=None, output_files=())
 
 
-def vacate(end: AttemptEnded, settings: Settings) -> Vacate:
+def vacate_command(end: AttemptEnded, settings: Settings) -> Vacate:
     """Return the command that records the end of an attempt.
 
     If the result is too large for the log, the attempt counts as failed. The state machine has the same rule, but it

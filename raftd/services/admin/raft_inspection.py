@@ -48,7 +48,7 @@ class RaftCalls(MemberService):
             event=event.kind,
             peers=event.peers,
             index=event.index,
-            message=event.sentence(self._member.local.name),
+            message=event.describe(self._member.local.name),
         )
 
     @rpc_handler

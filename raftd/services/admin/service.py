@@ -77,11 +77,11 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
             transfer_target=self._name(status.transfer_target),
             disk_full=member.node.disk_full,
-            late_ms=member.node.late_ms,
+            late_ms=member.node.lag_ms,
             fsync_ms=storage.fsync_last_ms,
             fsync_max_ms=storage.fsync_max_ms,
             storage_queue=storage.queue_depth,
-            other_states=sorted(filter(None, map(member.members.name_of, member.comparison.others))),
+            other_states=sorted(filter(None, map(member.members.name_of, member.comparison.diverged))),
             format=member.state.format,
         )
         info.MergeFrom(member.node_info())
@@ -218,10 +218,10 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         if max(len(request.name), len(request.successor)) > MAX_NAME_CHARS:
             raise InvalidRequest(f"the name of a node has at most {MAX_NAME_CHARS} characters")
         wait_s = min(1.0, remaining_s(context) / 2)
-        checked = await self._member.membership.check_departure(request.name, request.successor, wait_s)
+        checked = await self._member.membership.check_decommission(request.name, request.successor, wait_s)
         return pb.CheckDepartureResponse(
             is_done=checked.is_done,
-            lacking_count=checked.lacking_count,
+            lacking_count=checked.remaining_count,
             lacking_output_count=self._member.state.lacking_output.get(request.name),
         )
 

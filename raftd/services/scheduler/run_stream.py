@@ -15,7 +15,7 @@ from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import SMALL_BYTES
 from raftd.codec.api import encode_rejection, encode_task_end
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
-from raftd.node.change_feed import AwaitedTasks
+from raftd.node.change_feed import TaskNotifier
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import (
     Context,
@@ -59,7 +59,7 @@ class RunStream:
     ``raftd.node.change_feed`` calls it when a task starts or ends.
     """
 
-    def __init__(self, awaited: AwaitedTasks, blobs: ClusterBlobs) -> None:
+    def __init__(self, awaited: TaskNotifier, blobs: ClusterBlobs) -> None:
         self._awaited = awaited
         self._blobs = blobs
         self._unanswered_count = 0
@@ -91,7 +91,7 @@ class RunStream:
         self._started.append(task.request_id)
         self._report_soon()
 
-    def ended(self, task: Task) -> None:
+    def finished(self, task: Task) -> None:
         """See ``Waiter``."""
         self._open.discard(task.request_id)
         self._ended.append(task)
@@ -105,7 +105,7 @@ class RunStream:
         """Wait for a task that was accepted earlier. If it has already ended, report its end at once."""
         if task.state.terminal:
             self._awaited.remove((task.request_id,), self)
-            self.ended(task)
+            self.finished(task)
         else:
             self.wait_for((task.request_id,))
 

@@ -26,12 +26,12 @@ from raftd.codec.api import (
 )
 from raftd.errors import EVICTED, InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
 from raftd.node.change_feed import (
-    EVERYTHING,
-    Subject,
+    ALL_CHANGES,
     Subscriber,
-    job_subject,
-    job_tasks_subject,
-    task_subject,
+    Topic,
+    job_tasks_topic,
+    job_topic,
+    task_topic,
 )
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
@@ -130,7 +130,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         by = current_principal().user
         wanted = {name: commands.Cancel(*found, by=by) for name, found in _named(request.ids).items()}
         # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
-        with self._member.leadership.placing_nothing():
+        with self._member.leadership.pause_placement():
             replies = await self._affect(wanted, context)
         return pb.CancelResponse(replies=[replies[name] for name in request.ids])
 
@@ -149,7 +149,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         """Pause or resume tasks and jobs; see scheduler.proto."""
         by, named = current_principal().user, _named(request.ids)
         wanted = {name: commands.SetPaused(request.paused, *found, by=by) for name, found in named.items()}
-        with self._member.leadership.placing_nothing():
+        with self._member.leadership.pause_placement():
             replies = await self._affect(wanted, context)
         return pb.SetPausedResponse(replies=[replies[name] for name in request.ids])
 
@@ -351,7 +351,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         next_index = request.from_index or self._member.history.next_index
         leader = self._leader_name()
         yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
-        with self._member.node.watched(), self._member.history.follow(watched) as follower:
+        with self._member.node.watch(), self._member.history.subscribe(watched) as follower:
             waking = asyncio.create_task(self._wake_when_leader_changes(follower))
             try:
                 while True:
@@ -461,15 +461,15 @@ def _affected(name: str, reply: Reply) -> pb.Affected:
     return pb.Affected(id=name, state=state, count=reply.count)
 
 
-def subjects_in(request: pb.WatchRequest) -> frozenset[Subject]:
+def subjects_in(request: pb.WatchRequest) -> frozenset[Topic]:
     """Return what a watcher has asked for."""
-    subjects = {task_subject(parse_id(task_id, "t")) for task_id in request.task_ids}
+    subjects = {task_topic(parse_id(task_id, "t")) for task_id in request.task_ids}
     if request.job_id:
         job_id = parse_id(request.job_id, "j")
-        subjects.add(job_subject(job_id))
+        subjects.add(job_topic(job_id))
         if not request.without_tasks:
-            subjects.add(job_tasks_subject(job_id))
-    return frozenset(subjects or {EVERYTHING})
+            subjects.add(job_tasks_topic(job_id))
+    return frozenset(subjects or {ALL_CHANGES})
 
 
 def _eviction_hint(missing_id: int, next_id: int) -> str:

@@ -100,7 +100,7 @@ class ClusterView(MemberService):
             silent = frozenset(state.nodes) - self._member.leadership.sessions.attached
             last = self._member.leadership.last_plan
         attempt = task.current
-        left_ms = None if attempt is None else self._member.leadership.leases.attempt_left_ms(attempt)
+        left_ms = None if attempt is None else self._member.leadership.leases.attempt_ttl_ms(attempt)
         found = explain(state, task, self._member.cluster_clock.now_ms(), silent, left_ms, last)
         if attempt and (progress := self._progress(attempt)) and progress.message == STORING:
             found = replace(found, summary=f"{found.summary}; it is {STORING}: {progress.fraction:.0%} sent")
@@ -237,12 +237,12 @@ class ClusterView(MemberService):
         """Return after which time the first task of a node starts elsewhere if the node stays silent."""
         tasks = self._member.state.tasks
         lefts_ms = [
-            self._member.leadership.leases.attempt_left_ms(tasks[task_id].attempts[-1])
+            self._member.leadership.leases.attempt_ttl_ms(tasks[task_id].attempts[-1])
             for task_id in node.occupants
         ]
         return min(
             (left_ms for left_ms in lefts_ms if left_ms is not None),
-            default=self._member.leadership.leases.left_ms(node.name, node.incarnation),
+            default=self._member.leadership.leases.ttl_ms(node.name, node.incarnation),
         )
 
 

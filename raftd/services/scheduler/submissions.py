@@ -185,7 +185,7 @@ class Submissions(MemberService):
         A client can send the age of its request id, so that the cluster can refuse an id that it may have forgotten. If
         this node's event loop was blocked, the request may have waited here. So add this time to the age.
         """
-        late_ms, has_name = round(self._member.node.late_ms), current_principal().has_name
+        late_ms, has_name = round(self._member.node.lag_ms), current_principal().has_name
         for request in requests:
             if not request.request_id:
                 request.request_id = secrets.token_hex(16)

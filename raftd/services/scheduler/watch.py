@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Iterator
 
 from raftd.codec.api import encode_change
-from raftd.node.change_feed import EVERYTHING, Changed, Page, Subject, subjects_of
+from raftd.node.change_feed import ALL_CHANGES, Change, Page, Topic, change_topics
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.replies import TaskChanged
@@ -32,21 +32,21 @@ class Watchers:
     """What the open watches of one node share."""
 
     def __init__(self) -> None:
-        self._encoded: dict[tuple[int, bool], tuple[Changed, bytes]] = {}
+        self._encoded: dict[tuple[int, bool], tuple[Change, bytes]] = {}
         """By the ``id`` of a change, and whether the data of its task are hidden. The change itself is kept, too, so
         that no other object can get its ``id``."""
         self._kept_bytes = 0
         self._pausing = 0
 
-    def responses(self, page: Page, watched: frozenset[Subject], dates: Dates) -> Iterator[pb.WatchResponse]:
+    def responses(self, page: Page, watched: frozenset[Topic], dates: Dates) -> Iterator[pb.WatchResponse]:
         """Yield what the caller watches and may see of a page, as messages of limited size.
 
         The changes of one entry may be spread over several messages. Then ``next_index`` is the index of that entry, so
         a client that reconnects gets all changes of the entry again.
         """
         changes, is_limited = page.changes, ownership.is_limited()
-        if EVERYTHING not in watched:
-            changes = tuple([change for change in changes if not watched.isdisjoint(subjects_of(change))])
+        if ALL_CHANGES not in watched:
+            changes = tuple([change for change in changes if not watched.isdisjoint(change_topics(change))])
         data, gap = bytearray(), page.gap
         for change in changes:
             if len(data) >= WATCH_BYTES:
@@ -69,7 +69,7 @@ class Watchers:
             if not self._pausing:  # usually all watches have sent these changes
                 self._encoded, self._kept_bytes = {}, 0
 
-    def _encode(self, change: Changed, is_hidden: bool, dates: Dates) -> tuple[Changed, bytes]:
+    def _encode(self, change: Change, is_hidden: bool, dates: Dates) -> tuple[Change, bytes]:
         if self._kept_bytes > _KEPT_BYTES:
             self._encoded, self._kept_bytes = {}, 0
         shown = change

@@ -36,7 +36,7 @@ def _with_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def _no_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.leader.blob_repair.Repair.run", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr("raftd.leader.blob_repair.RepairPass.run", lambda *_: asyncio.sleep(0))
 
 
 def lose(cluster: ThreadedCluster) -> None:

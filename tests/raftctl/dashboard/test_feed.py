@@ -273,7 +273,7 @@ async def test_a_page_that_does_not_read_takes_no_names_from_the_others(
             """Send one more message to both pages, unless the row has arrived."""
             if not reads.names:
                 member = cluster.nodes["n1"].member
-                cluster.call(lambda: member.raft_events.on_peer_ended(2))
+                cluster.call(lambda: member.raft_events.on_peer_exited(2))
             return bool(reads.names)
 
         await reads.read_until(is_named, "the row")

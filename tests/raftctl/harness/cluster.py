@@ -143,7 +143,7 @@ class ThreadedCluster:
     @property
     def leader(self) -> str:
         """The name of the running node that leads; empty if there is none."""
-        return next((node.name for node in self._members() if node.member.node.leads), "")
+        return next((node.name for node in self._members() if node.member.node.is_leader), "")
 
     def lead(self, name: str) -> None:
         """Make a member the leader: by a transfer if another one leads, and otherwise by an election."""

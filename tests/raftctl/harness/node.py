@@ -69,7 +69,7 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         # A node without a leader would answer just before the deadline of a call; on a busy machine, just after it.
         patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)
         # Commands would warn that the nodes are slow.
-        patch.setattr("raftd.node.clock.LoopLag.largest_ms", 0.0)
+        patch.setattr("raftd.node.clock.LoopLag.max_ms", 0.0)
         patch.setattr("raftctl.commands.doctor.SLOW_FSYNC_MS", LONG_MS)
         # After two seconds, commands would add a column "LAST SEEN", or say what they are waiting for.
         patch.setattr("raftctl.views.status.USUAL_SILENCE_MS", LONG_MS)
