@@ -21,8 +21,8 @@ from raftd.codec.entries import encode_genesis
 from raftd.errors import ConfigError
 from raftd.raft.types import Entry, EntryType, HardState
 from raftd.scheduler.state.members import FIRST_EPOCH, Genesis, Member
-from raftd.security.certificates import create_key, public_key, store_id_of
-from raftd.security.join_file import JoinFile, read_again
+from raftd.security.certificates import create_key, derive_store_id, public_key
+from raftd.security.join_file import JoinFile, reread
 from raftd.storage.directory import (
     DataDirectory,
     WorkerDirectory,
@@ -102,7 +102,7 @@ async def open_worker(
     directory = WorkerDirectory.open(path, name=config.name, cluster_id=cluster_id, moved=moved)
     try:
         await retry_until(
-            lambda: accept_invitation(path, read_again(config.join_file, joined), wait_ms=0), until_ms
+            lambda: accept_invitation(path, reread(config.join_file, joined), wait_ms=0), until_ms
         )
     except BaseException:
         directory.close()
@@ -177,7 +177,7 @@ def create_joining_dir(data_dir: Path, identity: Identity, segment_bytes: int) -
 def create_worker_dir(data_dir: Path, name: str, cluster_id: int) -> int:
     """Create the data directory of a worker with a new private key. Return the store id, which depends on the key."""
     key = create_key()
-    store_id = store_id_of(public_key(key))
+    store_id = derive_store_id(public_key(key))
     init_worker(str(data_dir), Identity(cluster_id, store_id, name, worker=True), key)
     return store_id
 

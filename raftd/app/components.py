@@ -162,7 +162,7 @@ class NodeComponents:
         server = MetricsServer(
             self.config.metrics,
             lambda: (*executor_metrics(executor), *of_member()),
-            lambda: machine_metrics(self.config.data_dir, self.blobs, self.local.tls.own),
+            lambda: machine_metrics(self.config.data_dir, self.blobs, self.local.tls.identity),
         )
         self.started.callback(server.close)
         self.keep_running(server.run())

@@ -18,16 +18,16 @@ from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
 from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state.members import Member
 from raftd.security.certificates import (
-    is_later,
+    is_newer,
     is_usable,
-    owner_in,
     private_key,
     public_key,
-    validity_of,
+    read_subject,
+    read_validity,
 )
 from raftd.security.join_file import JoinFile, read
 from raftd.security.tls import CertificateSubject, TlsConfig, key_id
-from raftd.services.admin.signing_keys import sign_own
+from raftd.services.admin.signing_keys import create_identity
 from raftd.slot.syscalls import boottime_ms
 from raftd.storage.identity import Identity
 from raftd.storage.key_files import (
@@ -58,7 +58,9 @@ def member_node(config: NodeConfig, identity: Identity, start: int = 0) -> Local
     cluster_id, store_id = identity.cluster_id, identity.store_id
     joined = read_member_file(config, cluster_id)
     keys = joined.signer
-    encryption = TlsConfig(keys.certificate, sign_own(config, keys, CertificateSubject(store_id, cluster_id)))
+    encryption = TlsConfig(
+        keys.certificate, create_identity(config, keys, CertificateSubject(store_id, cluster_id))
+    )
     tokens = {key_id(key.certificate): key.token for key in keys.keys.values()}
     tokens[encryption.keys[0]] = joined.token
     return LocalNode(cluster_id, store_id, identity.name, encryption, tokens, config.address, start)
@@ -110,10 +112,14 @@ async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = 
     """
     own, trusted = read_own(data_dir), invitation.signing_certificates.encode()
     # Never go back to the keys of an old file: a removed member may have them.
-    if b"BEGIN CERTIFICATE" in own and not is_later(trusted, read_trusted(data_dir)):
+    if b"BEGIN CERTIFICATE" in own and not is_newer(trusted, read_trusted(data_dir)):
         trusted = read_trusted(data_dir)
     token = InvitationToken.read(invitation.token.encode())
-    if is_usable(own, trusted, datetime.now(UTC)) and token and owner_in(own).invitation == token.invitation:
+    if (
+        is_usable(own, trusted, datetime.now(UTC))
+        and token
+        and read_subject(own).invitation == token.invitation
+    ):
         write_trusted(RealFileSystem(), data_dir, trusted)
     else:
         await retry_until(
@@ -122,7 +128,7 @@ async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = 
 
 
 async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: TlsConfig) -> None:
-    """Get a certificate for the key in ``own`` with the token of an invitation, and store it."""
+    """Get a certificate for the key in ``identity`` with the token of an invitation, and store it."""
     addresses = [address for _, address in invitation.addresses]
     reason = ""
     for address in addresses:
@@ -148,17 +154,19 @@ async def renew_worker(data_dir: str, caller: PeerClient, members: Sequence[Memb
     for one in members:
         remote = RemoteNode(one.name, one.store_id, one.address)
         try:
-            credentials = await renew_certificate(caller, remote, public_key(encryption.own), token)
+            credentials = await renew_certificate(caller, remote, public_key(encryption.identity), token)
         except RaftdError as error:
             failure = error
         else:
-            encryption.renew(_store_certificate(data_dir, encryption.own, credentials), credentials.trusted)
+            encryption.renew(
+                _store_certificate(data_dir, encryption.identity, credentials), credentials.trusted
+            )
             return
     raise failure
 
 
 def _store_certificate(data_dir: str, own: bytes, credentials: WorkerCredentials) -> bytes:
-    """Store the new certificate of a worker. Return it with the private key in ``own``, as one PEM text."""
+    """Store the new certificate of a worker. Return it with the private key in ``identity``, as one PEM text."""
     key = private_key(own)
     write_certificate(RealFileSystem(), data_dir, key, credentials.certificate, credentials.trusted)
     return key + credentials.certificate
@@ -168,8 +176,8 @@ async def renewal_loop(encryption: TlsConfig, renew: Callable[[], Awaitable[None
     """Call ``renew`` whenever a twelfth of the time of this node's certificate has passed. Runs until cancelled."""
     failure = ""
     while True:
-        validity = validity_of(encryption.own)
-        lifetime, now = validity.ends - validity.issued, datetime.now(UTC)
+        validity = read_validity(encryption.identity)
+        lifetime, now = validity.expires - validity.issued, datetime.now(UTC)
         if not validity.needs_renewal(now):
             due = validity.issued + lifetime / 12 - now
             await asyncio.sleep(min(due.total_seconds(), LONGEST_PAUSE_S))
@@ -180,7 +188,7 @@ async def renewal_loop(encryption: TlsConfig, renew: Callable[[], Awaitable[None
         except RaftdError as error:
             if error.message != failure:
                 log.warning(
-                    "cannot renew the certificate, which ends at %s: %s", validity.ends, error.message
+                    "cannot renew the certificate, which ends at %s: %s", validity.expires, error.message
                 )
             failure = error.message
             await asyncio.sleep(min(lifetime.total_seconds() / 100, LONGEST_PAUSE_S))

@@ -45,7 +45,7 @@ from raftd.services.blobs import BlobsService
 from raftd.services.consensus import ConsensusService
 from raftd.services.forwarding import Forwarder
 from raftd.services.member_service import ServingMember
-from raftd.services.revocation import MemberCallers
+from raftd.services.revocation import MemberVerifier
 from raftd.services.scheduler.service import SchedulerService
 from raftd.storage.directory import DataDirectory
 from raftd.storage.writer_thread import StorageThread
@@ -146,7 +146,7 @@ class MemberServer:
         return ServingMember(
             **vars(member),
             executor=parts.executor("voter", MemberLeaderWatch(member), member.blobs),
-            caller=parts.caller,
+            peer_client=parts.caller,
             faults=parts.faults,
             started_at_ms=parts.started_at_ms,
             directory=self._directory,
@@ -156,13 +156,13 @@ class MemberServer:
             forwarder=Forwarder(member.node, member.members, parts.caller),
             leadership=Leadership(member),
             membership=MembershipManager(member, self._departures),
-            comparison=ConsistencyChecker(member),
+            consistency=ConsistencyChecker(member),
             snapshots=SnapshotManager(self._directory.snapshots, sender, member.applier, member.node, config),
             backups=Backups(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
             raft_events=self._raft_events,
-            history=ChangeFeed(),
+            change_feed=ChangeFeed(),
             awaited=TaskNotifier(member.applier),
-            copies=ReplicaStore(config.data_dir / "copies"),
+            output_replicas=ReplicaStore(config.data_dir / "copies"),
             signing_keys=SigningKeys(member, joined),
         )
 
@@ -173,7 +173,7 @@ class MemberServer:
             consensus=ConsensusService(self.member),
             blobs=self._blob_calls,
             stores=self._members,
-            callers=MemberCallers(self.member),
+            callers=MemberVerifier(self.member),
         )
 
     def _subscribe(self) -> None:
@@ -186,7 +186,7 @@ class MemberServer:
         member.faults.on_change(self._on_cuts)
         member.applier.on_new_term(self._raft_events.on_new_term)
         member.node.on_messages(self._raft_events.on_messages)
-        member.history.listen_to(member.applier)
+        member.change_feed.listen_to(member.applier)
 
     # --- start and stop -----------------------------------------------------------------------------------------
 
@@ -211,14 +211,14 @@ class MemberServer:
                 self._departures.run(),
                 BlobRepairer(member).run(),
                 BlobGarbageCollector(member, self._blob_calls.write_barrier).run(),
-                member.comparison.run(),
-                member.comparison.propose(),
+                member.consistency.run(),
+                member.consistency.propose(),
                 network.probe_relocated(moved, lambda: not member.node.leader),
                 network.probe_peers_while(lambda: not member.node.leader),
-                renewal_loop(member.local.tls, member.signing_keys.renew_own),
+                renewal_loop(member.local.tls, member.signing_keys.renew_identity),
                 self._confirm_removal(),
             )
-            member.copies.load()
+            member.output_replicas.load()
             await parts.serve(self._host, member.executor, member.members.all)
             # The executor stops before the leadership is transferred, so that it can still report to this node.
             started.push_async_callback(self._hand_over)

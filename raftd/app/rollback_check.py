@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftd.base.config import NodeConfig, parse_member
 from raftd.errors import RaftdError, StoreRemoved, WaitsForMembers, WrongIdentity
-from raftd.services.startup import WaitingServer
+from raftd.services.startup import StartupServer
 from raftd.storage.start_history import Start
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.member_client import StartReport, fetch_latest_start
@@ -71,7 +71,7 @@ async def poll_members(
         )
 
     faults = FaultTable(local.name, config.cuts_file)
-    server = WaitingServer(
+    server = StartupServer(
         config.listen, local, faults, latest, lambda: tuple(known.values()), removed, refusal
     )
     caller = PeerClient(local, faults)
@@ -101,7 +101,7 @@ async def poll_members(
         await caller.close()
 
 
-async def _ask(caller: PeerClient, remote: RemoteNode, server: WaitingServer) -> StartReport:
+async def _ask(caller: PeerClient, remote: RemoteNode, server: StartupServer) -> StartReport:
     """Return the latest start of this node's store that a member knows, and the members that it knows.
 
     Raises:
@@ -111,6 +111,6 @@ async def _ask(caller: PeerClient, remote: RemoteNode, server: WaitingServer) ->
     # sent to it, even if its machine was suspended until now.
     await fetch_latest_start(caller, remote, _ANSWER_S)
     answer = await fetch_latest_start(caller, remote, _ANSWER_S)
-    if remote.store_id == caller.local.store_id and not server.was_called_by_itself:
+    if remote.store_id == caller.local.store_id and not server.reached_self:
         raise WrongIdentity(f"the address of this node, {remote.address}, leads to another process")
     return answer

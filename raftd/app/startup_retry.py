@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftd.base.addresses import DEFAULT_PORT, split_address
 from raftd.base.config import NodeConfig
 from raftd.errors import Unavailable
-from raftd.security.join_file import JoinFile, read_again
+from raftd.security.join_file import JoinFile, reread
 from raftd.slot.syscalls import boottime_ms
 
 log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ async def wait_for_network(config: NodeConfig, joined: JoinFile, until_ms: float
             _check_own(address)
         if not config.any_host:
             return config
-        members = [address for _, address in read_again(config.join_file, joined).addresses]
+        members = [address for _, address in reread(config.join_file, joined).addresses]
         return replace(config, listen=f"{_own_host(members)}:{DEFAULT_PORT}")
 
     return await retry_until(lambda: asyncio.to_thread(look), until_ms)

@@ -21,10 +21,10 @@ from raftd.errors import RaftdError
 from raftd.node.blob_directory import RemoteDirectory
 from raftd.node.blob_gc import WorkerGarbageCollector
 from raftd.rpc.server import RpcServer, Services
-from raftd.security.certificates import is_later
-from raftd.security.join_file import read, read_again
+from raftd.security.certificates import is_newer
+from raftd.security.join_file import read, reread
 from raftd.services.context import ServingNode
-from raftd.services.worker import WorkerCalls
+from raftd.services.worker import WorkerService
 from raftd.slot.syscalls import boottime_ms
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.key_files import read_own, read_trusted
@@ -83,11 +83,11 @@ class WorkerServer:
             config=config,
             local=parts.local,
             executor=self.executor,
-            caller=parts.caller,
+            peer_client=parts.caller,
             faults=parts.faults,
             started_at_ms=parts.started_at_ms,
         )
-        calls = WorkerCalls(self.node, self.members, self._renew_certificate)
+        calls = WorkerService(self.node, self.members, self._renew_certificate)
         services = Services(scheduler=calls, admin=calls, blobs=calls, stores=self.members, callers=calls)
         self._host = RpcServer(config.listen, parts.local, parts.faults, self.members, services)
 
@@ -194,8 +194,8 @@ class WorkerServer:
 
         If all members get new addresses at once, only a new file can tell this worker.
         """
-        self._joined = read_again(self._config.join_file, self._joined)
-        if is_later(self._joined.signing_certificates.encode(), self._parts.local.tls.trusted):
+        self._joined = reread(self._config.join_file, self._joined)
+        if is_newer(self._joined.signing_certificates.encode(), self._parts.local.tls.trusted):
             self._has_later_keys.set()
         return [address for _, address in self._joined.addresses]
 

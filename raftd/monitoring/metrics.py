@@ -27,7 +27,7 @@ from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.blob_replication import shortage
 from raftd.scheduler.state.model import TaskState
 from raftd.scheduler.state.replicated import State
-from raftd.security.certificates import validity_of
+from raftd.security.certificates import read_validity
 from raftd.storage.writer_thread import StorageThread
 
 MAX_KIND_LABELS = 50
@@ -85,8 +85,8 @@ def machine_metrics(data_dir: Path, blobs: LocalBlobs, certificate: bytes) -> It
 
 def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
     """Yield when a certificate begins and ends."""
-    validity = validity_of(certificate)
-    issued, ends = validity.issued.timestamp(), validity.ends.timestamp()
+    validity = read_validity(certificate)
+    issued, ends = validity.issued.timestamp(), validity.expires.timestamp()
     yield gauge(
         "raftd_certificate_start_timestamp_seconds", "When the certificate of this node was issued.", issued
     )

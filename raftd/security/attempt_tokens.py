@@ -22,12 +22,12 @@ def new_seal(secret: bytes) -> bytes:
     return salt + _digest(_key(secret, salt))
 
 
-def token_of(secret: bytes, seal: bytes, task_id: int, fencing_token: object) -> str:
+def derive_token(secret: bytes, seal: bytes, task_id: int, fencing_token: object) -> str:
     """Return the token of an attempt. It names the attempt, so that a node can find the seal."""
     return f"attempt-t{task_id}-{fencing_token}-{_key(secret, seal)}"
 
 
-def fits(token: str, seal: bytes) -> bool:
+def verify(token: str, seal: bytes) -> bool:
     """Return whether a token has the key of the attempt with this seal."""
     return hmac.compare_digest(_digest(token.rpartition("-")[2]), seal[_SALT_BYTES:])
 

@@ -23,15 +23,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftd.errors import InvalidRequest
-from raftd.security.tls import CertificateSubject, key_id, owner_of, pem_parts, signer_name, store_name
+from raftd.security.tls import CertificateSubject, key_id, parse_subject, pem_blocks, signer_name, store_name
 
 MEMBER_LIFETIME = timedelta(days=365)
 WORKER_LIFETIME = timedelta(days=1)
 
-CLOCK_DIFFERENCE = timedelta(hours=1)
+CLOCK_SKEW = timedelta(hours=1)
 """A certificate is valid from this long before it is issued, because the clocks of machines differ."""
 
-ALWAYS = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
+UNLIMITED_VALIDITY = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
 """When the certificate of a signing key is valid. The end is that of RFC 5280 for certificates that do not end."""
 
 _CURVE = ec.SECP256R1
@@ -53,7 +53,7 @@ def public_key(key: bytes) -> bytes:
     return _encode(_private(key).public_key())
 
 
-def store_id_of(public: bytes) -> int:
+def derive_store_id(public: bytes) -> int:
     """Return the store id of the worker that has this public key.
 
     Because the id is computed from the key, no other key can get a certificate for the same store.
@@ -84,22 +84,22 @@ class Signer:
         """Return whether all keys were created for this cluster."""
         subject = _subject(signer_name(cluster_id))
         return all(
-            x509.load_pem_x509_certificate(one).subject == subject for one in pem_parts(self.certificate)
+            x509.load_pem_x509_certificate(one).subject == subject for one in pem_blocks(self.certificate)
         )
 
     @property
     def keys(self) -> dict[str, Signer]:
         """Each key by its fingerprint. It covers the private key too, so a certificate cannot come with another one."""
-        pairs = zip(pem_parts(self.key), pem_parts(self.certificate), strict=False)
+        pairs = zip(pem_blocks(self.key), pem_blocks(self.certificate), strict=False)
         return {hashlib.sha256(key + one).hexdigest(): Signer(key, one) for key, one in pairs}
 
     @property
     def token(self) -> str:
         """The cluster's token that belongs to the first key. Only the first token of a cluster is random instead."""
-        return hmac.digest(pem_parts(self.key)[0], b"token", "sha256").hex()
+        return hmac.digest(pem_blocks(self.key)[0], b"token", "sha256").hex()
 
 
-def valid_keys(trusted: Sequence[str], own: Signer, *received: Signer) -> Signer:
+def select_keys(trusted: Sequence[str], own: Signer, *received: Signer) -> Signer:
     """Return the keys that a member must use: those that the log names, if it has them.
 
     A member keeps its own keys if they are of a later step. It applies old entries when it has started or joined.
@@ -114,12 +114,12 @@ def valid_keys(trusted: Sequence[str], own: Signer, *received: Signer) -> Signer
         return own
     chosen = [known[name] for name in trusted]
     wanted = Signer(b"".join(one.key for one in chosen), b"".join(one.certificate for one in chosen))
-    return own if is_later(own.certificate, wanted.certificate) else wanted
+    return own if is_newer(own.certificate, wanted.certificate) else wanted
 
 
-def is_later(trusted: bytes, other: bytes) -> bool:
+def is_newer(trusted: bytes, other: bytes) -> bool:
     """Return whether these signing certificates are of a later step than others (``raftd.scheduler.rules.key_rotation``)."""
-    first, second = ([_begin(one) for one in pem_parts(text)] for text in (trusted, other))
+    first, second = ([_begin(one) for one in pem_blocks(text)] for text in (trusted, other))
     return (max(first), first[0], min(first)) > (max(second), second[0], min(second))
 
 
@@ -131,7 +131,9 @@ def create_signer(cluster_id: int, replaces: bytes = b"") -> Signer:
         replaces: the certificates of the present keys. The new one begins a second later. This orders the keys, and
             needs no clock.
     """
-    begin = max(map(_begin, pem_parts(replaces))) + timedelta(seconds=1) if replaces else ALWAYS[0]
+    begin = (
+        max(map(_begin, pem_blocks(replaces))) + timedelta(seconds=1) if replaces else UNLIMITED_VALIDITY[0]
+    )
     created = create_key()
     key = _private(created)
     subject = _subject(signer_name(cluster_id))
@@ -147,7 +149,7 @@ def create_signer(cluster_id: int, replaces: bytes = b"") -> Signer:
         decipher_only=False,
     )
     certificate = (
-        _builder(subject, subject, key.public_key(), key.public_key(), begin, ALWAYS[1])
+        _builder(subject, subject, key.public_key(), key.public_key(), begin, UNLIMITED_VALIDITY[1])
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .sign(key, hashes.SHA256())
@@ -172,15 +174,15 @@ def issue(
     """
     if lifetime is None:
         lifetime = MEMBER_LIFETIME if owner.is_member else WORKER_LIFETIME
-    return _sign(signer, public, owner, now - CLOCK_DIFFERENCE, now + lifetime)
+    return _sign(signer, public, owner, now - CLOCK_SKEW, now + lifetime)
 
 
-def issue_endless(signer: Signer, public: bytes, owner: CertificateSubject) -> bytes:
+def issue_non_expiring(signer: Signer, public: bytes, owner: CertificateSubject) -> bytes:
     """Return a certificate as ``issue`` does, which is valid whatever the clock shows.
 
     This is for local clusters: a laptop may sleep for years, or start with its clock in 1970.
     """
-    return _sign(signer, public, owner, *ALWAYS)
+    return _sign(signer, public, owner, *UNLIMITED_VALIDITY)
 
 
 def _sign(
@@ -212,29 +214,29 @@ class Validity:
     """When a node's certificate was issued, and when it ends."""
 
     issued: datetime
-    ends: datetime
+    expires: datetime
 
     def needs_renewal(self, now: datetime) -> bool:
         """Return whether a twelfth of the time has passed. Then the node asks for a new certificate."""
-        return now >= self.issued + (self.ends - self.issued) / 12
+        return now >= self.issued + (self.expires - self.issued) / 12
 
     def is_overdue(self, now: datetime) -> bool:
         """Return whether half of the time has passed: the renewal has failed for a long time. Users must know it."""
-        return now >= self.issued + (self.ends - self.issued) / 2
+        return now >= self.issued + (self.expires - self.issued) / 2
 
-    def has_ended(self, now: datetime) -> bool:
+    def is_expired(self, now: datetime) -> bool:
         """Return whether other nodes refuse the certificate."""
-        return now > self.ends
+        return now > self.expires
 
 
 @lru_cache(maxsize=4096)
-def signing_key_of(certificate: bytes, trusted: bytes) -> str:
+def issuer_key_id(certificate: bytes, trusted: bytes) -> str:
     """Return the ``key_id`` of the key that has signed a node's certificate; empty if it is not one of ``trusted``.
 
     Only the signature shows this: a key can write any issuer into a certificate.
     """
     found = x509.load_pem_x509_certificate(certificate)
-    for one in pem_parts(trusted):
+    for one in pem_blocks(trusted):
         with suppress(InvalidSignature, ValueError):
             found.verify_directly_issued_by(x509.load_pem_x509_certificate(one))
             return key_id(one)
@@ -245,14 +247,14 @@ def is_usable(own: bytes, trusted: bytes, now: datetime) -> bool:
     """Return whether a PEM text with a private key also contains a valid certificate of the key that signs now."""
     if b"BEGIN CERTIFICATE" not in own:
         return False
-    return bool(signing_key_of(own, pem_parts(trusted)[0])) and not validity_of(own).has_ended(now)
+    return bool(issuer_key_id(own, pem_blocks(trusted)[0])) and not read_validity(own).is_expired(now)
 
 
-def owner_in(certificate: bytes) -> CertificateSubject:
+def read_subject(certificate: bytes) -> CertificateSubject:
     """Return the node that a certificate was issued to."""
     extensions = x509.load_pem_x509_certificate(certificate).extensions
     names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return owner_of(name.encode() for name in names.get_values_for_type(x509.DNSName))
+    return parse_subject(name.encode() for name in names.get_values_for_type(x509.DNSName))
 
 
 def check_pem(text: bytes, *, signing: bool) -> None:
@@ -261,7 +263,7 @@ def check_pem(text: bytes, *, signing: bool) -> None:
     Args:
         signing: whether these are signing keys. Each has a certificate, which it has signed itself.
     """
-    parts = pem_parts(text)
+    parts = pem_blocks(text)
     try:
         keys = [_private(one).public_key() for one in parts if b"PRIVATE KEY" in one]
         found = [x509.load_pem_x509_certificate(one) for one in parts if b"PRIVATE KEY" not in one]
@@ -276,10 +278,10 @@ def check_pem(text: bytes, *, signing: bool) -> None:
         raise ValueError("its keys and certificates do not belong together")
 
 
-def validity_of(certificate: bytes) -> Validity:
+def read_validity(certificate: bytes) -> Validity:
     """Return when a node's certificate was issued, and when it ends."""
     found = x509.load_pem_x509_certificate(certificate)
-    return Validity(found.not_valid_before_utc + CLOCK_DIFFERENCE, found.not_valid_after_utc)
+    return Validity(found.not_valid_before_utc + CLOCK_SKEW, found.not_valid_after_utc)
 
 
 def _begin(certificate: bytes) -> datetime:

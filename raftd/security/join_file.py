@@ -236,7 +236,7 @@ def prepare(
             cluster_id=f"{cluster_id:016x}",
             members=members,
             token=token,
-            allow=allowed(allow),
+            allow=allow_list(allow),
             signing_certificates=signer.certificate.decode(),
             signing_key=signer.key.decode(),
             backup=backup,
@@ -245,7 +245,7 @@ def prepare(
     )
 
 
-def allowed(kinds: Sequence[str] | None) -> tuple[str, ...]:
+def allow_list(kinds: Sequence[str] | None) -> tuple[str, ...]:
     """Return the value of ``JoinFile.allow`` for these kinds of tasks; None means all that a machine offers."""
     return (ALLOW_ALL,) if kinds is None else tuple(kinds)
 
@@ -331,7 +331,7 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
     return content
 
 
-def read_again(path: Path, known: JoinFile) -> JoinFile:
+def reread(path: Path, known: JoinFile) -> JoinFile:
     """Return what a join file contains now; ``known`` if it cannot be read any more, or is that of another cluster."""
     with suppress(RaftdError):
         if (found := read(path)).cluster_id == known.cluster_id:

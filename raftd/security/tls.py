@@ -55,7 +55,7 @@ def signer_name(cluster_id: int) -> str:
     return f"raftd cluster {cluster_id:016x}"
 
 
-def pem_parts(text: bytes) -> list[bytes]:
+def pem_blocks(text: bytes) -> list[bytes]:
     """Return the keys or certificates in a PEM text."""
     return re.findall(rb"-----BEGIN .*?-----END [^\n]*\n", text, re.DOTALL)
 
@@ -93,7 +93,7 @@ class CertificateSubject(Struct, frozen=True):
         return (store_name(self.store_id), *of_cluster, *invited)
 
 
-def owner_of(names: Iterable[bytes]) -> CertificateSubject:
+def parse_subject(names: Iterable[bytes]) -> CertificateSubject:
     """Return the node that has a certificate with these names. The certificate must have been verified.
 
     Raises:
@@ -135,7 +135,7 @@ _REFUSALS = (
 """Parts of gRPC's error texts, what they say about the node, and what to do."""
 
 
-def explain_refusal(details: str, encryption: TlsConfig) -> tuple[str, str] | None:
+def diagnose_tls_error(details: str, encryption: TlsConfig) -> tuple[str, str] | None:
     """Return why the certificates of two machines do not fit together, and what to do about it.
 
     Args:
@@ -147,7 +147,7 @@ def explain_refusal(details: str, encryption: TlsConfig) -> tuple[str, str] | No
     """
     # A node refuses a certificate by closing the connection after the handshake. If a node stops during the handshake,
     # the text ends with "Handshake read failed (Socket closed)".
-    if encryption.own and "failed to connect" in details and details.endswith(": Socket closed"):
+    if encryption.identity and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
             "refuses the certificate of this node: it has expired, belongs to another cluster, or has an old key",
             "check the clocks, and start this node again; after cluster renew-key, see docs/rules/machines.md",
@@ -170,17 +170,17 @@ class TlsConfig:
         keys: the ``key_id`` of each key in ``trusted``. The first one signs.
     """
 
-    def __init__(self, trusted: bytes, own: bytes = b"") -> None:
+    def __init__(self, trusted: bytes, identity: bytes = b"") -> None:
         _silence_handshakes()
         self.trusted = trusted
-        self.keys = tuple(map(key_id, pem_parts(trusted)))
-        self.own = b""
+        self.keys = tuple(map(key_id, pem_blocks(trusted)))
+        self.identity = b""
         self.cluster_id = _cluster_id(trusted)
         self._credentials = grpc.ssl_channel_credentials(trusted)
-        if own:
-            self.renew(own)
+        if identity:
+            self.renew(identity)
 
-    def renew(self, own: bytes, trusted: bytes = b"") -> None:
+    def renew(self, identity: bytes, trusted: bytes = b"") -> None:
         """Use another certificate for all new connections. Open ones keep the old certificate.
 
         Args:
@@ -188,10 +188,10 @@ class TlsConfig:
             trusted: as for the class; empty to accept the same signing keys as before.
         """
         trusted = trusted or self.trusted
-        self._credentials = grpc.ssl_channel_credentials(trusted, own, own)
+        self._credentials = grpc.ssl_channel_credentials(trusted, identity, identity)
         self.trusted = trusted
-        self.keys = tuple(map(key_id, pem_parts(trusted)))
-        self.own = own
+        self.keys = tuple(map(key_id, pem_blocks(trusted)))
+        self.identity = identity
 
     def check_keys(self, *keys: str) -> None:
         """Raise ``PeerUnreachable`` unless these keys are still valid. TLS checks them only for a new connection.
@@ -214,7 +214,7 @@ class TlsConfig:
 
     def channel(self, address: str, options: Options, store_id: int) -> tuple[str, Any, Options]:
         """Return the arguments of ``secure_channel`` for a node; see ``open_channel``."""
-        if self.own:
+        if self.identity:
             address = node_address(address)
         return address, self._credentials, (*options, ("grpc.ssl_target_name_override", self.name(store_id)))
 
@@ -224,17 +224,17 @@ class TlsConfig:
         Args:
             for_nodes: whether callers must have a certificate. gRPC for Python cannot make it optional.
         """
-        used = self.own, self.trusted
+        used = self.identity, self.trusted
 
         def configuration() -> Any:
             roots = self.trusted if for_nodes else None
-            return grpc.ssl_server_certificate_configuration([(self.own, self.own)], roots)
+            return grpc.ssl_server_certificate_configuration([(self.identity, self.identity)], roots)
 
         def renewed() -> Any:
             nonlocal used
-            if used == (self.own, self.trusted):
+            if used == (self.identity, self.trusted):
                 return None
-            used = self.own, self.trusted
+            used = self.identity, self.trusted
             return configuration()
 
         return grpc.dynamic_ssl_server_credentials(configuration(), renewed, for_nodes)
@@ -260,7 +260,7 @@ def open_channel(
 
 @cache
 def _silence_handshakes() -> None:
-    """Prevent gRPC from printing a line for each failed handshake. ``explain_refusal`` says the same once.
+    """Prevent gRPC from printing a line for each failed handshake. ``diagnose_tls_error`` says the same once.
 
     gRPC would write such lines between the output of a program on stderr, for example when a node stops.
     """

@@ -174,7 +174,7 @@ class BlobsService(MemberService, BlobsServicer):
             raise InvalidRequest("only nodes may record holders and tasks", try_="store the blob with Put")
         return await self._record(request, context)
 
-    @on_leader(repeatable=True)  # it only adds holders
+    @on_leader(idempotent=True)  # it only adds holders
     async def _record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
         if current_principal().role is AccessRole.WORKER:
@@ -300,7 +300,7 @@ class BlobsService(MemberService, BlobsServicer):
         response.local = self._is_here(response.blob.digest)
         return response
 
-    @on_leader(repeatable=True)
+    @on_leader(idempotent=True)
     async def _latest(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
         await self._member.node.read_barrier(timeout=remaining_s(context))
         if (response := self._find(request)) is not None:
@@ -451,7 +451,7 @@ class BlobsService(MemberService, BlobsServicer):
             return
         request = pb.DropCopiesRequest(digests=digests).SerializeToString()
         try:
-            await self._member.caller.unary(leader, DROP_COPIES, request, DEFAULT_DEADLINE_S)
+            await self._member.peer_client.unary(leader, DROP_COPIES, request, DEFAULT_DEADLINE_S)
         except RpcFailed as failed:
             raise failed.error() from None
 

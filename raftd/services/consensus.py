@@ -173,7 +173,7 @@ class ConsensusService(MemberService, ConsensusServicer):
     async def CompareStates(self, request: pb.StateDigest, context: Context) -> pb.StateDigest:
         """Exchange the digests of the replicated state with another member; see consensus.proto."""
         return DIGEST.to_message(
-            self._member.comparison.receive(current_principal().store_id, DIGEST.from_message(request))
+            self._member.consistency.receive(current_principal().store_id, DIGEST.from_message(request))
         )
 
     @rpc_handler

@@ -11,7 +11,7 @@ import raftd
 from raftd.base.config import NodeConfig
 from raftd.executor.executor import Executor
 from raftd.pb import admin_pb2
-from raftd.security.certificates import validity_of
+from raftd.security.certificates import read_validity
 from raftd.transport.channels import LocalNode, hex_id
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient
@@ -22,7 +22,7 @@ class ServingNode:
     """The parts that the services of every node use.
 
     Attributes:
-        caller: calls other nodes.
+        peer_client: calls other nodes.
         faults: the injected network faults.
         started_at_ms: when the process started, in Unix milliseconds.
     """
@@ -30,7 +30,7 @@ class ServingNode:
     config: NodeConfig
     local: LocalNode
     executor: Executor
-    caller: PeerClient
+    peer_client: PeerClient
     faults: FaultTable
     started_at_ms: int
 
@@ -63,5 +63,5 @@ def old_certificate_ends_ms(local: LocalNode) -> int:
 
     The node renews it much earlier, so the renewal has failed for a long time.
     """
-    validity = validity_of(local.tls.own)
-    return int(validity.ends.timestamp() * 1000) if validity.is_overdue(datetime.now(UTC)) else 0
+    validity = read_validity(local.tls.identity)
+    return int(validity.expires.timestamp() * 1000) if validity.is_overdue(datetime.now(UTC)) else 0

@@ -95,7 +95,7 @@ class Forwarder:
         context: Context,
         local: Callable[[], Awaitable[Response]],
         *,
-        repeatable: bool = False,
+        idempotent: bool = False,
     ) -> Response:
         """Answer a call with ``local`` if this node leads; otherwise forward it to the leader.
 
@@ -132,7 +132,7 @@ class Forwarder:
                         return cast("Response", await self._forward(request, context, leader))
                     except RpcFailed as failed:
                         self._check_failure(
-                            failed, leader, _method_of(request.DESCRIPTOR.full_name), repeatable
+                            failed, leader, _method_of(request.DESCRIPTOR.full_name), idempotent
                         )
                         if isinstance(cast("object", context), LocalContext):
                             raise failed.error() from None
@@ -211,7 +211,7 @@ class Forwarder:
             await self._node.leader_changed()
 
     def _check_failure(
-        self, failed: RpcFailed, leader: RemoteNode, method: _Method, repeatable: bool
+        self, failed: RpcFailed, leader: RemoteNode, method: _Method, idempotent: bool
     ) -> None:
         """Raise an error if the leader has not answered the call, or refuses all calls from this node.
 
@@ -224,7 +224,7 @@ class Forwarder:
         if code in NOTHING_HAPPENED:
             raise _TryAgainError(failed.error()) from None
         lost = BROKEN_KEY in trailing or (code is None and failed.code in _NO_ANSWER)
-        if repeatable and (lost or code == PeerUnreachable.code):
+        if idempotent and (lost or code == PeerUnreachable.code):
             raise _TryAgainError(failed.error()) from None
         if lost:
             raise OutcomeUnknown(
@@ -232,7 +232,7 @@ class Forwarder:
                 try_=method.if_outcome_unknown,
             ) from None
 
-    async def until_current(self, context: Context) -> None:
+    async def read_barrier(self, context: Context) -> None:
         """Wait until this node's state includes everything that was committed before the call (thesis §6.4).
 
         If the leader changes meanwhile, ask the next one.

@@ -39,9 +39,9 @@ class ServingMember(MemberContext, ServingNode):
         storage: writes the log.
         network: sends the messages of Raft.
         registry: the task kinds of this installation.
-        history: the latest changes of tasks, jobs and nodes.
+        change_feed: the latest changes of tasks, jobs and nodes.
         awaited: reports the ends of the tasks that clients wait for.
-        copies: the output of other nodes' attempts that this node stores.
+        output_replicas: the output of other nodes' attempts that this node stores.
         signing_keys: the keys that sign certificates.
     """
 
@@ -52,13 +52,13 @@ class ServingMember(MemberContext, ServingNode):
     forwarder: Forwarder
     leadership: Leadership
     membership: MembershipManager
-    comparison: ConsistencyChecker
+    consistency: ConsistencyChecker
     snapshots: SnapshotManager
     backups: Backups
     raft_events: RaftEventLog
-    history: ChangeFeed
+    change_feed: ChangeFeed
     awaited: TaskNotifier
-    copies: ReplicaStore
+    output_replicas: ReplicaStore
     signing_keys: SigningKeys
 
 
@@ -80,7 +80,7 @@ Handler = TypeVar("Handler", bound=Callable[[Any, Any, Context], Coroutine[Any, 
 
 
 def on_leader(
-    *, repeatable: bool = False, unless: Callable[[Any], bool] = lambda _: False
+    *, idempotent: bool = False, unless: Callable[[Any], bool] = lambda _: False
 ) -> Callable[[Handler], Handler]:
     """Run a handler of a ``MemberService`` only on the leader. Any other member forwards the call to the leader.
 
@@ -99,7 +99,7 @@ def on_leader(
             if unless(request):
                 return await here()
             return await self._member.forwarder.leader_or_forward(
-                request, context, here, repeatable=repeatable
+                request, context, here, idempotent=idempotent
             )
 
         return cast("Handler", routed)

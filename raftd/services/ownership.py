@@ -116,7 +116,7 @@ def refusal(state: State, name: str) -> Rejection | None:
 async def check(member: ServingMember, name: str, context: Context) -> None:
     """Raise the ``refusal`` of a task or job, if there is one in the latest state."""
     if refusal(member.state, name) is not None:
-        await member.forwarder.until_current(context)
+        await member.forwarder.read_barrier(context)
         if (refused := refusal(member.state, name)) is not None:
             raise from_code(refused.code, refused.message, refused.try_)
 

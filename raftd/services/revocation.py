@@ -15,7 +15,7 @@ from raftd.security.join_file import WORKER
 from raftd.services.member_service import ServingMember
 
 
-class MemberCallers(CredentialVerifier):
+class MemberVerifier(CredentialVerifier):
     """The callers that a member knows."""
 
     def __init__(self, member: ServingMember) -> None:
@@ -36,9 +36,9 @@ class MemberCallers(CredentialVerifier):
         """See ``CredentialVerifier``."""
         # Strangers must not cause a wait. So wait only for an attempt that the leader has sent to this node.
         if not self._has_applied(attempt) and self._member.executor.slots.has_token(attempt.token, token):
-            await self._member.forwarder.until_current(local_context())
+            await self._member.forwarder.read_barrier(local_context())
         task = self._task_of(attempt)
-        if not attempt_tokens.fits(token, task.attempts[-1].seal):
+        if not attempt_tokens.verify(token, task.attempts[-1].seal):
             raise invalid_attempt_token(attempt)
         owner = task.spec.owner
         return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)

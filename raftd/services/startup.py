@@ -22,7 +22,7 @@ from raftd.transport.member_client import LATEST_START
 from raftd.transport.partitions import FaultTable
 
 
-class WaitingServer(Ports):
+class StartupServer(Ports):
     """Answers which starts of other stores this node knows. It refuses all other calls, so that callers try again.
 
     Args:
@@ -35,7 +35,7 @@ class WaitingServer(Ports):
         ConfigError: the port is in use, or the address does not belong to this machine.
 
     Attributes:
-        was_called_by_itself: whether a call with this node's own store id has arrived. If the address of this node
+        reached_self: whether a call with this node's own store id has arrived. If the address of this node
             leads to another process, there is none.
     """
 
@@ -54,7 +54,7 @@ class WaitingServer(Ports):
         self._members = members
         self._removed = removed
         self._refusal = refusal
-        self.was_called_by_itself = False
+        self.reached_self = False
         handlers = (_Handlers(self._answer, self._refuse),)
         super().__init__(
             listen,
@@ -73,7 +73,7 @@ class WaitingServer(Ports):
         return store_id in self._removed
 
     async def _answer(self, request: bytes, context: Context) -> bytes:
-        self.was_called_by_itself |= current_principal().store_id == self._local.store_id
+        self.reached_self |= current_principal().store_id == self._local.store_id
         store_id = pb.LatestStartRequest.FromString(request).store_id
         response = latest_start_response(self._latest(store_id), self._members(), self._removed)
         return response.SerializeToString()

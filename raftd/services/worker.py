@@ -42,7 +42,7 @@ def _refusing(*services: type) -> Any:
 _RefusingServices = _refusing(SchedulerServicer, AdminServicer, BlobsServicer)
 
 
-class WorkerCalls(OwnAttemptCalls, CredentialVerifier, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
+class WorkerService(OwnAttemptCalls, CredentialVerifier, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
     """All services of a worker. ``members`` knows the members and the leader; ``renew`` gets a new certificate."""
 
     def __init__(

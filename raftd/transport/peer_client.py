@@ -22,7 +22,7 @@ from raftd.errors import (
     UnknownFormat,
     from_code,
 )
-from raftd.security.tls import explain_refusal, node_address
+from raftd.security.tls import diagnose_tls_error, node_address
 from raftd.transport.channels import (
     CONNECT_TIMEOUT_MS,
     LocalNode,
@@ -135,7 +135,7 @@ class PeerClient:
 
     async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the shared channel for this purpose and node."""
-        own, keys = self.local.tls.own, self.local.tls.keys
+        own, keys = self.local.tls.identity, self.local.tls.keys
         self._used_s[purpose, remote] = asyncio.get_running_loop().time()
         if (purpose, remote) not in self._channels:
             await self._close_unused()
@@ -232,7 +232,7 @@ class PeerClient:
             call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/")
             await call(b"", timeout=EXPLAIN_S)
         except grpc.aio.AioRpcError as failed:
-            if why := explain_refusal(failed.details() or "", self.local.tls):
+            if why := diagnose_tls_error(failed.details() or "", self.local.tls):
                 return PeerUnreachable(f"{error.message}: {remote.name} {why[0]}", try_=why[1])
         except grpc.aio.UsageError:
             pass  # the channel is closed

@@ -22,7 +22,7 @@ from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import Message
 from raftd.raft.types import NodeId
-from raftd.security.tls import explain_refusal
+from raftd.security.tls import diagnose_tls_error
 from raftd.transport.channels import LocalNode, RemoteNode, open_channel, rpc_metadata
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import RpcFailed, wrap_rpc_error
@@ -200,7 +200,7 @@ class RaftSender:
         is_news = was_connected or self._queue or reason != _CONNECTION_LOST
         if is_news and self._last_end != (end.code, reason):
             self._last_end = (end.code, reason)
-            why = explain_refusal(end.details, self._local.tls)
+            why = diagnose_tls_error(end.details, self._local.tls)
             said = f"{self.remote.name} {why[0]}" if why else end.details or _CONNECTION_LOST
             log.warning("no connection to %s at %s: %s", self.remote.name, self.remote.address, said)
         if end.trailing:

@@ -14,7 +14,7 @@ from raftd.app.first_start import confirm_first_start
 from raftd.base.config import NodeConfig
 from raftd.errors import PeerUnreachable, Unavailable
 from raftd.security.join_file import read
-from raftd.services.startup import WaitingServer
+from raftd.services.startup import StartupServer
 from raftd.storage.errors import LostStore
 from raftd.storage.start_history import Start
 from raftd.transport.channels import RemoteNode
@@ -57,12 +57,12 @@ class Machines:
         knows: dict[int, Start] | None = None,
         stores: tuple[int, ...] = (1, 2, 3),
         removed: tuple[int, ...] = (),
-    ) -> WaitingServer:
+    ) -> StartupServer:
         """Return a member that knows these starts, and that names these stores as members."""
         members = [RemoteNode(f"n{store}", store, self.addresses[store % PORTS - 1]) for store in stores]
         starts = knows or {}
         address = self.addresses[number - 1]
-        return WaitingServer(
+        return StartupServer(
             address,
             member_node(CLUSTER, number, f"n{number}"),
             FaultTable(f"n{number}", None),
@@ -74,7 +74,7 @@ class Machines:
 
 
 @asynccontextmanager
-async def serving(*members: WaitingServer) -> AsyncIterator[None]:
+async def serving(*members: StartupServer) -> AsyncIterator[None]:
     for member in members:
         await member.start()
     try:

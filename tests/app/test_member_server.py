@@ -411,6 +411,6 @@ async def test_a_certificate_is_renewed_after_a_failure(failure: Exception) -> N
         encryption.renew(new)
 
     renewing = asyncio.create_task(renewal_loop(encryption, renew))
-    await eventually(lambda: encryption.own == new or renewing.done(), 20, "the new certificate")
+    await eventually(lambda: encryption.identity == new or renewing.done(), 20, "the new certificate")
     assert not renewing.done()
     renewing.cancel()

@@ -75,7 +75,9 @@ async def ask(member: MemberServer, config: NodeConfig, method: str, request: Me
     """Let the member call a worker. Clients cannot do this, because they send their tokens only to members."""
     store_id = read_identity(RealFileSystem(), str(config.data_dir)).store_id
     remote = RemoteNode(config.data_dir.name, store_id, config.listen)
-    return await member.member.caller.unary(remote, f"/raftd.v1.{method}", request.SerializeToString(), 20)
+    return await member.member.peer_client.unary(
+        remote, f"/raftd.v1.{method}", request.SerializeToString(), 20
+    )
 
 
 async def until(condition: Callable[[], Awaitable[bool]], what: str) -> None:
@@ -163,7 +165,7 @@ async def test_an_idle_worker_ends_only_after_its_output_was_read_and_copied(
             assert not finished.done()
             worker.executor.logs.confirm(1, 1, len(b"hello\n"), 0)
             await asyncio.wait_for(finished, 30)
-            assert server.member.copies.open(1, 1).end("stdout") == len(b"hello\n")
+            assert server.member.output_replicas.open(1, 1).end("stdout") == len(b"hello\n")
         await eventually(lambda: "w1" not in server.member.state.nodes, 30, "its removal")
         assert await log_of(stub, "t2", 0) == b""
         assert await log_of(stub, "t1", 0) == b"hello\n"

@@ -96,5 +96,5 @@ def test_encrypted_runtime_environment(tmp_path: Path) -> None:
 
 def test_attempt_token() -> None:
     seal, token = MESSAGES["token"]
-    assert attempt_tokens.token_of(b"secret", bytes.fromhex(seal), 7, "1.2") == token
-    assert attempt_tokens.fits(token, bytes.fromhex(seal))
+    assert attempt_tokens.derive_token(b"secret", bytes.fromhex(seal), 7, "1.2") == token
+    assert attempt_tokens.verify(token, bytes.fromhex(seal))

@@ -16,7 +16,7 @@ from raftctl import Client
 from raftctl.client.models import Submission
 from raftd.base.addresses import node_port, split_address
 from raftd.security import join_file
-from raftd.security.certificates import create_signer, validity_of
+from raftd.security.certificates import create_signer, read_validity
 from raftd.security.tls import CertificateSubject
 from tests.certificates import certified
 from tests.e2e.conftest import ClusterFactory, ProcessCluster
@@ -69,7 +69,7 @@ def forged(cluster: ProcessCluster, node: str, directory: Path) -> ssl.SSLContex
     """Return TLS with a certificate that has all the names of a member, but was signed with another key."""
     cluster_id = int(join_file.read(cluster.join_file).cluster_id, 16)
     owner = CertificateSubject(int(cluster.nodes()[node]["store_id"], 16), cluster_id)
-    (directory / "forged.pem").write_bytes(certified(owner, create_signer(cluster_id)).own)
+    (directory / "forged.pem").write_bytes(certified(owner, create_signer(cluster_id)).identity)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(directory / "forged.pem")
     context.set_alpn_protocols(["h2"])
@@ -121,7 +121,7 @@ def test_a_worker_outlives_the_ports_of_all_members_its_invitation_and_any_date(
     made.run(*on_worker)
     of_member = ssl.get_server_certificate(split_address(made.nodes()["n1"]["address"])).encode()
     for certificate in (of_member, (made.directory / "w1" / "data" / "certificate.pem").read_bytes()):
-        validity = validity_of(certificate)
+        validity = read_validity(certificate)
         assert validity.issued < datetime(1971, 1, 1, tzinfo=UTC)
         assert not validity.has_ended(datetime(9000, 1, 1, tzinfo=UTC))
 

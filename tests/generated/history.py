@@ -203,7 +203,7 @@ class GeneratedHistory:
             node=cast("Any", _Node(real.node, self)),
             members=MemberDirectory(self._machine, 1),
             cluster_clock=self._clock,
-            history=self._changes,
+            change_feed=self._changes,
         )
         self._services = {name: service(member) for name, service in SERVICES.items()}
         nodes = [registration(name, slots=2, kinds=(*KINDS, "shell")) for name in ("n1", "n2", "n3", "n9")]

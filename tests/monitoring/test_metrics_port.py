@@ -16,7 +16,7 @@ from raftd.errors import ConfigError
 from raftd.monitoring import metrics_server
 from raftd.monitoring.metrics import MAX_KIND_LABELS, OTHER, cap_kinds, certificate_metrics
 from raftd.monitoring.metrics_server import Metrics, MetricsServer, gauge, histograms
-from raftd.security.certificates import create_key, create_signer, issue, public_key, validity_of
+from raftd.security.certificates import create_key, create_signer, issue, public_key, read_validity
 from raftd.security.tls import CertificateSubject
 from tests.support import free_port
 
@@ -114,8 +114,8 @@ def test_the_certificate_is_reported_with_its_end() -> None:
     certificate = issue(
         create_signer(1), public_key(create_key()), CertificateSubject(2, 1), datetime.now(UTC)
     )
-    validity = validity_of(certificate)
+    validity = read_validity(certificate)
     assert [metric.samples[0].value for metric in certificate_metrics(certificate)] == [
         validity.issued.timestamp(),
-        validity.ends.timestamp(),
+        validity.expires.timestamp(),
     ]

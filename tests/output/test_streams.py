@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from raftd.errors import LogsGone
 from raftd.output.store import OutputReader, OutputStore, last_line, last_lines
 from raftd.pb import scheduler_pb2 as pb
-from raftd.services.scheduler.local_attempts import read_kept
+from raftd.services.scheduler.local_attempts import read_output
 
 LIMIT = 2048
 
@@ -118,7 +118,7 @@ def test_reads_return_what_was_written_at_that_position(parts: list[bytes], data
 
 async def test_reader_gets_the_size_of_the_gap(tmp_path: Path) -> None:
     async def read(follow: bool) -> list[pb.LogsResponse]:
-        return [piece async for piece in read_kept(store.open(1, 1), "n1", 1, follow)]
+        return [piece async for piece in read_output(store.open(1, 1), "n1", 1, follow)]
 
     store = log_store(tmp_path)
     output = store.begin(1, 1)
@@ -137,7 +137,7 @@ async def test_reader_gets_the_size_of_the_gap(tmp_path: Path) -> None:
 async def test_reader_without_follow_ends_while_the_task_writes(tmp_path: Path) -> None:
     async def read() -> bytes:
         seen = b""
-        async for piece in read_kept(store.open(1, 1), "n1", 1, follow=False):
+        async for piece in read_output(store.open(1, 1), "n1", 1, follow=False):
             seen += piece.data
             output.write("stdout", b"more\n")
             output.write("stderr", b"more\n")

@@ -24,7 +24,7 @@ from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import TaskState
-from raftd.services.worker import WorkerCalls
+from raftd.services.worker import WorkerService
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import Purpose, RpcFailed
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -51,7 +51,7 @@ class Liar:
     def __init__(self, cluster: ThreadedCluster) -> None:
         self.cluster = cluster
         self.node = cluster.start_worker("w1")
-        self.caller = self.node.serving.caller
+        self.caller = self.node.serving.peer_client
         self.incarnation = self.node.serving.executor.attach.incarnation
         cluster.run(self.node.serving.executor.stop(0))
         leader = cluster.nodes["n1"]
@@ -141,8 +141,8 @@ class Liar:
 @pytest.fixture(scope="module")
 def liar() -> Iterator[Liar]:
     with pytest.MonkeyPatch.context() as patch, ThreadedCluster(2) as cluster:
-        patch.setattr(WorkerCalls, "NodeInfo", lie)
-        patch.setattr(WorkerCalls, "Logs", lie_in_stream)
+        patch.setattr(WorkerService, "NodeInfo", lie)
+        patch.setattr(WorkerService, "Logs", lie_in_stream)
         cluster.start_worker("a2")
         cluster.submit()
         cluster.start("t1", on="n2")
@@ -271,7 +271,7 @@ def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(liar: Liar) -
     async def read() -> None:
         async with asyncio.timeout(30):
             request = pb.LogsRequest(task_id=task_id)
-            async for _ in liar.cluster.nodes["n2"].member.caller.stream(
+            async for _ in liar.cluster.nodes["n2"].member.peer_client.stream(
                 liar.remote, "/raftd.v1.Scheduler/Logs", request.SerializeToString(), Purpose.LOGS, 30
             ):
                 pytest.fail("this is not output")

@@ -15,17 +15,17 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import InvalidRequest, WrongIdentity
 from raftd.security.certificates import (
-    CLOCK_DIFFERENCE,
+    CLOCK_SKEW,
     Signer,
     create_key,
     create_signer,
     issue,
+    issuer_key_id,
     public_key,
-    signing_key_of,
-    valid_keys,
-    validity_of,
+    read_validity,
+    select_keys,
 )
-from raftd.security.tls import CertificateSubject, cluster_name, key_id, owner_of, store_name
+from raftd.security.tls import CertificateSubject, cluster_name, key_id, parse_subject, store_name
 from raftd.storage.key_files import CERTIFICATE_FILE, TRUSTED_FILE, write_certificate
 
 CLUSTER = 0xC1
@@ -77,7 +77,7 @@ def connect(client: Node, server: Node, name: str) -> tuple[CertificateSubject, 
             except ssl.SSLWantReadError:
                 pass  # it waits for the other end
     assert not waiting
-    client_seen, server_seen = (owner_of(names_in(end.getpeercert())) for end in reversed(ends))
+    client_seen, server_seen = (parse_subject(names_in(end.getpeercert())) for end in reversed(ends))
     return client_seen, server_seen
 
 
@@ -132,24 +132,24 @@ def test_a_member_follows_the_keys_in_the_log_and_never_goes_back() -> None:
         steps += [together(old, new), together(new, old), old := new]
     for at, own in enumerate(steps):
         for earlier in steps[:at]:  # the member applies old entries, and even has their keys
-            assert valid_keys(list(earlier.keys), own, earlier) == own
+            assert select_keys(list(earlier.keys), own, earlier) == own
         for later in steps[at:]:
-            assert valid_keys(list(later.keys), own, later) == later
-        assert valid_keys((), own, steps[-1]) == own
-    assert valid_keys(list(steps[1].keys), steps[0]) == steps[0], "it has not received the new key yet"
+            assert select_keys(list(later.keys), own, later) == later
+        assert select_keys((), own, steps[-1]) == own
+    assert select_keys(list(steps[1].keys), steps[0]) == steps[0], "it has not received the new key yet"
 
 
 def test_a_certificate_in_the_log_is_not_accepted_with_another_private_key() -> None:
     old = create_signer(CLUSTER)
     new = create_signer(CLUSTER, old.certificate)
-    assert valid_keys(list(together(old, new).keys), old, Signer(create_key(), new.certificate)) == old
+    assert select_keys(list(together(old, new).keys), old, Signer(create_key(), new.certificate)) == old
 
 
 def test_only_the_signature_shows_which_key_has_made_a_certificate() -> None:
     old, new = create_signer(CLUSTER), create_signer(CLUSTER)
     forged = issue(Signer(old.key, new.certificate), public_key(create_key()), MEMBER, NOW)
-    assert signing_key_of(forged, new.certificate + old.certificate) == key_id(old.certificate)
-    assert not signing_key_of(forged, new.certificate)
+    assert issuer_key_id(forged, new.certificate + old.certificate) == key_id(old.certificate)
+    assert not issuer_key_id(forged, new.certificate)
 
 
 def test_a_certificate_is_valid_an_hour_before_it_is_issued_and_ends(tmp_path: Path) -> None:
@@ -173,7 +173,7 @@ async def test_grpc_accepts_the_certificates_and_names_the_caller(tmp_path: Path
 
     async def answer(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         names = context.auth_context()["x509_subject_alternative_name"]
-        return f"{owner_of(names).store_id:x}".encode()
+        return f"{parse_subject(names).store_id:x}".encode()
 
     server = grpc.aio.server()
     method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(answer)
@@ -199,13 +199,13 @@ def test_a_certificate_is_renewed_after_a_twelfth_of_its_time(
 ) -> None:
     now = NOW.replace(microsecond=0)
     given = length if length < timedelta(days=1) else None
-    found = validity_of(issue(create_signer(CLUSTER), public_key(create_key()), owner, now, given))
-    assert (found.issued, found.ends) == (now, now + length)
+    found = read_validity(issue(create_signer(CLUSTER), public_key(create_key()), owner, now, given))
+    assert (found.issued, found.expires) == (now, now + length)
     moment = timedelta(milliseconds=1)
     assert [found.needs_renewal(now + length / 12 + by) for by in (-moment, moment)] == [False, True]
     assert [found.is_overdue(now + length / 2 + by) for by in (-moment, moment)] == [False, True]
-    assert [found.has_ended(now + length + by) for by in (-moment, moment)] == [False, True]
-    assert not found.needs_renewal(now - CLOCK_DIFFERENCE)
+    assert [found.is_expired(now + length + by) for by in (-moment, moment)] == [False, True]
+    assert not found.needs_renewal(now - CLOCK_SKEW)
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_a_certificate_is_renewed_after_a_twelfth_of_its_time(
 )
 def test_a_certificate_with_other_names_belongs_to_no_node(names: tuple[str, ...]) -> None:
     with pytest.raises(WrongIdentity, match="does not belong to a node"):
-        owner_of(name.encode("latin-1") for name in names)
+        parse_subject(name.encode("latin-1") for name in names)
 
 
 def test_only_public_keys_of_the_usual_kind_are_signed() -> None:

@@ -176,7 +176,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
             await self._answer(context)
             return pb.StatusResponse(read=pb.ReadInfo(answered_by=self._name))
 
-        return await self._forwarder.leader_or_forward(request, context, local, repeatable=True)
+        return await self._forwarder.leader_or_forward(request, context, local, idempotent=True)
 
     @rpc_handler
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
@@ -188,7 +188,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
 
     @rpc_handler
     async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
-        await self._forwarder.until_current(context)
+        await self._forwarder.read_barrier(context)
         return pb.GetResponse(read=pb.ReadInfo(answered_by=self._name))
 
 

@@ -31,7 +31,7 @@ from raftd.services.admin.signing_keys import SigningKeys
 from raftd.services.consensus import ConsensusService
 from raftd.services.forwarding import Forwarder
 from raftd.services.member_service import ServingMember
-from raftd.services.revocation import MemberCallers
+from raftd.services.revocation import MemberVerifier
 from raftd.services.scheduler.service import SchedulerService
 from raftd.storage.directory import DataDirectory
 from raftd.tasks import registry
@@ -164,7 +164,7 @@ class ServedCluster:
         serving = ServingMember(
             **vars(replace(member.parts, local=local)),
             executor=cast("Executor", attempts),
-            caller=caller,
+            peer_client=caller,
             faults=faults,
             started_at_ms=STARTED_AT_MS,
             directory=cast(
@@ -176,13 +176,13 @@ class ServedCluster:
             forwarder=Forwarder(member.node, members, caller),
             leadership=member.leadership,
             membership=member.membership,
-            comparison=ConsistencyChecker(member.parts),
+            consistency=ConsistencyChecker(member.parts),
             snapshots=member.snapshots,
             backups=cast("Backups", backups),
             raft_events=RaftEventLog(members.name_of, is_first_start=False),
-            history=member.history,
+            change_feed=member.history,
             awaited=member.awaited,
-            copies=copies,
+            output_replicas=copies,
             signing_keys=SigningKeys(replace(member.parts, local=local), joined),
         )
         self.cluster.wire.reads[member.store_id] = GrpcMemberClient(caller, members.remote)
@@ -191,7 +191,7 @@ class ServedCluster:
             AdminService(serving),
             FakeBlobs(),
             FakeStores(),
-            MemberCallers(serving),
+            MemberVerifier(serving),
             ConsensusService(serving),
         )
         server = RpcServer(address, local, faults, member.node, services)

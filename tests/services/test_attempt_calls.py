@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftd.output.store import CompleteOutput, OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub, add_SchedulerServicer_to_server
-from raftd.services.worker import WorkerCalls
+from raftd.services.worker import WorkerService
 from tests.certificates import worker_node
 from tests.node.executors import FakeExecutor
 from tests.services.hosts import failure_of
@@ -55,7 +55,7 @@ async def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp
     server = grpc.aio.server()
     worker = SimpleNamespace(local=worker_node(0xC1, 9, "w1"), executor=SimpleNamespace(logs=store))
     add_SchedulerServicer_to_server(
-        WorkerCalls(cast("Any", worker), cast("Any", None), cast("Any", None)), server
+        WorkerService(cast("Any", worker), cast("Any", None), cast("Any", None)), server
     )
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

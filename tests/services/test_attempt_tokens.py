@@ -17,8 +17,8 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.rpc.authentication.tokens import AttemptId
 from raftd.scheduler.state.commands import Occupy
 from raftd.scheduler.state.model import FencingToken
-from raftd.security.attempt_tokens import new_seal, token_of
-from raftd.services.revocation import MemberCallers
+from raftd.security.attempt_tokens import derive_token, new_seal
+from raftd.services.revocation import MemberVerifier
 from raftd.transport.channels import Metadata, open_channel
 from raftd.wire.stream import WRITE_FAILED
 from tests.certificates import client_encryption
@@ -122,9 +122,9 @@ async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attemp
     world = SchedulerWorld(["n1"])
     task_id, seal, reads = world.submit(), new_seal(b"secret"), 0
     attempt = AttemptId(task_id, FencingToken(world.state.epoch, world.state.token_counter + 1))
-    token = token_of(b"secret", seal, task_id, attempt.token)
+    token = derive_token(b"secret", seal, task_id, attempt.token)
 
-    async def until_current(_: object) -> None:
+    async def read_barrier(_: object) -> None:
         nonlocal reads
         reads += 1
         world.apply(Occupy(task_id, "n1", 1, 0, seal=seal))
@@ -133,11 +133,11 @@ async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attemp
         state=world.state,
         directory=SimpleNamespace(recovered=SimpleNamespace(hard_state=SimpleNamespace(commit=0))),
         local=SimpleNamespace(name="n1"),
-        forwarder=SimpleNamespace(until_current=until_current),
+        forwarder=SimpleNamespace(read_barrier=read_barrier),
         node=SimpleNamespace(is_leader=False),
         executor=SimpleNamespace(slots=SimpleNamespace(has_token=lambda _, shown: shown == token)),
     )
-    callers = MemberCallers(cast("Any", member))
+    callers = MemberVerifier(cast("Any", member))
     with pytest.raises(NoLeader, match="does not know this attempt"):
         await callers.authenticate_attempt(attempt, token[:-32] + "0" * 32)
     assert await callers.authenticate_attempt(attempt, token) == await callers.authenticate_attempt(

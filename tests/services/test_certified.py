@@ -94,7 +94,7 @@ async def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tm
     """gRPC would connect again with the certificate with which the channel was opened, which may have expired."""
     new = create_signer(CLUSTER)
     listen = f"127.0.0.1:{free_port()}"
-    own = TlsConfig(SIGNER.certificate + new.certificate, MEMBER.own)
+    own = TlsConfig(SIGNER.certificate + new.certificate, MEMBER.identity)
     local = replace(member_node(CLUSTER, 2, "n2"), tls=own)
     caller = PeerClient(local, FaultTable("n2", None))
     remote = RemoteNode("n1", 1, listen)
@@ -106,7 +106,7 @@ async def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tm
     ):
         with pytest.raises(PeerUnreachable, match="n1 refuses the certificate of this node"):
             await caller.unary(remote, NODE_INFO, b"", 10)
-        own.renew(node(CertificateSubject(2, CLUSTER), new).own)
+        own.renew(node(CertificateSubject(2, CLUSTER), new).identity)
         await caller.unary(remote, NODE_INFO, b"", 10)
     await caller.close()
 

@@ -11,7 +11,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.rpc.authentication.tokens import InvitationToken
-from raftd.security.certificates import create_key, public_key, store_id_of
+from raftd.security.certificates import create_key, derive_store_id, public_key
 from raftd.security.tls import store_name
 from raftd.transport.peer_client import wrap_rpc_error
 from tests.services.hosts import channel_to
@@ -78,10 +78,10 @@ async def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_i
         async with channel_to(leader.address, await invite(leader, "w", "worker")) as channel:
             join = AdminStub(channel).Join
             answer = await join(pb.JoinRequest(public_key=public))
-            assert store_name(store_id_of(public)) in str(
+            assert store_name(derive_store_id(public)) in str(
                 load_pem_x509_certificate(answer.certificate).subject
             )
-            leader.member.state.removed_stores |= {store_id_of(public)}
+            leader.member.state.removed_stores |= {derive_store_id(public)}
             for key, reason in (
                 (public, "was removed from the cluster"),
                 (b"x", "this is not a public key"),

@@ -17,7 +17,7 @@ from raftd.scheduler.state.commands import SetSettings, Submit
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.services.scheduler.submissions import Submissions
+from raftd.services.scheduler.submissions import SubmissionHandler
 from tests.services.members import ServedMember, served_cluster
 from tests.services.test_task_calls import ready, submit
 
@@ -113,7 +113,7 @@ async def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
     monkeypatch.setattr("raftd.scheduler.rules.submission.refuse_kind", with_a_bug)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        submissions, has_arrived = Submissions(leader.serving), asyncio.Event()
+        submissions, has_arrived = SubmissionHandler(leader.serving), asyncio.Event()
         propose = leader.serving.node.propose
 
         async def slowly(*args: Any, **options: Any) -> Any:

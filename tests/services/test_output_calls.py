@@ -23,7 +23,7 @@ from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler import logs as logs_module
-from raftd.services.scheduler.logs import OutputCalls
+from raftd.services.scheduler.logs import LogsHandler
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.scheduler.world import SchedulerWorld
@@ -68,7 +68,7 @@ class Net:
         """Bring the state up to date."""
         self.catch_up()
 
-    async def reach(self, node: str) -> OutputCalls:
+    async def reach(self, node: str) -> LogsHandler:
         """Return the service of a node."""
         self.calls[node] += 1
         if node in self.down:
@@ -133,10 +133,10 @@ class OneNode:
             state=net.world.state,
             members=members,
             executor=SimpleNamespace(logs=self.own),
-            copies=self.copies,
-            caller=caller,
+            output_replicas=self.copies,
+            peer_client=caller,
         )
-        self.control = OutputCalls(cast("Any", member))
+        self.control = LogsHandler(cast("Any", member))
         self.copier = OutputReplicator(
             Outbox(self.own),
             lambda: [one.remote for one in members.all() if one.voter],
@@ -273,7 +273,7 @@ async def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -
 async def test_a_node_that_does_not_answer_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logs_module, "FIRST_ANSWER_S", 0.01)
+    monkeypatch.setattr(logs_module, "FIRST_RESPONSE_S", 0.01)
     net = Net(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"why\n")
     await net.nodes["n2"].copier.finish()

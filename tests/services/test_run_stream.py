@@ -256,7 +256,7 @@ async def test_a_snapshot_ends_the_streams(tmp_path: Path) -> None:
 async def test_all_requests_are_handled_although_they_must_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run_stream, "SUBMISSIONS_AT_ONCE", 8)
+    monkeypatch.setattr(run_stream, "MAX_IN_FLIGHT", 8)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         client = Client(leader)
@@ -304,7 +304,7 @@ async def test_a_client_is_held_back_while_its_requests_are_not_answered(
     async def never_answer(*_: object) -> None:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(submissions.Submissions, "submit", never_answer)
+    monkeypatch.setattr(submissions.SubmissionHandler, "submit", never_answer)
     async with served_cluster(tmp_path, 1) as served:
         large = pb.Submission(request_id="a", kind="noop", payload=bytes(1_000_000))
         request = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[large]))
@@ -334,7 +334,7 @@ async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
 async def test_an_overloaded_leader_refuses_further_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submissions, "REQUESTS_AT_ONCE", 0)
+    monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
     async with served_cluster(tmp_path, 1) as served:
         client = Client(await served.leader())
         await client.send(pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[a_task("a")])))
@@ -351,15 +351,15 @@ async def test_small_requests_that_arrive_together_are_submitted_together(
     """Each request gets its own answer. A fault in one of them has no effect on the others."""
     monkeypatch.setattr(submissions, "MAX_TASKS", 10)
     counts: list[int] = []
-    submit_batch = submissions.Submissions.submit
+    submit_batch = submissions.SubmissionHandler.submit
 
     async def submit_counted(
-        self: submissions.Submissions, request: pb.SubmitRequest, context: Context, call_count: int = 1
+        self: submissions.SubmissionHandler, request: pb.SubmitRequest, context: Context, call_count: int = 1
     ) -> pb.SubmitResponse:
         counts.append(call_count)
         return await submit_batch(self, request, context, call_count)
 
-    monkeypatch.setattr(submissions.Submissions, "submit", submit_counted)
+    monkeypatch.setattr(submissions.SubmissionHandler, "submit", submit_counted)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         clients, faulty = [Client(leader) for _ in range(20)], Client(leader)
@@ -405,7 +405,7 @@ async def test_small_requests_that_arrive_together_are_submitted_together(
 async def test_the_sdk_tries_again_while_the_leader_is_overloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submissions, "REQUESTS_AT_ONCE", 0)
+    monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
     monkeypatch.setattr(call_core, "OVERLOADED_PAUSE_S", 0.1)
     async with served_cluster(tmp_path, 1) as served:
         _, executor = await ready(served)
@@ -419,7 +419,7 @@ async def test_the_sdk_tries_again_while_the_leader_is_overloaded(
                 await client.submit_many([Submission("noop")], timeout_s=0.5)
             submitting = asyncio.create_task(client.submit(Submission("noop")))
             await asyncio.sleep(0)
-            monkeypatch.setattr(submissions, "REQUESTS_AT_ONCE", 1)
+            monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 1)
             # It need not be t1: a try of the first call may have arrived after the limit was raised.
             assert (await submitting).task_id
         await executor.detach()
@@ -449,16 +449,16 @@ async def test_the_sdk_sends_few_tasks_again_while_the_queue_is_full(
 ) -> None:
     """Their inputs can be large. So it sends about as many tasks as the queue had room for before."""
     count, received = 60, 0
-    submit_all = submissions.Submissions.submit
+    submit_all = submissions.SubmissionHandler.submit
 
     async def submit_counted(
-        self: submissions.Submissions, request: pb.SubmitRequest, *others: Any
+        self: submissions.SubmissionHandler, request: pb.SubmitRequest, *others: Any
     ) -> pb.SubmitResponse:
         nonlocal received
         received += len(request.submissions)
         return await submit_all(self, request, *others)
 
-    monkeypatch.setattr(submissions.Submissions, "submit", submit_counted)
+    monkeypatch.setattr(submissions.SubmissionHandler, "submit", submit_counted)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served, slots=2)
         leader.member.state.settings = replace(leader.member.state.settings, max_queue=4)

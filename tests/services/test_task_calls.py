@@ -231,7 +231,7 @@ async def test_a_repeated_submission_is_not_refused_while_the_first_copy_is_on_i
 async def test_a_call_that_has_ended_makes_room_for_the_next(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submissions, "REQUESTS_AT_ONCE", 1)
+    monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 1)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         for number in range(1, 4):

@@ -239,7 +239,7 @@ class Receiver:
             faults=self.faults,
             node=self,
             snapshots=self,
-            comparison=SimpleNamespace(receive=self.compare),
+            consistency=SimpleNamespace(receive=self.compare),
             network=SimpleNamespace(learn=self.learned.append, connection_lost=self.ended.append),
         )
         service = ConsensusService(cast("Any", member))

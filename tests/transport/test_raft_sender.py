@@ -528,7 +528,7 @@ async def test_the_next_stream_has_the_renewed_certificate(tmp_path: Path) -> No
     sender, receiver = Sender(tmp_path, encryption=encryption), Receiver(tmp_path)
     async with connected(sender, receiver):
         await eventually(lambda: sender.unreachable, 10, "the expired certificate is refused")
-        encryption.renew(certified(CertificateSubject(1, CLUSTER), signer_of(CLUSTER)).own)
+        encryption.renew(certified(CertificateSubject(1, CLUSTER), signer_of(CLUSTER)).identity)
 
         def arrives() -> bool:
             sender.network.send([vote(1)])

@@ -23,7 +23,7 @@ from raftd.pb.admin_pb2 import NodeInfoRequest, NodeInfoResponse
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.security.tls import TlsConfig, explain_refusal, open_channel
+from raftd.security.tls import TlsConfig, diagnose_tls_error, open_channel
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")
@@ -229,7 +229,7 @@ class Connections:
             self.nodes.note_unavailable(address)
         if isinstance(found, errors.NodeUnreachable):
             self.nodes.note_silence(address)
-            if why := explain_refusal(error.details() or "", self._encryption):
+            if why := diagnose_tls_error(error.details() or "", self._encryption):
                 self.refusal = found = errors.NodeUnreachable(f"{name} {why[0]}", why[1])
         if self._outlives_attempts and isinstance(found, errors.Unauthenticated):
             found = errors.Unavailable(found.message)  # the next attempt in this process brings a new token

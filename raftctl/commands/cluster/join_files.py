@@ -141,7 +141,7 @@ async def invite(
     own = join_file.read(used_file(asked))
     membership = await client.admin.members()
     token = await client.admin.invite(name, role, duration_ms=duration_ms)
-    allowed = join_file.allowed(kinds) if role == join_file.WORKER else ()
+    allowed = join_file.allow_list(kinds) if role == join_file.WORKER else ()
     content = replace(
         own.for_invitation(name, role, token, member_words(membership), allowed),
         signing_certificates=membership.certificates,

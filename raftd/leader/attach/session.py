@@ -28,7 +28,7 @@ from raftd.scheduler.state.model import (
     encoded_bytes,
 )
 from raftd.scheduler.state.replicated import State
-from raftd.security.attempt_tokens import SECRET_BYTES, token_of
+from raftd.security.attempt_tokens import SECRET_BYTES, derive_token
 from raftd.tasks.files import check_name as check_file_name
 
 MAX_PER_MESSAGE = 256
@@ -108,7 +108,7 @@ class Session:
     def assignment(self, task: Task) -> Assignment:
         """Return the assignment for the current attempt of a task on this executor, with its access token."""
         attempt = task.attempts[-1]
-        return assignment(task, token_of(self.hello.secret, attempt.seal, task.id, attempt.token))
+        return assignment(task, derive_token(self.hello.secret, attempt.seal, task.id, attempt.token))
 
     def push_starts(self, assignments: Iterable[Assignment]) -> None:
         """Queue new attempts, in messages of limited size."""

@@ -23,8 +23,8 @@ from raftd.rpc.handlers import (
 )
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
-from raftd.security.certificates import signing_key_of
-from raftd.security.tls import owner_of
+from raftd.security.certificates import issuer_key_id
+from raftd.security.tls import parse_subject
 from raftd.transport.admission import Admission, StoreDirectory
 from raftd.transport.channels import CallerIdentity, LocalNode, caller_identity, hex_id
 from raftd.transport.partitions import FaultTable
@@ -120,7 +120,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
 def _authenticate(context: Context, sender: CallerIdentity, local: LocalNode) -> Principal:
     """Return the peer's principal. Raises ``WrongIdentity`` if its certificate belongs to another store."""
     auth_context = context.auth_context()
-    subject = owner_of(auth_context.get("x509_subject_alternative_name", ()))
+    subject = parse_subject(auth_context.get("x509_subject_alternative_name", ()))
     if sender.store_id != subject.store_id:
         raise WrongIdentity(
             f"the call names store {hex_id(sender.store_id)} as its sender, but the certificate belongs to store "
@@ -128,7 +128,7 @@ def _authenticate(context: Context, sender: CallerIdentity, local: LocalNode) ->
             try_="start each node with its own join file and data directory",
         )
     (certificate,) = auth_context["x509_pem_cert"]
-    key = signing_key_of(certificate, local.tls.trusted)
+    key = issuer_key_id(certificate, local.tls.trusted)
     return Principal(
         AccessRole.MEMBER if subject.is_member else AccessRole.WORKER,
         node=sender.name,

@@ -13,7 +13,7 @@ from raftd.rpc.principal import Principal, current_principal
 from raftd.scheduler.rules.invitations import current_invitations
 from raftd.scheduler.state.commands import Invite, Uninvite
 from raftd.scheduler.state.replies import Uninvited
-from raftd.security.certificates import store_id_of
+from raftd.security.certificates import derive_store_id
 from raftd.security.join_file import INVITED_ROLES
 from raftd.services.member_service import MemberService, on_leader
 from raftd.transport.channels import hex_id
@@ -48,7 +48,7 @@ class InvitationCalls(MemberService):
         self, request: pb.GetInvitationsRequest, context: Context
     ) -> pb.GetInvitationsResponse:
         """Return the invitations that are valid or still have workers."""
-        await self._member.forwarder.until_current(context)
+        await self._member.forwarder.read_barrier(context)
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
         found = {
             one.id: pb.Invitation(
@@ -72,7 +72,7 @@ class InvitationCalls(MemberService):
         """
         # The store id depends on the key, so a worker cannot choose it. Still never sign for the store of a member: the
         # worker could then answer in its place.
-        store_id = store_id_of(request.public_key)
+        store_id = derive_store_id(request.public_key)
         if member := self._member.members.name_of(store_id):
             raise NameTaken(
                 f"store {hex_id(store_id)} belongs to the member {member}", try_="use a new data directory"
@@ -91,7 +91,7 @@ class InvitationCalls(MemberService):
         if caller.key and caller.key != self._member.local.tls.keys[0]:
             _check_token(caller, request.token)
         if not self._admits(caller, store_id):
-            await self._member.forwarder.until_current(context)  # this node may lack the record of the worker
+            await self._member.forwarder.read_barrier(context)  # this node may lack the record of the worker
             if not self._admits(caller, store_id):
                 raise Unauthenticated(
                     "the invitation has ended, and admits no new workers",

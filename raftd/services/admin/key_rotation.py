@@ -38,11 +38,11 @@ class KeyCalls(MemberService):
     """The calls of the Admin service that replace the signing key."""
 
     @rpc_handler
-    @on_leader(repeatable=True)
+    @on_leader(idempotent=True)
     async def RenewKey(self, request: pb.RenewKeyRequest, context: Context) -> pb.RenewKeyResponse:
         """Take the next step if all nodes and the caller have taken the present one; see admin.proto."""
         member, own = self._member, self._member.signing_keys
-        await member.forwarder.until_current(context)
+        await member.forwarder.read_barrier(context)
         own.update()
         keys, missing = member.state.keys, {}
         # An earlier leader may have failed before it gave its new key to this one. That key has signed nothing yet.
@@ -99,7 +99,7 @@ class KeyCalls(MemberService):
         async def ask_some() -> None:
             for node in waiting:
                 try:
-                    await self._member.caller.unary_on_new_connection(
+                    await self._member.peer_client.unary_on_new_connection(
                         node, UPDATE_KEYS, request.SerializeToString(), ANSWER_S
                     )
                     informed.add(node.store_id)
@@ -115,7 +115,7 @@ class KeyCalls(MemberService):
     async def UpdateKeys(self, request: pb.UpdateKeysRequest, context: Context) -> pb.UpdateKeysResponse:
         """Take the present step, with the new key in the request; see admin.proto."""
         member, own = self._member, self._member.signing_keys
-        await member.forwarder.until_current(context)
+        await member.forwarder.read_barrier(context)
         received = Signer(request.keys, request.certificates if request.keys else b"")
         if not received.keys.keys() <= set(member.state.keys.trusted):
             log.warning("refused a signing key from %s: the log does not name it", current_principal().node)

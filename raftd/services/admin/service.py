@@ -81,7 +81,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             fsync_ms=storage.fsync_last_ms,
             fsync_max_ms=storage.fsync_max_ms,
             storage_queue=storage.queue_depth,
-            other_states=sorted(filter(None, map(member.members.name_of, member.comparison.diverged))),
+            other_states=sorted(filter(None, map(member.members.name_of, member.consistency.diverged))),
             format=member.state.format,
         )
         info.MergeFrom(member.node_info())
@@ -93,7 +93,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         if node is None:
             raise NodeNotFound(f"there is no node {name!r}", try_="raftctl node list")
         with asking(node, about_attempt=False):
-            answer = await self._member.caller.unary(node.remote, NODE_INFO, b"", remaining_s(context))
+            answer = await self._member.peer_client.unary(node.remote, NODE_INFO, b"", remaining_s(context))
             info = pb.NodeInfoResponse.FromString(answer)
         return checked_info(node, self._member.local.cluster_id, info) if node.is_worker else info
 
@@ -210,7 +210,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         return pb.RemoveMemberResponse(index=index)
 
     @rpc_handler
-    @on_leader(repeatable=True)
+    @on_leader(idempotent=True)
     async def CheckDeparture(
         self, request: pb.CheckDepartureRequest, context: Context
     ) -> pb.CheckDepartureResponse:
@@ -296,7 +296,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     @rpc_handler
     async def GetSettings(self, request: pb.GetSettingsRequest, context: Context) -> pb.GetSettingsResponse:
         """Return the replicated settings with their defaults and limits."""
-        await self._member.forwarder.until_current(context)
+        await self._member.forwarder.read_barrier(context)
         return pb.GetSettingsResponse(settings=_settings(self._member.state.settings))
 
     @rpc_handler
@@ -323,7 +323,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         """Record in the events that the caller makes a backup."""
         return await self._record_backup(request, context)
 
-    @on_leader(repeatable=True)
+    @on_leader(idempotent=True)
     async def _record_backup(
         self, request: pb.RecordBackupRequest, context: Context
     ) -> pb.RecordBackupResponse:

@@ -20,19 +20,19 @@ from raftd.security import join_file
 from raftd.security.certificates import (
     Signer,
     create_key,
+    derive_store_id,
     issue,
-    issue_endless,
+    issue_non_expiring,
     public_key,
-    store_id_of,
-    valid_keys,
+    select_keys,
 )
-from raftd.security.tls import CertificateSubject, key_id, pem_parts
+from raftd.security.tls import CertificateSubject, key_id, pem_blocks
 from raftd.storage.key_files import write_trusted
 
 log = logging.getLogger(__name__)
 
 
-def sign_own(config: NodeConfig, signer: Signer, owner: CertificateSubject) -> bytes:
+def create_identity(config: NodeConfig, signer: Signer, owner: CertificateSubject) -> bytes:
     """Return a new private key for a member, and its certificate, in one PEM text."""
     key = create_key()
     return key + _issue(config, signer, public_key(key), owner)
@@ -42,7 +42,7 @@ def _issue(config: NodeConfig, signer: Signer, public: bytes, owner: Certificate
     if config.certificate_s:
         return issue(signer, public, owner, datetime.now(UTC), timedelta(seconds=config.certificate_s))
     if config.one_machine:
-        return issue_endless(signer, public, owner)
+        return issue_non_expiring(signer, public, owner)
     return issue(signer, public, owner, datetime.now(UTC))
 
 
@@ -71,12 +71,14 @@ class SigningKeys:
 
     def sign_worker(self, public: bytes, invitation: str) -> bytes:
         """Return a certificate for the worker that has this public key, and the invitation with this id."""
-        owner = CertificateSubject(store_id_of(public), None, invitation, self._member.state.applied_index)
+        owner = CertificateSubject(
+            derive_store_id(public), None, invitation, self._member.state.applied_index
+        )
         return _issue(self._member.config, self.used, public, owner)
 
-    async def renew_own(self) -> None:
+    async def renew_identity(self) -> None:
         """Give this member a new certificate."""
-        self._member.local.tls.renew(sign_own(self._member.config, self.used, self._owner))
+        self._member.local.tls.renew(create_identity(self._member.config, self.used, self._owner))
 
     def _follow_log(self, *_: object) -> None:
         if self._followed is not self._member.state.keys:
@@ -94,7 +96,7 @@ class SigningKeys:
             StorageFailed: the data directory cannot be written.
         """
         config, local = self._member.config, self._member.local
-        keys = valid_keys(self._member.state.keys.trusted, self.used, *received)
+        keys = select_keys(self._member.state.keys.trusted, self.used, *received)
         if len(keys.keys) == 1 and tuple(keys.keys) == self._member.state.keys.trusted:
             # An operator may have copied the new key into the join file, and left the old token there.
             local.tokens[key_id(keys.certificate)] = keys.token
@@ -103,7 +105,7 @@ class SigningKeys:
         # Store the keys first: after its next start, this member must not be at an earlier step than it has reported.
         self._store(keys)
         write_trusted(RealFileSystem(), str(config.data_dir), keys.certificate)  # for the programs of tasks
-        local.tls.renew(sign_own(config, keys, self._owner), keys.certificate)
+        local.tls.renew(create_identity(config, keys, self._owner), keys.certificate)
         for key in keys.keys.values():
             local.tokens.setdefault(key_id(key.certificate), key.token)
         self.used, self.informed = keys, {local.store_id}
@@ -118,7 +120,7 @@ class SigningKeys:
                 try_=f"put the right file back. If it is lost: raftctl node replace {own.name}",
             )
         # The file gets the new token only when the new key signs, because then all members accept this token.
-        token = self._member.local.tokens.get(key_id(pem_parts(keys.certificate)[0]), keys.token)
+        token = self._member.local.tokens.get(key_id(pem_blocks(keys.certificate)[0]), keys.token)
         changed = replace(
             content,
             token=token,

@@ -38,7 +38,7 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
         await ownership.check(self._member, request.task_id, context)
         if not was_forwarded(context):
             task_id = parse_id(request.task_id, "t")
-            await self._member.forwarder.until_current(context)
+            await self._member.forwarder.read_barrier(context)
             if (node := self._running_on(task_id)) != self._member.local.name:
                 await self._ask(node, "Signal", request, context)
                 return pb.SignalResponse()
@@ -92,7 +92,9 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
         method, data = SERVICE + "EndInterpreters", request.SerializeToString()
         try:
             with asking(node):
-                call = self._member.caller.unary(node.remote, method, data, DEFAULT_DEADLINE_S, Purpose.LOGS)
+                call = self._member.peer_client.unary(
+                    node.remote, method, data, DEFAULT_DEADLINE_S, Purpose.LOGS
+                )
                 return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(call, _ANSWER_S)).has_more
         except (RaftdError, RpcFailed):
             return False  # the node is down, and its interpreters end with its lease
@@ -104,6 +106,6 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
         if node is None:
             raise PeerUnreachable(f"{name}, which has run the attempt, has left the cluster")
         with asking(node):
-            await self._member.caller.unary(
+            await self._member.peer_client.unary(
                 node.remote, SERVICE + method, request.SerializeToString(), remaining_s(context), Purpose.LOGS
             )

@@ -30,12 +30,12 @@ async def answer(
 ) -> AsyncIterator[pb.LogsResponse]:
     """Yield the output for a request. If the client wants the complete output, it counts as present meanwhile."""
     with output.reading() if request.consume else nullcontext():
-        async for response in read_kept(output, node, attempt, request.follow):
+        async for response in read_output(output, node, attempt, request.follow):
             yield response
             del response  # see ``raftd.rpc.stream_limits``
 
 
-async def read_kept(
+async def read_output(
     output: OutputReader, node: str, attempt: int, follow: bool
 ) -> AsyncIterator[pb.LogsResponse]:
     """Yield the output so far; with ``follow``, also new output until the attempt ends."""

@@ -45,7 +45,7 @@ from raftd.wire.proto_mapper import parse_id
 
 LOOKUP_TIMEOUT_S = 5.0
 
-FIRST_ANSWER_S = 1.5
+FIRST_RESPONSE_S = 1.5
 """How long to wait for a node that may have the output of an ended attempt, before the next node is asked."""
 
 FIRST_PAUSE_S = 0.005
@@ -53,7 +53,7 @@ LONGEST_PAUSE_S = 0.5
 """How long to wait before looking again for the output of an attempt that has not begun. The pause doubles."""
 
 
-class OutputCalls(MemberService):
+class LogsHandler(MemberService):
     """Answers the calls for output on one member."""
 
     _hand_over: OutputHandoff | None = None
@@ -64,7 +64,7 @@ class OutputCalls(MemberService):
         if not all(map(member.members.by_name, request.voters)):
             await member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         if self._hand_over is None or not request.is_repeated:
-            self._hand_over = OutputHandoff(member.executor.logs, member.copies, member.caller)
+            self._hand_over = OutputHandoff(member.executor.logs, member.output_replicas, member.peer_client)
         voters = [one.remote for one in map(member.members.by_name, request.voters) if one is not None]
         async for response in self._hand_over.run(voters, request.wanted_count):
             yield response
@@ -87,7 +87,7 @@ class OutputCalls(MemberService):
         select = self._handed_over if request.is_handed_over else self._run_by
         attempts = await select(batch_attempts(request.batch), sender)
         try:
-            await self._member.copies.store(
+            await self._member.output_replicas.store(
                 filter_batch(request.batch, attempts), is_handed_over=request.is_handed_over
             )
         except OSError as error:
@@ -181,7 +181,7 @@ class OutputCalls(MemberService):
         """Return the output of an attempt that this node has run, or this node's copy. Raises ``LogsGone``."""
         with suppress(LogsGone):
             return self._member.executor.logs.open(task_id, number)
-        return self._member.copies.open(task_id, number)
+        return self._member.output_replicas.open(task_id, number)
 
     async def _pieces(
         self, task_id: int, attempt: Attempt, request: pb.LogsRequest, context: Context
@@ -207,7 +207,7 @@ class OutputCalls(MemberService):
         )
         # A running attempt may write nothing for a long time. Its output is only on the node that runs it, so wait for
         # this node without a limit.
-        limit_s = None if attempt.outcome is None else FIRST_ANSWER_S
+        limit_s = None if attempt.outcome is None else FIRST_RESPONSE_S
         silent = []
         for node in self._may_have_output(attempt):
             sent = False
@@ -265,7 +265,7 @@ class OutputCalls(MemberService):
             PeerUnreachable: it cannot be reached, or does not answer.
             RpcFailed: its error, if it refuses the call for another reason.
         """
-        answers = self._member.caller.stream(
+        answers = self._member.peer_client.stream(
             node.remote,
             "/raftd.v1.Scheduler/Logs",
             asked.SerializeToString(),

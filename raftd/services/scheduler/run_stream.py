@@ -29,7 +29,7 @@ from raftd.scheduler.rules.request_ids import strip_owner
 from raftd.scheduler.state.model import Task
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
-from raftd.services.scheduler.submissions import Submissions
+from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.wire.proto_mapper import parse_id
 from raftd.wire.stream import respond
 
@@ -37,7 +37,7 @@ PROGRESS_S = 0.05
 """How long to wait before telling the client that a task was accepted or has started. Most tasks end earlier. Then only
 their results are sent."""
 
-SUBMISSIONS_AT_ONCE = 4_000
+MAX_IN_FLIGHT = 4_000
 PAYLOAD_BYTES_AT_ONCE = 16 * 1024 * 1024
 """With this many unanswered submissions of one stream, or this many bytes of them, further requests wait in
 the stream."""
@@ -63,7 +63,7 @@ class RunStream:
         self._awaited = awaited
         self._blobs = blobs
         self._unanswered_count = 0
-        """Unanswered requests plus their submissions (``SUBMISSIONS_AT_ONCE``)."""
+        """Unanswered requests plus their submissions (``MAX_IN_FLIGHT``)."""
         self._unanswered_bytes = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._open: set[str] = set()  # the request ids of tasks that have not ended, as the log has them
@@ -208,9 +208,7 @@ class RunStream:
 
     async def room(self) -> None:
         """Wait while this stream has enough to do, or while its client does not read the responses."""
-        while (
-            self._unanswered_count >= SUBMISSIONS_AT_ONCE or self._unanswered_bytes >= PAYLOAD_BYTES_AT_ONCE
-        ):
+        while self._unanswered_count >= MAX_IN_FLIGHT or self._unanswered_bytes >= PAYLOAD_BYTES_AT_ONCE:
             self._answered.clear()
             await self._answered.wait()
         async with self._writing:
@@ -270,7 +268,7 @@ Request: TypeAlias = tuple[RunStream, pb.RunRequest]
 class Runs:
     """Serves the call ``Run``: a stream that submits tasks and returns their results."""
 
-    def __init__(self, member: ServingMember, submissions: Submissions) -> None:
+    def __init__(self, member: ServingMember, submissions: SubmissionHandler) -> None:
         self._member = member
         self._submissions = submissions
         self._together: dict[Principal, list[Request]] = {}
@@ -388,7 +386,7 @@ class Runs:
         """
         numbers = {parse_id(task_id, "t"): request_id for task_id, request_id in accepted.items()}
 
-        await self._member.forwarder.until_current(local_context())
+        await self._member.forwarder.read_barrier(local_context())
         for number, request_id in numbers.items():
             task = self._member.state.tasks.get(number)
             if task is None:

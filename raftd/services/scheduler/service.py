@@ -48,10 +48,10 @@ from raftd.services.member_service import ServingMember, on_leader
 from raftd.services.scheduler.attach_stream import serve_executor
 from raftd.services.scheduler.attempt_list import list_attempts
 from raftd.services.scheduler.attempt_proxy import AttemptCalls
-from raftd.services.scheduler.logs import OutputCalls
+from raftd.services.scheduler.logs import LogsHandler
 from raftd.services.scheduler.run_stream import Runs
 from raftd.services.scheduler.status import ClusterView
-from raftd.services.scheduler.submissions import Submissions
+from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.services.scheduler.watch import Watchers
 from raftd.wire.proto_mapper import parse_id
 
@@ -75,9 +75,9 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
         self._view = ClusterView(member)
-        self._logs = OutputCalls(member)
+        self._logs = LogsHandler(member)
         self._watchers = Watchers()
-        self._submissions = Submissions(member)
+        self._submissions = SubmissionHandler(member)
         self._runs = Runs(member, self._submissions)
 
     # --- writes -------------------------------------------------------------------------------------------------
@@ -154,7 +154,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         return pb.SetPausedResponse(replies=[replies[name] for name in request.ids])
 
     @rpc_handler
-    @on_leader(repeatable=True)
+    @on_leader(idempotent=True)
     async def KeepAlive(self, request: pb.KeepAliveRequest, context: Context) -> pb.KeepAliveResponse:
         """Record that a client still runs; see scheduler.proto."""
         timeout_ms = self._member.leadership.renew_client(ownership.private(request.client))
@@ -175,7 +175,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
                 otherwise the next leader would get the whole call again.
         """
         if ownership.is_limited():
-            await self._member.forwarder.until_current(context)
+            await self._member.forwarder.read_barrier(context)
         refused = {name: why for name in wanted if (why := ownership.refusal(self._member.state, name))}
         jobs = [[name] for name in wanted if name not in refused and name.startswith("j")]
         tasks = [name for name in wanted if name not in refused and not name.startswith("j")]
@@ -297,7 +297,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
 
     @rpc_handler
     @on_leader(
-        repeatable=True, unless=_is_stale
+        idempotent=True, unless=_is_stale
     )  # only the leader knows when each executor last sent something
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
         """Return the executing tasks, the free nodes, all nodes, and the counts of tasks."""
@@ -306,7 +306,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         return self._view.response(request.options.stale, min(request.recent_count, MAX_RECENT))
 
     @rpc_handler
-    @on_leader(repeatable=True, unless=_is_stale)  # only the leader knows which nodes are not connected to it
+    @on_leader(idempotent=True, unless=_is_stale)  # only the leader knows which nodes are not connected to it
     async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
         """Return why a task is in its present state."""
         task_id = parse_id(request.task_id, "t")
@@ -317,13 +317,13 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     @rpc_handler
     async def GetDemand(self, request: pb.GetDemandRequest, context: Context) -> pb.GetDemandResponse:
         """Return which tasks wait for a slot. Submitters see all owners: a pool that is a task has their role."""
-        await self._member.forwarder.until_current(context)
+        await self._member.forwarder.read_barrier(context)
         offer, now_ms = OFFER.from_message(request), self._member.cluster_clock.now_ms()
         return DEMAND.to_message(demand(self._member.state, offer, now_ms))
 
     async def _until_current(self, options: pb.ReadOptions, context: Context) -> None:
         if not options.stale:
-            await self._member.forwarder.until_current(context)
+            await self._member.forwarder.read_barrier(context)
 
     def _task(self, task_id: int) -> Task:
         """Return what the caller may see of a task. Raises TaskNotFound."""
@@ -348,18 +348,18 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         last_index = request.to_index
         if last_index > self._member.state.applied_index:
             await self._member.node.read_barrier(timeout=remaining_s(context))
-        next_index = request.from_index or self._member.history.next_index
+        next_index = request.from_index or self._member.change_feed.next_index
         leader = self._leader_name()
         yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
-        with self._member.node.watch(), self._member.history.subscribe(watched) as follower:
+        with self._member.node.watch(), self._member.change_feed.subscribe(watched) as follower:
             waking = asyncio.create_task(self._wake_when_leader_changes(follower))
             try:
                 while True:
                     while leader != (leader := self._leader_name()):
                         yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
-                    page = self._member.history.page(next_index, WATCH_PAGE)
+                    page = self._member.change_feed.page(next_index, WATCH_PAGE)
                     next_index = page.next_index
-                    has_more = next_index < self._member.history.next_index
+                    has_more = next_index < self._member.change_feed.next_index
                     is_last = bool(last_index) and (next_index > last_index or not page.changes)
                     if is_last:
                         kept = tuple(change for change in page.changes if change.index <= last_index)
@@ -384,7 +384,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     async def _wake_when_leader_changes(self, follower: Subscriber) -> None:
         while True:
             await self._member.node.leader_changed()
-            follower.notify(self._member.history.next_index)
+            follower.notify(self._member.change_feed.next_index)
 
     def _leader_name(self) -> str:
         return self._member.members.name_of(self._member.node.leader)

@@ -66,7 +66,7 @@ MAX_SUBMISSIONS = 10_000
 MAX_TASKS = 20_000
 """The maximum number of tasks in one call, including those of arrays. A node does nothing else while it applies them.
 """
-REQUESTS_AT_ONCE = 1_000
+MAX_CONCURRENT_SUBMITS = 1_000
 """How many calls of Submit a node handles at the same time. It refuses further ones at once.
 
 Otherwise, while clients send more than the cluster can accept, each call would wait longer than the one before it. Then
@@ -88,7 +88,7 @@ Identified: TypeAlias = pb.Submission | pb.Graph | pb.RetryItem
 """The messages with a request id and the time since the client created it."""
 
 
-class Submissions(MemberService):
+class SubmissionHandler(MemberService):
     """Checks submissions and proposes them."""
 
     def __init__(self, member: ServingMember) -> None:
@@ -106,9 +106,9 @@ class Submissions(MemberService):
         """Accept or refuse each submission of a batch separately. Raises Overloaded.
 
         Args:
-            call_count: the number of client requests in this batch. Each counts towards ``REQUESTS_AT_ONCE``.
+            call_count: the number of client requests in this batch. Each counts towards ``MAX_CONCURRENT_SUBMITS``.
         """
-        if self._open_count >= REQUESTS_AT_ONCE:
+        if self._open_count >= MAX_CONCURRENT_SUBMITS:
             raise Overloaded(
                 "too many requests wait for an answer of the leader", try_="try again in a second"
             )

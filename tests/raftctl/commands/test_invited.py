@@ -20,7 +20,7 @@ from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state.commands import Uninvite
 from raftd.security import join_file
 from raftd.services.member_service import ServingMember
-from raftd.services.revocation import MemberCallers
+from raftd.services.revocation import MemberVerifier
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.services.hosts import channel_to
@@ -145,18 +145,18 @@ def test_a_withdrawn_token_is_not_valid_again_while_a_member_reads_its_log(
     cluster.stop("n1")
     allowed: list[int] = []
 
-    def callers_of(member: ServingMember) -> MemberCallers:
+    def callers_of(member: ServingMember) -> MemberVerifier:
         def call(index: int, _: object) -> None:
             assert token is not None
             with suppress(RaftdError):
                 callers.check(callers.authenticate_invitation(token))
                 allowed.append(index)
 
-        callers = MemberCallers(member)
+        callers = MemberVerifier(member)
         member.applier.on_effects(call)
         return callers
 
-    monkeypatch.setattr("raftd.app.member_server.MemberCallers", callers_of)
+    monkeypatch.setattr("raftd.app.member_server.MemberVerifier", callers_of)
     cluster.start_node("n1")
     cluster.lead("n1")
     assert not allowed

@@ -26,7 +26,7 @@ from raftd.scheduler.state.attach import AttachUp
 from raftd.scheduler.state.commands import NodeLost, RegisterNode
 from raftd.scheduler.state.model import NodeRole
 from raftd.security import join_file
-from raftd.security.certificates import create_key, create_signer, public_key, store_id_of
+from raftd.security.certificates import create_key, create_signer, derive_store_id, public_key
 from raftd.security.tls import CertificateSubject, TlsConfig, open_channel
 from raftd.services.admin.key_rotation import UPDATE_KEYS
 from raftd.transport.attach_client import GrpcAttachTransport
@@ -82,7 +82,7 @@ def renew(raftctl: Raftctl, name: str = "n1") -> Ran:
 
 def impostor(owner: CertificateSubject) -> PeerClient:
     """Return a caller with a certificate that the old key has signed. It accepts all certificates of the cluster."""
-    own = certified(owner, OLD).own
+    own = certified(owner, OLD).identity
     encryption = TlsConfig(OLD.certificate + file_of("n1").signer.certificate, own)
     return PeerClient(LocalNode(CLUSTER_ID, owner.store_id, "evil", encryption), FaultTable("evil", None))
 
@@ -180,8 +180,8 @@ def test_connections_to_the_removed_machine_are_not_used_any_more(
 
     async def renew_while_connected() -> None:
         to_evil, ended = remote(cluster, "n2"), asyncio.Event()
-        await n1.caller.unary(to_evil, NODE_INFO, b"", 20)
-        attach = await GrpcAttachTransport(n1.caller).connect("n2", evil.address)
+        await n1.peer_client.unary(to_evil, NODE_INFO, b"", 20)
+        attach = await GrpcAttachTransport(n1.peer_client).connect("n2", evil.address)
         sender = RaftSender(n1.local, lambda: 1, to_evil, n1.faults, lambda _: ended.set(), lambda *_: None)
         sender.probe()
         await eventually(lambda: sender.connected, 30, "the stream of Raft is open")
@@ -192,7 +192,7 @@ def test_connections_to_the_removed_machine_are_not_used_any_more(
         with pytest.raises(PeerUnreachable, match="older than the present signing key"):
             await attach.send(cast("AttachUp", None))
         with pytest.raises(PeerUnreachable, match="signing key of the cluster was replaced"):
-            await n1.caller.unary(to_evil, NODE_INFO, b"", 20)
+            await n1.peer_client.unary(to_evil, NODE_INFO, b"", 20)
         await asyncio.gather(sender.close(), attach.close())
 
     cluster.run(renew_while_connected())
@@ -222,13 +222,13 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
     claimed = Principal(
         passed_on or AccessRole.WORKER,
         invitation=invitation,
-        store_id=store_id_of(public),
+        store_id=derive_store_id(public),
         key=worker.tls.keys[0],
     )
     caller = impostor(
-        CertificateSubject(store_id_of(public), CLUSTER_ID)
+        CertificateSubject(derive_store_id(public), CLUSTER_ID)
         if passed_on
-        else CertificateSubject(store_id_of(public), None, invitation)
+        else CertificateSubject(derive_store_id(public), None, invitation)
     )
     other = cluster.invite("other", "worker").token
     request = admin_pb2.JoinRequest(public_key=public, token=other).SerializeToString()
@@ -242,7 +242,7 @@ def test_a_node_that_the_old_key_has_registered_cannot_become_a_worker(
 ) -> None:
     # With a member's certificate, a node registers without an invitation. An expired one is in no list.
     public = public_key(create_key())
-    register = RegisterNode("evil", store_id_of(public), 1, NodeRole.WORKER, 1, (), (), "evil:1")
+    register = RegisterNode("evil", derive_store_id(public), 1, NodeRole.WORKER, 1, (), (), "evil:1")
     cluster.propose(register, NodeLost("evil", 1))
     token = cluster.invite("hidden", "worker", duration_ms=1).token
     assert "hidden" not in renew(raftctl).out

@@ -17,7 +17,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import authorization
 from raftd.scheduler.state.commands import ForgetNode, NodeLost
-from raftd.security.certificates import create_key, issue, private_key, public_key, store_id_of
+from raftd.security.certificates import create_key, derive_store_id, issue, private_key, public_key
 from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.storage.key_files import read_own
 from raftd.transport.channels import LocalNode, RemoteNode
@@ -58,7 +58,7 @@ def joined_only(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
         join_cluster(cluster.nodes["n1"].address, client_encryption(CLUSTER_ID), token, public_key(key))
     )
     return LocalNode(
-        CLUSTER_ID, store_id_of(public_key(key)), "spare", TlsConfig(TRUSTED, key + got.certificate)
+        CLUSTER_ID, derive_store_id(public_key(key)), "spare", TlsConfig(TRUSTED, key + got.certificate)
     )
 
 
@@ -69,7 +69,7 @@ def expire(cluster: ThreadedCluster) -> None:
 
 def test_a_worker_gets_no_certificate_for_another_store(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1").serving.local
-    assert answer(cluster, worker, worker.tls.own) == ""
+    assert answer(cluster, worker, worker.tls.identity) == ""
     assert "only the certificate of its own store" in answer(cluster, worker, create_key())
 
 
@@ -83,8 +83,8 @@ def test_an_expired_invitation_keeps_only_its_registered_workers(
     assert "its invitation has ended" in answer(cluster, spare)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
         joined_only(cluster, token, create_key())
-    joined_only(cluster, token, private_key(worker.tls.own))
-    assert answer(cluster, worker, worker.tls.own) == ""
+    joined_only(cluster, token, private_key(worker.tls.identity))
+    assert answer(cluster, worker, worker.tls.identity) == ""
     assert shell("cluster", "invitations").out.split()[-4:] == ["farm", "worker", "expired", "w1"]
     assert "locked out: w1" in shell("cluster", "uninvite", "farm", "--now").out
     assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
@@ -97,11 +97,11 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     assert "end after their running tasks: w1 (1 running)" in shell("cluster", "uninvite", "for-w1").out
     assert "was withdrawn" in shell("node", "uncordon", "w1").err
     assert shell("node", "uncordon", "--all").code == 0
-    assert answer(cluster, worker, worker.tls.own) == ""
+    assert answer(cluster, worker, worker.tls.identity) == ""
     cluster.write("t1", b"last words")
     cluster.end("t1")
     member = cluster.nodes["n1"].member
-    wait_until(lambda: cluster.call(lambda: member.copies._copies), 30, "the copy of the output")
+    wait_until(lambda: cluster.call(lambda: member.output_replicas._copies), 30, "the copy of the output")
     cluster.invite("for-w1", "worker")
     cluster.propose(NodeLost("w1", 1))
     assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
@@ -126,7 +126,7 @@ def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
     cluster.lead("n2")
     for name in ("n1", "n2", "n3"):
         assert answer(cluster, worker, at=name)
-        assert answer(cluster, worker, worker.tls.own, at=name)
+        assert answer(cluster, worker, worker.tls.identity, at=name)
     with (
         Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client,
         pytest.raises(Unauthenticated),
@@ -141,7 +141,7 @@ def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
 @pytest.mark.cluster(3)
 def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: ThreadedCluster) -> None:
     key = create_key()
-    owner = CertificateSubject(store_id_of(public_key(key)), None, "a" * 32, cluster.index + 100)
+    owner = CertificateSubject(derive_store_id(public_key(key)), None, "a" * 32, cluster.index + 100)
     own = key + issue(signer_of(CLUSTER_ID), public_key(key), owner, datetime.now(UTC))
     assert "does not know" in answer(
         cluster, LocalNode(CLUSTER_ID, owner.store_id, "w1", TlsConfig(TRUSTED, own))

@@ -21,7 +21,7 @@ from raftd.rpc.grpc_status import Context, LocalContext
 from raftd.rpc.handlers import Continuation, MethodHandler, get_behaviour, with_behaviour, write_responses
 from raftd.services.forwarding import was_forwarded
 from raftd.services.member_service import ServingMember
-from raftd.services.scheduler.submissions import Submissions
+from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.transport.peer_client import ERROR_KEY, HINT_KEY, LEADER_KEY, RpcFailed
 
 T = TypeVar("T")
@@ -209,7 +209,7 @@ class _FaultyContext:
         await self._call.write(self._context, response)
 
 
-class FaultySubmissions(Submissions):
+class FaultySubmissions(SubmissionHandler):
     """Treats each batch of submissions as a call of ``Submit``, also if it has arrived on the stream ``Run``."""
 
     def __init__(self, faults: Faults, member: ServingMember) -> None:

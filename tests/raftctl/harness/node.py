@@ -164,7 +164,9 @@ class Node(Faults):
     def _replaced_parts(self) -> Iterator[None]:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("raftd.rpc.server.ClientInterceptor", partial(FaultyInterceptor, self))
-            patch.setattr("raftd.services.scheduler.service.Submissions", partial(FaultySubmissions, self))
+            patch.setattr(
+                "raftd.services.scheduler.service.SubmissionHandler", partial(FaultySubmissions, self)
+            )
             patch.setattr("raftd.app.member_server.Leadership", HeldLeadership)
             patch.setattr("raftd.app.components.Executor", PlayedExecutor)
             patch.setattr("raftd.executor.executor.SlotPool", PlayedSlots)
