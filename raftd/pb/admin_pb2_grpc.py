@@ -165,7 +165,7 @@ class AdminServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def NodeInfo(self, request, context):
-        """Describes the node that receives the call, including the state of its Raft core. Works without a leader.
+        """Describes the receiving node, including its Raft state. Works without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -178,32 +178,31 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def WatchMembers(self, request, context):
-        """Sends the leader and the members that this node knows, now and after every change. Workers use it to find the
-        leader.
+        """Streams this node's view of the leader and the members, initially and on every change. Workers use it for leader
+        discovery.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchRaft(self, request, context):
-        """Sends the latest Raft events of the node that receives the call, oldest first: elections, votes, cuts and so on.
-        Works without a leader.
+        """Streams the receiving node's recent Raft events (elections, votes, injected partitions), oldest first. Works
+        without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadLog(self, request, context):
-        """Returns the last entries in the log of the node that receives the call, without the data of tasks. Works without a
-        leader.
+        """Returns the tail of the receiving node's log, without task data. Works without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddMember(self, request, context):
-        """Changes of the membership and of the leader. Every node accepts these calls and forwards them to the leader. Only
-        one change can happen at a time: during another change the call fails with an error that can be retried.
+        """Membership and leadership changes. Every node forwards these RPCs to the leader. Only one change can be in
+        progress; a concurrent one fails with a retryable error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -222,8 +221,8 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CheckDeparture(self, request, context):
-        """Verifies and copies the blobs of a member that will leave, or that has left. This can take long, so the call answers
-        within a second, and the work goes on as long as the call is repeated. Fails if the member must not be removed.
+        """Decommissions a departing or departed member by verifying and re-replicating its blobs. Responds within a second;
+        the work continues as long as the client keeps polling. Fails if the member must not be removed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -236,30 +235,29 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def TakeSnapshot(self, request, context):
-        """Makes the node that receives the call take a snapshot now and compact its log.
+        """Makes the receiving node take a snapshot and compact its log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Backup(self, request, context):
-        """Sends a backup of the cluster: a file with everything that was acknowledged before this call. Any member can make
-        it. The file contains the environments of tasks, and so maybe passwords.
+        """Streams a backup of everything acknowledged before this RPC. Any member can serve it. The backup contains task
+        environments, which may include secrets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecordBackup(self, request, context):
-        """Records in the events that the caller makes a backup. The member that answers Backup makes this call for it.
+        """Records an audit event for a backup. The member that serves Backup sends it on the caller's behalf.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetEligibility(self, request, context):
-        """Set whether a node gets new tasks, and which labels it has. Both remain when the node restarts. Every node accepts
-        these calls and forwards them to the leader.
+        """Cordon, drain or label a node. The changes survive restarts. Every node forwards these RPCs to the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -272,7 +270,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeclareDead(self, request, context):
-        """Starts the tasks of an unreachable node elsewhere at once. Nothing may run on that node any more.
+        """Requeues an unreachable node's tasks immediately. The caller must be sure that nothing still runs there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -286,7 +284,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetSettings(self, request, context):
-        """Settings of the whole cluster. SetSettings applies either all changes or none.
+        """Cluster-wide settings. SetSettings is atomic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -299,8 +297,8 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Invite(self, request, context):
-        """Tokens for persons and for workers, which end and can be withdrawn. Every member accepts these calls and forwards
-        changes to the leader.
+        """Expiring, revocable tokens for users and workers. Every member accepts these RPCs and forwards changes to the
+        leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -319,23 +317,22 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RenewKey(self, request, context):
-        """Takes one step in replacing the key that signs certificates, and with it the cluster's token. The caller repeats
-        this call until the renewal has ended.
+        """Advances the rotation of the certificate signing key, and with it the cluster token, by one step. The client
+        repeats this RPC until the rotation is complete.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateKeys(self, request, context):
-        """The leader tells a node to take the present step of the renewal. A worker then calls Join.
+        """Sent by the leader to apply the current rotation step on a node. A worker then calls Join.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Join(self, request, context):
-        """Gives a worker what it needs for calls to other nodes. Needs the token of an invitation for workers, or a valid
-        certificate of the worker, which it renews in this way.
+        """Issues or renews a worker's certificate. Requires a worker invitation token or the worker's valid certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -600,7 +600,7 @@ class Submission(_message.Message):
     @_builtins.property
     def inputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Files of earlier tasks that the task gets, such as t17:model.bin or j3:*.csv. The task starts when these tasks have
-        succeeded. raftd/scheduler/rules/returned_files.py explains the form.
+        succeeded. raftd/scheduler/rules/upstream_files.py explains the form.
         """
 
     @_builtins.property
@@ -3479,7 +3479,7 @@ class StoreLogsRequest(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     IS_HANDED_OVER_FIELD_NUMBER: _builtins.int
     batch: _builtins.bytes
-    """the output of ended attempts; raftd/output/batches.py explains the format"""
+    """the output of ended attempts; raftd/output/replicas.py explains the format"""
     is_handed_over: _builtins.bool
     """the caller is about to be removed, and also sends the output of other nodes"""
     def __init__(
