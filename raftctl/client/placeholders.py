@@ -13,15 +13,15 @@ from itertools import pairwise, product
 from raftctl.client.errors import InvalidRequest
 from raftd.scheduler.state.file_names import from_utf8
 from raftd.scheduler.state.model import MAX_KIND_CHARS, ArraySpec
-from raftd.scheduler.state.placeholders import PARTS, any_of, fill, label_of, placeholders
+from raftd.scheduler.state.placeholders import MODIFIERS, fill, format_values, placeholder_regex, placeholders
 
 __all__ = [
     "MAX_KIND_CHARS",
-    "PARTS",
-    "any_of",
+    "MODIFIERS",
     "fill",
+    "format_values",
     "from_utf8",
-    "label_of",
+    "placeholder_regex",
     "placeholders",
     "refuse_escape",
     "used_in",
@@ -79,7 +79,7 @@ _LITERAL_HINT = "to pass it on unchanged, add --literal-braces (SDK and JSON: li
 def used_in(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
     """Return those of the `placeholders` for these names that are in one of the texts."""
     known = placeholders(names)
-    return {one: known[one] for text in texts for one in any_of(tuple(known)).findall(text)}
+    return {one: known[one] for text in texts for one in placeholder_regex(tuple(known)).findall(text)}
 
 
 def validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
@@ -91,10 +91,10 @@ def validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
     """
     text = " " + " ".join(texts)  # the user's shell splits an unquoted {Sample Id} into two arguments
     # Digits are a plausible value in any syntax, and keeping the length keeps the positions.
-    filled = any_of(tuple(placeholders(names))).sub(lambda match: "0" * len(match[0]), text)
+    filled = placeholder_regex(tuple(placeholders(names))).sub(lambda match: "0" * len(match[0]), text)
     for start, end in _find_unknown_braces(filled, names):
         valid = " ".join(f"{{{name}}}" for name in dict.fromkeys((*names, "")))
-        parts = " ".join(f"{{{names[0] if names else ''}{part}}}" for part in PARTS if part)
+        parts = " ".join(f"{{{names[0] if names else ''}{part}}}" for part in MODIFIERS if part)
         raise InvalidRequest(
             f"{text[start:end][:200]} is not a placeholder, so it would not be replaced",
             f"one of {valid}, or a path component such as {parts}; {_LITERAL_HINT}",
@@ -158,11 +158,11 @@ def refuse_escape(option: str, path: str, array: ArraySpec | None) -> None:
 
     If the path begins with a placeholder, the user wants the values to choose the directory.
     """
-    if array is None or any_of(tuple(placeholders(array.names))).match(path):
+    if array is None or placeholder_regex(tuple(placeholders(array.names))).match(path):
         return
     columns = {one.name: one.values for one in array.parameters}
     choices = {
-        one: [PARTS[part](value) for value in columns[name]]
+        one: [MODIFIERS[part](value) for value in columns[name]]
         for one, (name, part) in used_in([path], array.names).items()
         if name in columns
     }

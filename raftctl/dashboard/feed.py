@@ -23,7 +23,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.nodes import RaftEvent
-from raftctl.client.placeholders import label_of
+from raftctl.client.placeholders import format_values
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, elections
 from raftctl.dashboard.logs import LogEnd, read_logs
@@ -239,7 +239,7 @@ class Feed:
         number = number_of(task.task_id)
         _keep(self._titles, number, task.title, TITLES_KEPT)
         if task.values:
-            _keep(self._labels, number, label_of(task.values), TITLES_KEPT)
+            _keep(self._labels, number, format_values(task.values), TITLES_KEPT)
         if task.state is TaskState.FAILED:
             _keep(self._reasons, number, task.reason, FAILED_TASKS_KEPT)
 

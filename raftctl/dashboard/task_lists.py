@@ -13,7 +13,7 @@ from raftctl.base.identifiers import number_of
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Task, TaskState
-from raftctl.client.placeholders import label_of
+from raftctl.client.placeholders import format_values
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.views import reasons
 
@@ -85,7 +85,7 @@ class TaskLists:
         return {
             "number": number_of(task.task_id),
             "title": task.title,
-            "label": label_of(task.values),
+            "label": format_values(task.values),
             "state": task.state,
             "reason": reasons.brief(task.reason or (last.reason if last else "")),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),

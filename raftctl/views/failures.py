@@ -9,7 +9,7 @@ from rich.text import Text
 
 from raftctl.base.text import printable
 from raftctl.client.models import Task
-from raftctl.client.placeholders import label_of
+from raftctl.client.placeholders import format_values
 from raftctl.views.reasons import Failures, brief
 
 MAX_GROUPS = 10
@@ -72,5 +72,5 @@ def _names(found: Failures) -> str:
 def _value(task: Task) -> str:
     """Return what distinguishes a task from the others of its job: its values, its index or its id."""
     if task.values:
-        return printable(label_of(task.values))
+        return printable(format_values(task.values))
     return task.task_id if task.array_index is None else str(task.array_index)

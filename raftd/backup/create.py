@@ -25,7 +25,7 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import BlobNotFound
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules.restore import redact_environments
-from raftd.scheduler.state.indexes import results_of
+from raftd.scheduler.state.indexes import result_blobs
 from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import FrozenState, State
 from raftd.scheduler.state.tables import as_task
@@ -170,11 +170,11 @@ async def _without_results(state: State, frozen: FrozenState) -> FrozenState:
     """
     indexes = state.indexes
     needed_jobs = {job_id for job_id in indexes.unfinished_jobs if indexes.has_dependents(state.jobs[job_id])}
-    further_users = dict(indexes.blob_users)
+    further_users = dict(indexes.blob_refcounts)
     for tasks in frozen.tasks:
         for task in map(as_task, tasks.values()):
             if task.state.terminal and task.job_id not in needed_jobs:
-                for key in results_of(task):
+                for key in result_blobs(task):
                     further_users[key] -= 1
         await asyncio.sleep(0)
     return replace(

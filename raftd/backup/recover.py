@@ -34,7 +34,7 @@ from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, Entry, EntryType
 from raftd.scheduler.reads import queries
 from raftd.scheduler.state.commands import Submit, SubmitGraph
-from raftd.scheduler.state.indexes import blob_key, blobs_of
+from raftd.scheduler.state.indexes import blob_key, referenced_blobs
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.placeholders import array_title
 from raftd.scheduler.state.replicated import State
@@ -431,4 +431,6 @@ def _tasks_without_files(state: State, missing: set[int]) -> tuple[str, ...]:
     """Return the ids of the tasks that need any of these blobs."""
     if not missing:
         return ()
-    return tuple(f"t{task.id}" for task in state.tasks.values() if not missing.isdisjoint(blobs_of(task)))
+    return tuple(
+        f"t{task.id}" for task in state.tasks.values() if not missing.isdisjoint(referenced_blobs(task))
+    )

@@ -47,7 +47,7 @@ from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Frames, LocalBlobs
 from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
 from raftd.blobs.ref import BlobUnreadable, ContentMismatch, NotEnoughReplicas
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, Unavailable
-from raftd.scheduler.reads.blob_replication import majority_of
+from raftd.scheduler.reads.blob_replication import quorum_size
 from raftd.scheduler.rules.blob_records import LOST_BLOB_HINT
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 
@@ -210,7 +210,7 @@ class ClusterBlobs:
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:
         """Return how many bytes of what a task is storing were sent to a majority, and how many there are in all."""
-        wanted = majority_of(self.directory.voters())
+        wanted = quorum_size(self.directory.voters())
         stores = [store for store, its_task in self._stores.items() if its_task == task_id]
         sent = [sorted(store.sent_bytes.values()) for store in stores]
         return sum(one[-wanted] for one in sent if len(one) >= wanted), sum(one.size_bytes for one in stores)
@@ -288,7 +288,7 @@ class ClusterBlobs:
         preferred: Collection[str] = (),
     ) -> tuple[str, ...]:
         voters, next_voters = self.directory.voters(), self.directory.next_voters()
-        if sum(map(self._is_likely, next_voters)) < majority_of(next_voters):
+        if sum(map(self._is_likely, next_voters)) < quorum_size(next_voters):
             next_voters = voters  # otherwise each store would wait for a node that is down
         waiting = self._in_order(list(dict.fromkeys((*voters, *next_voters))), preferred)
         transfers = QuorumWrite(store, partial(self.renew_on, refs=refs), waiting, sent_bytes, self._limits)
@@ -301,7 +301,7 @@ class ClusterBlobs:
         if transfers.full and not has_majority(set(voters) - transfers.full, voters):
             raise DiskFull(f"too many disks are full: {', '.join(sorted(transfers.full))}", try_=FREE_SPACE)
         counted = tuple(sorted(holders.intersection(voters)))
-        raise NotEnoughReplicas(refs[0].digest, majority_of(voters), counted, transfers.failures)
+        raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), counted, transfers.failures)
 
     def _is_likely(self, name: str) -> bool:
         """Return whether a node will probably answer."""

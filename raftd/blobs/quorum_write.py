@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from raftd.base.stall_detection import MonitoredTask, record_progress
 from raftd.errors import DiskFull, RaftdError, Unavailable
-from raftd.scheduler.reads.blob_replication import majority_of
+from raftd.scheduler.reads.blob_replication import quorum_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ class QuorumWrite:
         return {name for name, transfer in self._transfers.items() if transfer.idle_s < within_s}
 
     def _start_enough(self, nodes: Collection[str], expected: set[str]) -> None:
-        missing_count = majority_of(nodes) - len(expected.intersection(nodes))
+        missing_count = quorum_size(nodes) - len(expected.intersection(nodes))
         for name in [name for name in self._waiting if name in nodes][: max(0, missing_count)]:
             self._waiting.remove(name)
             self._transfers[name] = MonitoredTask(self._store_and_renew(name))
@@ -158,4 +158,4 @@ class QuorumWrite:
 
 def has_majority(holders: set[str], voters: Collection[str]) -> bool:
     """Return whether a majority of these voters is among the holders."""
-    return len(holders.intersection(voters)) >= majority_of(voters)
+    return len(holders.intersection(voters)) >= quorum_size(voters)

@@ -447,7 +447,7 @@ def encode_page(tasks: Iterable[Task], page_bytes: int, dates: Dates) -> tuple[l
 
 
 def encode_job(job: Job, dates: Dates, spec: TaskSpec) -> pb.Job:
-    """Return the message of a job. ``spec`` is that of its tasks (``job_progress.spec_of``)."""
+    """Return the message of a job. ``spec`` is that of its tasks (``job_progress.sample_spec``)."""
     return _JOB.to_message(
         job,
         graph=not job.kind,

@@ -32,7 +32,7 @@ from raftd.scheduler.state.model import (
     encoded_bytes,
 )
 from raftd.scheduler.state.replicated import FrozenState, Head, State
-from raftd.scheduler.state.tables import PackedTask, SharingTask, pack, pack_request, read_request
+from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, pack, pack_request, unpack_request
 
 _LENGTH_BYTES = 4
 _MAX_SLICE_BYTES = 1 << 30
@@ -100,7 +100,7 @@ def encode_snapshot(frozen: FrozenState) -> Iterator[bytes]:
     numbers: dict[TaskSpec, int] = {}
     yield from _task_slices(frozen, numbers)
     requests = chain.from_iterable(chunk.items() for chunk in frozen.requests)
-    for part in _portions(read_request(key, data) for key, data in requests):
+    for part in _portions(unpack_request(key, data) for key, data in requests):
         yield _frame(Slice(requests=part))
     for blobs in _portions(chain.from_iterable(chunk.values() for chunk in frozen.blobs)):
         yield _frame(Slice(blobs=blobs))
@@ -138,7 +138,7 @@ def _task_slices(frozen: FrozenState, numbers: dict[TaskSpec, int]) -> Iterator[
     size_bytes = 0
     for record in chain.from_iterable(chunk.values() for chunk in frozen.tasks):
         packed = pack(record) if isinstance(record, Task) else record
-        if isinstance(packed, SharingTask):
+        if isinstance(packed, SharedSpecTask):
             number = numbers.get(packed.spec)
             if number is None:
                 number = numbers[packed.spec] = len(numbers) + 1
@@ -222,7 +222,7 @@ class _Reader:
             spec = self._spec(task.spec)
             # Many tasks share a request id: keep one string for all of them.
             request_id = self._request_ids.setdefault(task.request_id, task.request_id)
-            self._tasks.append(SharingTask(spec, request_id, task.data))
+            self._tasks.append(SharedSpecTask(spec, request_id, task.data))
         self._requests.update(map(pack_request, piece.requests))
         self._blobs.update((int(blob.ref.digest, 16), blob) for blob in piece.blobs)
         self._blob_names += piece.blob_names

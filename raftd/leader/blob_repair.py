@@ -174,19 +174,19 @@ class BlobRepairer:
     async def _restore(self) -> None:
         """Copy the blobs that have begun to lack copies since the last check."""
         member = self._member
-        counted = blob_replication.counted_voters(
+        counted = blob_replication.live_voters(
             member.state, member.cluster_clock.now_ms(), self._lost_after_ms
         )
 
         def lacking() -> set[int]:
-            return set().union(*blob_replication.lacking_blobs(member.state, counted).values())
+            return set().union(*blob_replication.under_replicated(member.state, counted).values())
 
         before = lacking()
         if not (new := before - self._tried):
             self._tried = before
             return
         repair = self._repair(
-            counted, blob_replication.majority_of(blob_replication.staying_voters(member.state))
+            counted, blob_replication.quorum_size(blob_replication.remaining_voters(member.state))
         )
         async for records in select(member.state, lambda one: blob_key(one.ref.digest) in new):
             await repair.run(records)

@@ -29,7 +29,7 @@ from raftd.leader.blob_repair import CHECK_S, RepairPass
 from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
 from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import members_of
-from raftd.scheduler.reads.blob_replication import majority_of, staying_voters
+from raftd.scheduler.reads.blob_replication import quorum_size, remaining_voters
 from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
 from raftd.scheduler.state.model import BlobRecord
 
@@ -166,7 +166,7 @@ class _Check:
         voters = [one for one in self._voters if one not in silent]
         try:
             count = await member.client.hand_off_output(
-                leaving.remote, voters, majority_of(self._voters), is_repeated=before is not None
+                leaving.remote, voters, quorum_size(self._voters), is_repeated=before is not None
             )
         except RaftdError as error:
             log.warning("%s has not handed over its output: %s", name, error.message)
@@ -212,10 +212,10 @@ class _Check:
             voters = [
                 one.name for one in members if one.name == self._successor and not one.voter and is_member
             ]
-            voters += [other for other in staying_voters(member.state) if other != name]
+            voters += [other for other in remaining_voters(member.state) if other != name]
             has_blobs = await anext(select(member.state, self._is_meant), None) is not None
             silent = await member.blobs.silent_members() if has_blobs or is_member else {}
-            wanted = 1 if name in silent else majority_of(voters)
+            wanted = 1 if name in silent else quorum_size(voters)
             repair = RepairPass(
                 member, [one for one in voters if one not in silent], wanted, self._unverified
             )

@@ -27,9 +27,9 @@ from raftd.scheduler.planning.planner import (
 )
 from raftd.scheduler.planning.prefetch import Prefetcher, plan_retractions
 from raftd.scheduler.state.commands import Command, NodeLost, Occupy, OccupyNew
-from raftd.scheduler.state.indexes import order_of
+from raftd.scheduler.state.indexes import key_order
 from raftd.scheduler.state.model import TaskState
-from raftd.scheduler.state.replicated import reserved_on
+from raftd.scheduler.state.replicated import prefetched_on
 from raftd.scheduler.state.replies import Effect
 
 log = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ class Leadership:
         planned = (
             self._plan(now_ms, cluster_ms) if now_ms >= self._full_plan_ms and not self._is_resting else ()
         )
-        is_reserving = bool(self._member.state.indexes.reserving)
+        is_reserving = bool(self._member.state.indexes.prefetching)
         self.next_plan_ms = (
             min(self._full_plan_ms, self._next_withdrawals_ms) if is_reserving else self._full_plan_ms
         )
@@ -139,7 +139,7 @@ class Leadership:
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
         if (first := indexes.schedules.first) is not None:
             date_ms = self._member.cluster_clock.date_ms()
-            is_idle = is_idle and order_of(first) > date_ms + 3 * IDLE_LEASE_CHECK_MS
+            is_idle = is_idle and key_order(first) > date_ms + 3 * IDLE_LEASE_CHECK_MS
             if now_ms >= self._next_calendar_ms:
                 self._next_calendar_ms = now_ms + CALENDAR_CHECK_MS
                 busy = self._in_flight.firing | self._in_flight.stopping
@@ -189,7 +189,9 @@ class Leadership:
         """
         nodes = self._member.state.nodes
         return all(
-            isinstance(command, Occupy) and command.reserve and reserved_on(nodes[command.node], command.slot)
+            isinstance(command, Occupy)
+            and command.reserve
+            and prefetched_on(nodes[command.node], command.slot)
             for command in commands
         )
 
@@ -231,7 +233,7 @@ class Leadership:
 
     def _withdrawals(self, now_ms: int, cluster_ms: int) -> Sequence[Command]:
         state = self._member.state
-        if now_ms < self._next_withdrawals_ms or not state.indexes.reserving:
+        if now_ms < self._next_withdrawals_ms or not state.indexes.prefetching:
             return ()
         self._next_withdrawals_ms = now_ms + WITHDRAW_CHECK_MS
         wanted = plan_retractions(

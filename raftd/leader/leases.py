@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable, Sequence
 
 from raftd.node.member_context import MemberContext
-from raftd.scheduler.state.attach import AttemptLease, LeaseBook, LeasePolicy
+from raftd.scheduler.state.attach import AttemptLease, LeasePolicy, LeaseTable
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import Attempt, FencingToken, Health, Node
 from raftd.scheduler.state.replicated import State
@@ -48,7 +48,7 @@ class NodeLeases:
     def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._policy = LeasePolicy()
-        self._book: LeaseBook | None = None
+        self._book: LeaseTable | None = None
         self._given_up: set[tuple[str, int]] = set()
         self._incarnations: dict[str, int] = {}
         self._unreachable_ms: dict[str, int] = {}
@@ -66,7 +66,7 @@ class NodeLeases:
         self._incarnations = {node.name: node.incarnation for node in _not_lost(state)}
         self._given_up.clear()
 
-    def _new_book(self, state: State) -> LeaseBook:
+    def _new_book(self, state: State) -> LeaseTable:
         """Return the leases of all nodes and attempts that an earlier leader may have granted.
 
         This leader does not know when they were last renewed, but it was before now. It does not know their lengths
@@ -77,7 +77,7 @@ class NodeLeases:
         """
         now_ms = self._member.clock.monotonic_ms()
         nodes = {(node.name, node.incarnation): node for node in _not_lost(state)}
-        book = LeaseBook(self._policy, nodes, now_ms)
+        book = LeaseTable(self._policy, nodes, now_ms)
         for key, node in nodes.items():
             book.renew(key, self._unreachable_ms.get(node.name, now_ms), self._attempt_leases(node.name))
             if node.health is Health.UNREACHABLE:
@@ -91,7 +91,7 @@ class NodeLeases:
     def stalled(self, stall_ms: int) -> None:
         """Extend all leases by the time for which the event loop was blocked, and could not receive heartbeats."""
         if self._book is not None:
-            self._book.stalled(stall_ms)
+            self._book.record_stall(stall_ms)
 
     def expired(self, now_ms: int) -> dict[tuple[str, int], frozenset[FencingToken]]:
         """Return the nodes whose lease has ended, each with those of its attempts that still have a lease."""
@@ -102,7 +102,7 @@ class NodeLeases:
         """Renew the lease of a node no more. Call this before the command is proposed."""
         key = (command.name, command.incarnation)
         if self._book is not None:
-            self._book.give_up(key, command.kept)
+            self._book.revoke(key, command.kept)
         if command.kept:
             count = len(command.kept)
             log.warning(
@@ -191,14 +191,14 @@ class NodeLeases:
         key = (node.name, node.incarnation)
         if effect.change in (NodeChange.LOST, NodeChange.STOPPED):
             self._incarnations.pop(node.name, None)
-            book.forget(key)
+            book.remove(key)
             self._given_up.discard(key)
         elif effect.change is NodeChange.UNREACHABLE:
             book.mark_unreachable(key)
         elif effect.change is NodeChange.UP:
             before = self._incarnations.get(node.name)
             if before is not None and before != node.incarnation:
-                book.forget((node.name, before))
+                book.remove((node.name, before))
             self._incarnations[node.name] = node.incarnation
             book.grant(key, self._member.clock.monotonic_ms())
 

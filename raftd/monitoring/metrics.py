@@ -24,7 +24,7 @@ from raftd.monitoring.raft_events import RaftEventKind, RaftEventLog
 from raftd.node.member_context import MemberContext
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
-from raftd.scheduler.reads.blob_replication import shortage
+from raftd.scheduler.reads.blob_replication import blob_health
 from raftd.scheduler.state.model import TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.security.certificates import read_validity
@@ -203,10 +203,10 @@ class MemberMetrics:
             for wanted, keys in state.indexes.queue.items():
                 ready[wanted.kind] += len(keys)
             queued = cap_kinds(state.kinds, ready)
-            found = Counter(node.health_word for node in state.nodes.values())
+            found = Counter(node.health_status for node in state.nodes.values())
             nodes = {word: found[word] for word in ("up", "lost", "unreachable", "stopped")}
-            lacking = shortage(state, self.member.cluster_clock.now_ms())
-            blobs = {"too_few_copies": lacking.too_few_count, "lost": lacking.lost_count}
+            lacking = blob_health(state, self.member.cluster_clock.now_ms())
+            blobs = {"too_few_copies": lacking.degraded_count, "lost": lacking.lost_count}
         yield gauges("raftd_tasks", "Tasks of the cluster that have not ended, by state.", "state", tasks)
         yield gauges(
             "raftd_queued_tasks",

@@ -23,7 +23,7 @@ from raftd.blobs.local import Copy, LocalBlobs, in_groups
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
 from raftd.node.member_context import MemberContext
-from raftd.scheduler.reads.blob_replication import counted_voters, lacking_blobs
+from raftd.scheduler.reads.blob_replication import live_voters, under_replicated
 from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
 from raftd.scheduler.state.commands import ForgetBlobs
 from raftd.scheduler.state.model import BlobRecord, FencingToken
@@ -162,8 +162,8 @@ class BlobGarbageCollector:
         if (record := state.blob(digest)) is None:
             return False
         # A read error takes a node off the holders. Its replica may still be the one from which the blob is repaired.
-        return record.holders in lacking_blobs(
-            state, counted_voters(state, self._member.cluster_clock.now_ms())
+        return record.holders in under_replicated(
+            state, live_voters(state, self._member.cluster_clock.now_ms())
         )
 
     async def restore_missing(self) -> None:

@@ -53,7 +53,7 @@ from raftd.scheduler.state.commands import (
     RecordBlob,
     RemoveBlobName,
 )
-from raftd.scheduler.state.indexes import blob_key, blobs_of
+from raftd.scheduler.state.indexes import blob_key, referenced_blobs
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.replies import Affected, Named, Recorded, Rejection, Reply
 from raftd.scheduler.state.tables import as_task
@@ -328,7 +328,7 @@ class BlobsService(MemberService, BlobsServicer):
             holders=record.holders,
             local=self._is_here(record.ref.digest),
             names=() if current_principal().role is AccessRole.WORKER else row.names,
-            user_count=row.user_count,
+            user_count=row.ref_count,
         )
 
     @rpc_handler
@@ -338,14 +338,14 @@ class BlobsService(MemberService, BlobsServicer):
             raise InvalidRequest(f"{request.page_token[:80]!r} is not a page token")
         await self._member.node.read_barrier(timeout=remaining_s(context))
         state = self._member.state
-        counted = blob_replication.counted_voters(state, self._member.cluster_clock.now_ms())
+        counted = blob_replication.live_voters(state, self._member.cluster_clock.now_ms())
         page = queries.blob_page(
             state,
             after=request.page_token,
             limit=min(request.page_size or DEFAULT_PAGE, MAX_PAGE),
             unused=request.unused,
             name_prefix=request.name_prefix,
-            holders=blob_replication.lacking_blobs(state, counted) if request.lacking else None,
+            holders=blob_replication.under_replicated(state, counted) if request.lacking else None,
         )
         blobs = [self._stat(row) for row in page.blobs]
         if request.lacking and (lost := [one for one in blobs if one.user_count and not one.holders]):
@@ -357,7 +357,7 @@ class BlobsService(MemberService, BlobsServicer):
         named = {blob_key(one.blob.digest): one.task_ids for one in blobs}
         for tasks in self._member.state.tasks.freeze():
             for task in map(as_task, tasks.values()):
-                for key in named.keys() & blobs_of(task):
+                for key in named.keys() & referenced_blobs(task):
                     if len(named[key]) < NAMED_TASKS:
                         named[key].append(task_name(task.id))
             await asyncio.sleep(0)
@@ -381,7 +381,7 @@ class BlobsService(MemberService, BlobsServicer):
     @on_leader()
     async def _remove(self, request: pb.RemoveBlobsRequest, context: Context) -> pb.RemoveBlobsResponse:
         digests = tuple(map(check_digest, request.digests))
-        users = self._member.state.indexes.blob_users
+        users = self._member.state.indexes.blob_refcounts
         for digest in digests:
             if count := users.get(blob_key(digest)):
                 raise Rejected(

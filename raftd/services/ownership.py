@@ -18,11 +18,11 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import current_principal
-from raftd.scheduler.reads.job_progress import spec_of
+from raftd.scheduler.reads.job_progress import sample_spec
 from raftd.scheduler.rules.request_ids import OWNER_SEPARATOR
 from raftd.scheduler.state.model import SUBMITTING_ROLES, Attempt, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Rejection, no_job, no_task
+from raftd.scheduler.state.replies import Rejection, job_not_found, task_not_found
 from raftd.services.member_service import ServingMember
 from raftd.wire.proto_mapper import parse_id
 
@@ -97,13 +97,13 @@ def refusal(state: State, name: str) -> Rejection | None:
         number = parse_id(name, "j")
         job = state.jobs.get(number)
         if job is None:
-            return no_job(number) if number >= state.next_job_id else None
-        spec = spec_of(state, job)
+            return job_not_found(number) if number >= state.next_job_id else None
+        spec = sample_spec(state, job)
     elif (task := state.tasks.get(number := parse_id(name, "t"))) is not None:
         spec = task.spec
     else:
         may_come = any(number in state.jobs[job_id].task_ids for job_id in state.arrays)
-        return no_task(number) if may_come or number >= state.next_task_id else None
+        return task_not_found(number) if may_come or number >= state.next_task_id else None
     if not is_hidden(spec):
         return None
     return Rejection(

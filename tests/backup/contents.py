@@ -10,7 +10,7 @@ from raftd.backup.archive import BLOBS, STATE, read_backup
 from raftd.base.digests import digest_of
 from raftd.codec.snapshot import Slice
 from raftd.scheduler.state.model import Task, TaskSpec
-from raftd.scheduler.state.tables import SharingTask, unpack
+from raftd.scheduler.state.tables import SharedSpecTask, unpack
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ def _read_tasks(snapshot: io.BytesIO) -> list[Task]:
         records = msgpack.decode(frame, type=Slice)
         specs.update(records.specs)
         tasks += [
-            unpack(SharingTask(specs[task.spec], task.request_id, task.data) if task.spec else task.data)
+            unpack(SharedSpecTask(specs[task.spec], task.request_id, task.data) if task.spec else task.data)
             for task in records.tasks
         ]
     return tasks

@@ -228,7 +228,7 @@ class FakeDirectory:
         return self.record(digest)
 
     def voters(self) -> list[str]:
-        return blob_replication.staying_voters(self.world.state)
+        return blob_replication.remaining_voters(self.world.state)
 
     def next_voters(self) -> list[str]:
         return blob_replication.next_voters(self.world.state)

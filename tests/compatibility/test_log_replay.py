@@ -21,7 +21,7 @@ from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Batch, Command, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.tables import read_request
+from raftd.scheduler.state.tables import unpack_request
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher
 
 LOGS = Path(__file__).parent / "fixtures" / "0.4.0" / "logs"
@@ -65,7 +65,7 @@ def digests(state: State, hasher: StateHasher) -> dict[str, bytes]:
             "nodes": frozen.nodes,
             "jobs": tuple(state.jobs.values()),
             "tasks": tuple(state.tasks.values()),
-            "requests": tuple(read_request(*item) for item in requests),
+            "requests": tuple(unpack_request(*item) for item in requests),
             "blobs": tuple(sorted(state.blobs.values(), key=lambda blob: blob.ref.digest)),
             "blob_names": frozen.blob_names,
             "arrays": frozen.arrays,

@@ -317,7 +317,7 @@ class GeneratedHistory:
         """Submit work that continues a task or its job, as the stages of a pipeline do."""
         random = self._random
         running = [row.task for row in queries.executing(self._state)]
-        latest = list(islice(self._state.tasks.down_from(self._state.next_task_id), 8))
+        latest = list(islice(self._state.tasks.values_down_from(self._state.next_task_id), 8))
         if not latest:
             return
         task, request_id = (

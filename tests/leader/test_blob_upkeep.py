@@ -11,7 +11,7 @@ import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.leader.blob_repair import BlobRepairer
-from raftd.scheduler.reads.blob_replication import Shortage, shortage
+from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import BlobRef, TaskSpec
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
@@ -124,7 +124,7 @@ async def test_too_few_copies_are_recorded_and_reported_and_delay_no_other_repai
         await eventually(lambda: scene.holders(ref) == {"n1", "n2"}, 60, "a second copy")
         other = await scene.put(b"other", "n2", "n3")
         await eventually(lambda: len(scene.holders(other)) == 3, 60, "a third copy")
-        assert shortage(scene.member.state, 0) == Shortage(too_few_count=1, lost_count=0)
+        assert blob_health(scene.member.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
 
 
 async def test_a_lost_blob_is_found_in_the_cache_of_another_member(tmp_path: Path) -> None:

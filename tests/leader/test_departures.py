@@ -10,7 +10,7 @@ import pytest
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.errors import InvalidChange, NotLeader, PeerUnreachable
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
-from raftd.scheduler.reads.blob_replication import Shortage, shortage
+from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.rules.blob_records import remove_holder
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 from tests.support import eventually
@@ -119,7 +119,7 @@ async def test_a_silent_member_that_may_have_the_only_good_copy_stays(tmp_path: 
     with pytest.raises(InvalidChange) as raised:
         await scene.check()
     assert raised.value.try_.startswith("start n3")
-    assert shortage(scene.member.state, 0) == Shortage(too_few_count=1, lost_count=0)
+    assert blob_health(scene.member.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
 
 
 async def test_a_blob_that_was_lost_before_is_reported_and_does_not_block(
@@ -130,7 +130,7 @@ async def test_a_blob_that_was_lost_before_is_reported_and_does_not_block(
     for name in ("n2", "n3"):
         scene.network.damage(name, data)
     assert await scene.check() == DONE
-    assert shortage(scene.member.state, 0) == Shortage(too_few_count=0, lost_count=1)
+    assert blob_health(scene.member.state, 0) == BlobHealth(degraded_count=0, lost_count=1)
 
 
 async def test_a_check_outlasts_its_request_and_covers_newer_blobs(tmp_path: Path, data: bytes) -> None:

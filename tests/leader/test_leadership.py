@@ -164,7 +164,7 @@ async def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
         await eventually(lambda: leader.state.tasks[task_id].state is TaskState.SUCCEEDED, 10, "its end")
         old.say(AttachUp(leaving=True, stopped=True))
         await eventually(lambda: old.error, 10, "the answer, before its lease would run out")
-        assert (type(old.error), leader.state.nodes["w1"].health_word) == (IncarnationLost, "stopped")
+        assert (type(old.error), leader.state.nodes["w1"].health_status) == (IncarnationLost, "stopped")
 
         new = a_worker(102).attach(leader)
         await eventually(lambda: new.renewals, 10, "a renewal for the new worker")

@@ -68,7 +68,7 @@ MUTANTS = (
     Mutant(
         "let a living member leave with one copy elsewhere",
         "a majority of the next voters has each blob of a member that leaves",
-        (Edit(DEPARTURES, "1 if name in silent else majority_of(voters)", "1"),),
+        (Edit(DEPARTURES, "1 if name in silent else quorum_size(voters)", "1"),),
         checks=(TESTS,),
         tests=("tests/leader/test_departures.py",),
     ),

@@ -31,7 +31,7 @@ DEPENDENCIES_AND_QUEUE = (
     Mutant(
         "cancel only direct dependents",
         "a failure cancels the whole chain of dependents",
-        (Edit(DEPENDENCIES, "for ended in ctx.ended:", "for ended in tuple(ctx.ended):"),),
+        (Edit(DEPENDENCIES, "for ended in ctx.finished:", "for ended in tuple(ctx.finished):"),),
         checks=WHERE,
         tests=DEPENDENCY_TESTS,
     ),

@@ -10,7 +10,7 @@ import pytest
 
 from raftd.blobs.ref import SMALL_BYTES, ref_of
 from raftd.node.blob_gc import IDLE_MS, INTERVAL_S, BlobGarbageCollector, WorkerGarbageCollector
-from raftd.scheduler.reads.blob_replication import Shortage, shortage
+from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.model import FencingToken
 from raftd.scheduler.state.replicated import State
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, local_blobs
@@ -192,9 +192,9 @@ async def test_members_that_cannot_get_a_copy_back_leave_the_record_and_go_on(
     scene.network.damage("n2", data)
     await scene.clean("n1", 1)
     assert scene.network.holders(other) == {"n1", "n2"}
-    assert shortage(scene.directory.world.state, 0) == Shortage(too_few_count=1, lost_count=0)
+    assert blob_health(scene.directory.world.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
     await scene.clean("n2", 1)
-    assert shortage(scene.directory.world.state, 0) == Shortage(too_few_count=0, lost_count=1)
+    assert blob_health(scene.directory.world.state, 0) == BlobHealth(degraded_count=0, lost_count=1)
 
 
 async def test_a_worker_deletes_idle_copies_when_no_task_can_have_their_paths(tmp_path: Path) -> None:

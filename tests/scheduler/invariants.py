@@ -13,7 +13,7 @@ from itertools import pairwise
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.reads.job_progress import current_task_ids, with_retries
 from raftd.scheduler.state import stored_strings
-from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of, task_key
+from raftd.scheduler.state.indexes import Indexes, blob_key, referenced_blobs, task_key
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import (
     MAX_TIME_MS,
@@ -30,7 +30,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Assigned, NodeChanged
 from raftd.scheduler.state.resources import parse_memory_mib
-from raftd.scheduler.state.tables import RequestTable, read_request
+from raftd.scheduler.state.tables import RequestTable, unpack_request
 
 Tasks = Mapping[int, Task]
 """Every task of the state by its id."""
@@ -450,7 +450,8 @@ def retries_counted(state: State, tasks: Tasks) -> None:
     )
     for job in state.jobs.values():
         is_right = (
-            job.retrying == retrying[job.id] and job.lacking_count >= job.cancelled + job.more_cancelled >= 0
+            job.retrying == retrying[job.id]
+            and job.unsuccessful_count >= job.cancelled + job.more_cancelled >= 0
         )
         _require(is_right, "RetriesCounted", "{} has {} retries", job, retrying[job.id])
         if job.last_retry_id or job.reused:
@@ -505,23 +506,23 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         fresh.relabel(None, node)
     kept = state.indexes
     for name in (
-        "counted_others",
-        "counted_singles",
+        "counted_in_jobs",
+        "counted_standalone",
         "paused",
         "unfinished_jobs",
         "delayed",
         "dependents",
         "queue_deadlines",
-        "reserving",
+        "prefetching",
         "revivable",
         "run_deadlines",
         "schedules",
         "unready",
-        "forgettable",
+        "evictable",
     ):
         _same(name, getattr(kept, name), getattr(fresh, name))
-    for ended_state, ended in fresh.ended.items():
-        _same(f"ended, {ended_state.name}", kept.ended[ended_state], ended)
+    for ended_state, ended in fresh.finished.items():
+        _same(f"ended, {ended_state.name}", kept.finished[ended_state], ended)
     for mine, theirs, name in ((kept.queue, fresh.queue, "queue"),):
         _require(mine.keys() == theirs.keys(), "IndexesDerived", "{}: {}", name, list(mine))
         for wanted, keys in mine.items():
@@ -532,13 +533,13 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         _same(f"free {kinds}", ranked, fresh.free[kinds])
     sizes = [(one.inputs.memory_bytes, one.inputs.blob_bytes, one.inputs.digests) for one in (kept, fresh)]
     _require(sizes[0] == sizes[1], "IndexesDerived", "inputs: {}", sizes)
-    ended_bytes = kept.ended_sizes.by_owner
-    _require(ended_bytes == fresh.ended_sizes.by_owner, "IndexesDerived", "ended bytes: {}", ended_bytes)
-    users = Counter(key for task in tasks.values() for key in blobs_of(task))
+    ended_bytes = kept.finished_sizes.by_owner
+    _require(ended_bytes == fresh.finished_sizes.by_owner, "IndexesDerived", "ended bytes: {}", ended_bytes)
+    users = Counter(key for task in tasks.values() for key in referenced_blobs(task))
     users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
     users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)
     users.update(_payloads_of_uncreated(state))
-    _require(kept.blob_users == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_users)
+    _require(kept.blob_refcounts == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_refcounts)
     holders = sorted((key, names) for names, keys in kept.blobs_by_holders.items() for key in keys)
     recorded = sorted((key, record.holders) for key, record in state.blobs.items())
     _require(
@@ -546,8 +547,18 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     )
     _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
     _require(kept.limits == fresh.limits, "IndexesDerived", "limits: {}", kept.limits)
-    _require(kept.limits_of == fresh.limits_of, "IndexesDerived", "limits of owners: {}", kept.limits_of)
-    _require(kept.schedules_of == fresh.schedules_of, "IndexesDerived", "schedules: {}", kept.schedules_of)
+    _require(
+        kept.limits_by_owner == fresh.limits_by_owner,
+        "IndexesDerived",
+        "limits of owners: {}",
+        kept.limits_by_owner,
+    )
+    _require(
+        kept.schedules_by_owner == fresh.schedules_by_owner,
+        "IndexesDerived",
+        "schedules: {}",
+        kept.schedules_by_owner,
+    )
     _require(kept.occupied == fresh.occupied, "IndexesDerived", "occupied: {}", kept.occupied)
     for task_state in TaskState:
         _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)
@@ -570,7 +581,7 @@ def payloads_kept(state: State, tasks: Tasks) -> None:
         all(key in state.blobs for key in needed), "PayloadsKept", "the records of some payloads are missing"
     )
     for key, record in state.blobs.items():
-        is_used = key in state.indexes.blob_users  # a name or an input file can have the same digest
+        is_used = key in state.indexes.blob_refcounts  # a name or an input file can have the same digest
         _require(not record.is_payload or is_used, "PayloadsKept", "nothing needs {}", record)
 
 
@@ -590,7 +601,7 @@ def members_unique(state: State) -> None:
     for node in state.nodes.values():
         gone = node.store_id in state.removed_stores
         _require(
-            not gone or not node.takes_work, "MembersUnique", "{} was removed, but accepts tasks", node.name
+            not gone or not node.is_available, "MembersUnique", "{} was removed, but accepts tasks", node.name
         )
         _require(
             not gone or node.health is not Health.LOST,
@@ -668,5 +679,5 @@ def _require(holds: bool, invariant: str, why: str, *about: object) -> None:
 
 def request_records(table: RequestTable) -> list[RequestRecord]:
     """Return all records of a table, in the order of their numbers."""
-    records = [read_request(key, data) for chunk in table.freeze() for key, data in chunk.items()]
+    records = [unpack_request(key, data) for chunk in table.freeze() for key, data in chunk.items()]
     return sorted(records, key=lambda record: record.number)

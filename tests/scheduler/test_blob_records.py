@@ -150,7 +150,7 @@ def test_blobs_are_listed_in_pages_each_once() -> None:
             break
     assert sorted(found) == digests
     (named,) = blob_page(world.state, after="", limit=7, name_prefix="frames/").blobs
-    assert (named.record.ref.digest, named.names, named.user_count) == (digests[3], ("frames/1",), 1)
+    assert (named.record.ref.digest, named.names, named.ref_count) == (digests[3], ("frames/1",), 1)
     only_unused = blob_page(world.state, after="", limit=100, unused=True).blobs
     assert digests[3] not in [row.record.ref.digest for row in only_unused]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftd.scheduler.state.commands import Batch, Header
-from raftd.scheduler.state.dates import EARLIEST_DATE_MS, EXACT_MS, MAX_READINGS, Dates
+from raftd.scheduler.state.dates import EARLIEST_DATE_MS, JITTER_MS, MAX_READINGS, Dates
 from raftd.scheduler.state.model import TaskSpec
 from tests.scheduler.world import SchedulerWorld, submission
 
@@ -51,7 +51,7 @@ def test_a_clock_that_was_never_set_counts_only_until_another_is_read() -> None:
 
 def test_small_differences_and_old_readings_are_not_stored() -> None:
     found = dates((1_000, NOON))
-    assert found.with_reading(5_000, NOON + 4_000 + EXACT_MS - 1) is found
+    assert found.with_reading(5_000, NOON + 4_000 + JITTER_MS - 1) is found
     for day in range(1, 2 * MAX_READINGS):
         found = found.with_reading(1_000 + day, NOON + day * 24 * HOUR)
     assert len(found.readings) == MAX_READINGS

@@ -169,13 +169,13 @@ def test_histories_reach_every_state_and_every_kind_of_reply() -> None:
         "Lost",
         "Marked",
         "Merged",
-        "NodeForgotten",
-        "NodeSet",
+        "NodeDeleted",
+        "NodeUpdated",
         "Occupied",
         "Purged",
         "Recorded",
         "Registered",
-        "SettingsSet",
+        "SettingsUpdated",
         "Vacated",
         "incarnation_lost",
         "invalid_request",
@@ -360,7 +360,7 @@ def _miscount_a_job(state: State) -> None:
 
 
 def _lose_a_request(state: State) -> None:
-    state.requests.forget_oldest()
+    state.requests.evict_oldest()
     state.requests.oldest_number -= 1
 
 

@@ -16,7 +16,7 @@ from raftd.scheduler.state.commands import (
     Uninvite,
 )
 from raftd.scheduler.state.model import MAX_DURATION_MS, Eligibility, Invitation, NodeRole, TaskState
-from raftd.scheduler.state.replies import Affected, NodeSet, Uninvited
+from raftd.scheduler.state.replies import Affected, NodeUpdated, Uninvited
 from tests.scheduler.world import SchedulerWorld, registration
 
 DIGEST = b"digest"
@@ -76,7 +76,7 @@ def test_the_number_of_invitations_is_limited() -> None:
 
 def worker(name: str, incarnation: int = 1, digest: bytes = DIGEST) -> RegisterNode:
     return replace(
-        registration(name, incarnation, 2), role=NodeRole.WORKER, invitation=Invitation.id_of(digest)
+        registration(name, incarnation, 2), role=NodeRole.WORKER, invitation=Invitation.derive_id(digest)
     )
 
 
@@ -98,14 +98,14 @@ def test_an_expired_invitation_keeps_its_workers_and_is_deleted_after_the_last_o
     assert world.state.nodes["w7"].incarnation == 2
     assert names(world) == ["farm", "anna"]
     world.lose("w7")
-    assert world.do(Uninvite("farm")) == Uninvited((NodeSet("w7", 0),))
+    assert world.do(Uninvite("farm")) == Uninvited((NodeUpdated("w7", 0),))
     assert "w7" not in world.state.nodes
     assert [one.name for one in world.state.invitations] == ["anna"]
 
 
 def test_a_worker_of_a_withdrawn_invitation_only_finishes_its_tasks() -> None:
     world = farm()
-    assert world.do(Uninvite("farm")) == Uninvited((NodeSet("w7", 1),))
+    assert world.do(Uninvite("farm")) == Uninvited((NodeUpdated("w7", 1),))
     world.do(Invite("farm", "worker", b"new"))
     assert world.refused(Occupy(world.submit(), "w7", 1, 1))
     for command in (SetEligibility("w7", Eligibility.READY), worker("w8")):

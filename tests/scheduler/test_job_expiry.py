@@ -54,10 +54,10 @@ def test_a_long_job_keeps_its_first_results(shape: str) -> None:
     world.occupy(1)
     world.end(1, result=BlobRef("a" * 64, 1), holders=("n1", "n2", "n3"))
     assert tasks_after(world, 3 * KEPT_MS) == [1, 2]
-    assert world.state.indexes.blob_users
+    assert world.state.indexes.blob_refcounts
     world.run(2)
     assert_expire_together(world, [1, 2])
-    assert not world.state.indexes.blob_users
+    assert not world.state.indexes.blob_refcounts
 
 
 def test_a_long_job_does_not_delay_the_expiry_of_other_tasks(world: SchedulerWorld) -> None:
@@ -138,7 +138,7 @@ def test_format_6_counts_from_the_end_of_each_task() -> None:
 def test_a_job_that_lost_tasks_in_a_corrupt_backup_still_expires(world: SchedulerWorld) -> None:
     world.submit_array(2)
     world.cancel_job(1)
-    world.state.forget_task(world.task(1))
+    world.state.delete_task(world.task(1))
     assert tasks_after(world, KEPT_MS + 1) == []
     assert not len(world.state.jobs)
 

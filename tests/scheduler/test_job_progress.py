@@ -44,10 +44,10 @@ def test_an_ended_job_keeps_its_title_and_never_gets_that_of_another() -> None:
     first, second = world.submit_array(1), world.submit_array(1)
     world.run(first.first_task_id)
     ended = world.state.jobs[first.job_id or 0]
-    assert job_progress.title(ended, job_progress.spec_of(world.state, ended)) == "render-tile {}"
+    assert job_progress.title(ended, job_progress.sample_spec(world.state, ended)) == "render-tile {}"
     world.run(second.first_task_id)
     assert first.first_task_id not in world.state.tasks
-    assert job_progress.title(ended, job_progress.spec_of(world.state, ended)) == "render-tile"
+    assert job_progress.title(ended, job_progress.sample_spec(world.state, ended)) == "render-tile"
 
 
 def test_only_unfinished_jobs_are_listed() -> None:

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.scheduler.state.attach import AttemptLease, LeaseBook, LeasePolicy
+from raftd.scheduler.state.attach import AttemptLease, LeasePolicy, LeaseTable
 from raftd.scheduler.state.model import FencingToken
 
 POLICY = LeasePolicy(lease_ms=6_000, drift_permille=10, margin_ms=500)
@@ -34,27 +34,27 @@ def test_the_executors_lease_ends_before_the_leaders(
 
 
 def test_a_new_leader_gives_every_node_its_full_lease() -> None:
-    book = LeaseBook(POLICY, [N1, N2], now_ms=100_000)
+    book = LeaseTable(POLICY, [N1, N2], now_ms=100_000)
     assert book.expired(100_000 + POLICY.leader_lease_ms) == ()
     assert book.expired(100_000 + POLICY.leader_lease_ms + 1) == (N1, N2)
 
 
 def test_a_lease_counts_from_the_receipt_of_the_heartbeat() -> None:
-    book = LeaseBook(POLICY, [N1], now_ms=0)
+    book = LeaseTable(POLICY, [N1], now_ms=0)
     assert book.renew(N1, received_ms=1_000)
     assert book.deadline_ms(N1) == 1_000 + POLICY.leader_lease_ms
 
 
 def test_an_older_heartbeat_does_not_shorten_a_lease() -> None:
-    book = LeaseBook(POLICY, [N1], now_ms=0)
+    book = LeaseTable(POLICY, [N1], now_ms=0)
     book.renew(N1, received_ms=2_000)
     book.renew(N1, received_ms=1_000)
     assert book.deadline_ms(N1) == 2_000 + POLICY.leader_lease_ms
 
 
 def test_a_stall_of_the_leaders_loop_extends_all_leases() -> None:
-    book = LeaseBook(POLICY, [N1, N2], now_ms=0)
-    book.stalled(3_000)
+    book = LeaseTable(POLICY, [N1, N2], now_ms=0)
+    book.record_stall(3_000)
     assert book.expired(POLICY.leader_lease_ms + 3_000) == ()
     assert book.expired(POLICY.leader_lease_ms + 3_001) == (N1, N2)
     book.renew(N1, received_ms=10_000)
@@ -62,8 +62,8 @@ def test_a_stall_of_the_leaders_loop_extends_all_leases() -> None:
 
 
 def test_a_node_that_was_given_up_is_never_renewed() -> None:
-    book = LeaseBook(POLICY, [N1], now_ms=0)
-    book.give_up(N1)
+    book = LeaseTable(POLICY, [N1], now_ms=0)
+    book.revoke(N1)
     assert not book.renew(N1, received_ms=1)
     book.grant(N1, now_ms=1)
     assert book.deadline_ms(N1) == POLICY.leader_lease_ms
@@ -73,9 +73,9 @@ def test_a_node_that_was_given_up_is_never_renewed() -> None:
 
 
 def test_another_node_can_have_the_name_and_incarnation_of_a_lost_one() -> None:
-    book = LeaseBook(POLICY, [N1], now_ms=0)
-    book.give_up(N1)
-    book.forget(N1)
+    book = LeaseTable(POLICY, [N1], now_ms=0)
+    book.revoke(N1)
+    book.remove(N1)
     book.grant(N1, now_ms=50)
     assert book.renew(N1, received_ms=60)
 
@@ -92,14 +92,14 @@ def test_the_lease_of_an_attempt_never_shrinks(run_ms: int, more_ms: int, lease_
 
 
 def test_an_attempt_keeps_its_own_lease_when_that_of_its_node_has_expired() -> None:
-    book = LeaseBook(POLICY, [N1], now_ms=0)
+    book = LeaseTable(POLICY, [N1], now_ms=0)
     first, second = FencingToken(1, 1), FencingToken(1, 2)
     book.renew(N1, 1_000, (AttemptLease(first, 10_000), AttemptLease(second, 20_000)))
     first_ends_ms = 1_000 + POLICY.with_margin_ms(10_000)
     now_ms = 1_000 + POLICY.leader_lease_ms + 1
     assert book.expired(now_ms) == (N1,)
     assert book.leased(N1, now_ms) == {first, second}
-    book.give_up(N1, (first, second))
+    book.revoke(N1, (first, second))
     assert not book.renew(N1, now_ms), "its short attempts are being ended"
     book.mark_unreachable(N1)
     assert book.deadline_ms(N1) == book.attempt_deadline_ms(N1, first) == first_ends_ms
@@ -109,10 +109,10 @@ def test_an_attempt_keeps_its_own_lease_when_that_of_its_node_has_expired() -> N
 
 
 def test_an_unreachable_node_that_has_come_back_is_renewed() -> None:
-    book = LeaseBook(POLICY, [N1], now_ms=0)
+    book = LeaseTable(POLICY, [N1], now_ms=0)
     own = AttemptLease(FencingToken(1, 1), 100_000)
     book.renew(N1, 1_000, (own,))
-    book.give_up(N1, (own.token,))
+    book.revoke(N1, (own.token,))
     book.mark_unreachable(N1)
     book.grant(N1, 8_000)
     assert book.deadline_ms(N1) == 8_000 + POLICY.leader_lease_ms
@@ -122,15 +122,15 @@ def test_an_unreachable_node_that_has_come_back_is_renewed() -> None:
 
 
 def test_only_nodes_with_a_lease_are_renewed_and_expire() -> None:
-    book = LeaseBook(POLICY, [N1], now_ms=0)
+    book = LeaseTable(POLICY, [N1], now_ms=0)
     assert not book.renew(N2, received_ms=1)
-    book.forget(N1)
+    book.remove(N1)
     assert book.deadline_ms(N1) is None
     assert book.expired(10**9) == ()
 
 
 def test_a_lease_that_starts_after_a_check_expires() -> None:
-    book = LeaseBook(POLICY, [], now_ms=0)
+    book = LeaseTable(POLICY, [], now_ms=0)
     assert book.expired(10**6) == ()
     book.grant(N1, now_ms=10**6)
     assert book.expired(10**6 + POLICY.leader_lease_ms + 1) == (N1,)
@@ -140,8 +140,8 @@ def test_a_lease_that_starts_after_a_check_expires() -> None:
 def test_the_number_of_checks_does_not_change_which_leases_expire(
     beats: list[tuple[tuple[str, int], int]],
 ) -> None:
-    often = LeaseBook(POLICY, [N1, N2], now_ms=0)
-    once = LeaseBook(POLICY, [N1, N2], now_ms=0)
+    often = LeaseTable(POLICY, [N1, N2], now_ms=0)
+    once = LeaseTable(POLICY, [N1, N2], now_ms=0)
     now_ms = 0
     for node, pause_ms in beats:
         now_ms += pause_ms

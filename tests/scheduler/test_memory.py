@@ -72,7 +72,7 @@ def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
         assert tracemalloc.get_traced_memory()[0] / TASKS < finished_bytes
     finally:
         tracemalloc.stop()
-    assert machine.state.indexes.ended_count == TASKS
+    assert machine.state.indexes.finished_count == TASKS
 
 
 def end_of(placed: Reply) -> Vacate:

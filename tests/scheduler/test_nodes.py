@@ -12,8 +12,8 @@ from raftd.scheduler.state.replies import (
     Lost,
     NodeChange,
     NodeChanged,
-    NodeForgotten,
-    NodeSet,
+    NodeDeleted,
+    NodeUpdated,
     Registered,
     Rejection,
     SlotFreed,
@@ -164,10 +164,10 @@ def test_an_unreachable_node_without_attempts_is_lost() -> None:
 
 def test_an_operator_can_declare_only_an_unreachable_node_dead() -> None:
     world, kept, ended = unreachable()
-    assert world.do(DeclareDead("n1")) == NodeSet("n1", 0)
+    assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.queue() == [kept, ended]
-    assert world.do(DeclareDead("n1")) == NodeSet("n1", 0)
+    assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
     world.register("n2")
     assert world.refused(DeclareDead("n2")) == "rejected"
     assert world.refused(DeclareDead("n9")) == "node_not_found"
@@ -203,7 +203,7 @@ def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
 
     world.lose("w77")
     forgotten, registered = world.apply(ForgetNode("w77"), new).replies
-    assert (forgotten, registered) == (NodeForgotten("w77"), Registered("w77", 1))
+    assert (forgotten, registered) == (NodeDeleted("w77"), Registered("w77", 1))
     assert world.state.nodes["w77"].store_id == 78
     assert world.refused(registration("w77", 2)) == "name_taken"
 

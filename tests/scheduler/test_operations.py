@@ -13,7 +13,7 @@ from raftd.scheduler.state.commands import (
     SetLabels,
 )
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, StopReason, TaskState
-from raftd.scheduler.state.replies import Marked, NodeChange, NodeChanged, NodeForgotten, NodeSet, Rejection
+from raftd.scheduler.state.replies import Marked, NodeChange, NodeChanged, NodeDeleted, NodeUpdated, Rejection
 from tests.scheduler.world import SchedulerWorld
 
 READY, CORDONED, DRAINING = Eligibility.READY, Eligibility.CORDONED, Eligibility.DRAINING
@@ -26,7 +26,7 @@ def test_a_node_that_is_not_ready_gets_no_new_tasks_and_keeps_its_own(
     world = SchedulerWorld(["n1"], slots=2)
     running, waiting = world.submit(), world.submit()
     world.occupy(running)
-    assert world.set_eligibility("n1", eligibility) == NodeSet("n1", 1)
+    assert world.set_eligibility("n1", eligibility) == NodeUpdated("n1", 1)
     assert [change.change for change in world.caused(NodeChanged)] == [NodeChange.UPDATED]
     assert world.free() == {}
     assert world.plan() == ()
@@ -41,11 +41,11 @@ def test_repeated_settings_of_a_node_change_nothing() -> None:
     world = SchedulerWorld(["n1"])
     world.set_eligibility("n1", DRAINING, 5_000)
     before = world.state.nodes["n1"]
-    assert world.set_eligibility("n1", DRAINING, 5_000) == NodeSet("n1", 0)
+    assert world.set_eligibility("n1", DRAINING, 5_000) == NodeUpdated("n1", 0)
     assert world.state.nodes["n1"] == before
     assert not world.effects
     world.set_labels("n1", ("zone", "a"))
-    assert world.set_labels("n1", ("zone", "a"), remove=("gpu",)) == NodeSet("n1", 0)
+    assert world.set_labels("n1", ("zone", "a"), remove=("gpu",)) == NodeUpdated("n1", 0)
     assert not world.effects
 
 
@@ -128,7 +128,7 @@ def test_a_lost_worker_is_forgotten_with_the_blobs_that_it_held() -> None:
     world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
     assert world.refused(ForgetNode("w7")) == "rejected"
     world.lose("w7")
-    assert world.do(ForgetNode("w7")) == NodeForgotten("w7")
+    assert world.do(ForgetNode("w7")) == NodeDeleted("w7")
     assert "w7" not in world.state.nodes
     record = world.state.blob("ab" * 32)
     assert record is not None

@@ -18,7 +18,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.tables import SharingTask, TaskTable, as_task, pack, unpack
+from raftd.scheduler.state.tables import SharedSpecTask, TaskTable, as_task, pack, unpack
 from tests.support import EFFORT
 
 ENDS = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
@@ -95,7 +95,7 @@ def test_packing_an_ended_task_loses_nothing(task: Task) -> None:
     assert unpack(packed) == task
     assert pack(unpack(packed)) == packed
     if task.array_index is not None:
-        assert isinstance(packed, SharingTask)
+        assert isinstance(packed, SharedSpecTask)
         assert packed.spec is task.spec
 
 
@@ -146,7 +146,7 @@ def test_a_task_table_returns_packed_and_unpacked_tasks(mixed: list[Task]) -> No
         plain[task.id] = live
     assert list(table.values()) == list(plain.values())
     assert [table.get(task_id) for task_id in range(600)] == [plain.get(task_id) for task_id in range(600)]
-    assert [task.id for task in table.from_key(300)] == [task_id for task_id in plain if task_id >= 300]
+    assert [task.id for task in table.values_from(300)] == [task_id for task_id in plain if task_id >= 300]
     frozen = {task_id: as_task(record) for chunk in table.freeze() for task_id, record in chunk.items()}
     assert frozen == plain
     for task_id in plain:

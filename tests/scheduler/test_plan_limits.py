@@ -69,7 +69,7 @@ def test_short_tasks_go_to_few_nodes_in_each_plan_and_to_all_nodes_in_the_end() 
     leader.applied(*first)
     leader.place()
     assert not world.queue()
-    assert not world.state.indexes.reserving, "there are enough free slots"
+    assert not world.state.indexes.prefetching, "there are enough free slots"
     assert max(world.free().values()) <= 4
 
 

@@ -29,7 +29,7 @@ from raftd.scheduler.state.commands import (
     Occupy,
     UseFormat,
 )
-from raftd.scheduler.state.indexes import class_of
+from raftd.scheduler.state.indexes import classify
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
@@ -301,11 +301,11 @@ def test_plans_are_accepted_keep_the_order_and_leave_no_slot_idle(
     chosen = set(placed)
     for task_id in waiting:
         if task_id not in chosen:
-            wanted = class_of(world.task(task_id).spec)
+            wanted = classify(world.task(task_id).spec)
             assert not [
                 other
                 for other in placed
-                if class_of(world.task(other).spec) == wanted
+                if classify(world.task(other).spec) == wanted
                 and waiting.index(other) > waiting.index(task_id)
             ] or task_id in {command.task_id for command in on_the_way if isinstance(command, Occupy)}
 

@@ -157,7 +157,7 @@ def test_the_latest_ended_come_first() -> None:
     for task_id in (tasks[2], tasks[0], tasks[3]):
         world.later(1)
         world.run(task_id)
-    assert [task.id for task in queries.recently_ended(world.state, 2)] == [tasks[3], tasks[0]]
+    assert [task.id for task in queries.recently_finished(world.state, 2)] == [tasks[3], tasks[0]]
 
 
 def test_an_assignment_contains_the_array_index_in_its_arguments() -> None:

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.scheduler.state.model import RequestRecord
-from raftd.scheduler.state.tables import RequestTable, id_of, key_of, read_request
+from raftd.scheduler.state.tables import RequestTable, key_to_request_id, request_key, unpack_request
 from tests.scheduler.invariants import request_records
 
 ids = (
@@ -22,8 +22,8 @@ records = st.builds(
 
 @given(ids, ids)
 def test_each_request_id_has_a_unique_key(one: str, other: str) -> None:
-    assert id_of(key_of(one)) == one
-    assert (key_of(one) == key_of(other)) == (one == other)
+    assert key_to_request_id(request_key(one)) == one
+    assert (request_key(one) == request_key(other)) == (one == other)
 
 
 moves = st.lists(st.sampled_from(("add", "add", "forget", "hold", "drop")), max_size=60)
@@ -39,16 +39,16 @@ def test_a_request_table_behaves_like_a_simple_model(made: list[RequestRecord], 
             line[table.next_number] = replace(record, number=table.next_number)
             table.add(record)
         elif move == "forget" and line:
-            table.forget_oldest()
+            table.evict_oldest()
             del line[min(line)]
         elif move == "hold" and line:
-            table.hold_oldest()
+            table.retain_oldest()
             number = min(line)
             held[number] = line.pop(number)
         elif move == "drop":
             dropped = {one.request_id for one in made[::2]}
             for request_id in dropped:
-                table.forget_held(request_id)
+                table.evict_retained(request_id)
             held = {number: one for number, one in held.items() if one.request_id not in dropped}
         kept = dict(sorted((held | line).items()))
         frozen.append((table.freeze(), kept, line.copy(), table.oldest_number, table.next_number))
@@ -59,7 +59,7 @@ def test_a_request_table_behaves_like_a_simple_model(made: list[RequestRecord], 
         assert [table.get(one.request_id) for one in made] == [known.get(one.request_id) for one in made]
         assert list(line) == list(range(table.oldest_number, table.next_number))
     for chunks, then, line_then, oldest_number, next_number in frozen:
-        records_then = [read_request(key, data) for chunk in chunks for key, data in chunk.items()]
+        records_then = [unpack_request(key, data) for chunk in chunks for key, data in chunk.items()]
         assert {record.number: record for record in records_then} == then
         again = RequestTable.thaw(reversed(chunks), oldest_number, next_number)
         assert request_records(again) == list(then.values())
@@ -68,7 +68,7 @@ def test_a_request_table_behaves_like_a_simple_model(made: list[RequestRecord], 
 
 def test_an_empty_request_table_has_no_oldest_record() -> None:
     with pytest.raises(IndexError):
-        RequestTable().forget_oldest()
+        RequestTable().evict_oldest()
 
 
 def test_similar_request_ids_are_spread_over_many_buckets() -> None:

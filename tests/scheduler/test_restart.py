@@ -50,7 +50,7 @@ def test_tasks_that_an_earlier_version_has_encoded_are_encoded_again() -> None:
         world.submit_array(3)
 
     def without_last_field(packed: object) -> Task | tables.PackedTask:
-        assert isinstance(packed, tables.SharingTask)
+        assert isinstance(packed, tables.SharedSpecTask)
         return structs.replace(packed, data=msgspec.msgpack.encode(msgspec.msgpack.decode(packed.data)[:-1]))
 
     frozen = world.state.freeze()

@@ -127,7 +127,7 @@ def test_one_large_task_makes_room_for_itself_at_once() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=70_000))
     cancelled(world, "sam", 500)
     large = cancelled(world, "sam", args=("x" * 60_000,))
-    assert world.state.indexes.ended_sizes.size_bytes <= 70_000
+    assert world.state.indexes.finished_sizes.size_bytes <= 70_000
     assert kept(world)[-1:] == large
 
 
@@ -151,7 +151,7 @@ def test_the_files_that_a_job_keeps_of_deleted_tasks_count_too() -> None:
     assert world.state.indexes.inputs.memory_bytes > 20_000
     world.occupy(last)
     world.end(last)
-    assert world.state.indexes.inputs.memory_bytes + world.state.indexes.ended_sizes.size_bytes < 1_000
+    assert world.state.indexes.inputs.memory_bytes + world.state.indexes.finished_sizes.size_bytes < 1_000
 
 
 def test_very_many_short_arguments_count_with_their_size_in_memory() -> None:

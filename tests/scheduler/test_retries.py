@@ -158,7 +158,7 @@ def steered_history(seed: int, max_array: int) -> list[object]:
     seen: list[object] = []
     for _ in range(25):
         task = world.state.tasks.get(current_task_ids(world.state, world.state.jobs[1])[random.choice(flaky)])
-        dependent = world.state.in_place_of(world.dependent)
+        dependent = world.state.effective_task(world.dependent)
         assert dependent is not None
         match random.randrange(8):
             case 0 | 1:

@@ -6,7 +6,7 @@ from msgspec.structs import fields
 from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.state.commands import SetSettings
 from raftd.scheduler.state.model import Placement, Settings, TaskSpec
-from raftd.scheduler.state.replies import Rejection, SettingsSet
+from raftd.scheduler.state.replies import Rejection, SettingsUpdated
 from tests.scheduler.world import SchedulerWorld, submission
 
 
@@ -19,7 +19,7 @@ def test_every_default_is_within_the_limits_of_its_setting() -> None:
 
 def test_settings_change_together() -> None:
     world = SchedulerWorld()
-    assert world.do(SetSettings((("max_queue", 3), ("placement", 2)))) == SettingsSet()
+    assert world.do(SetSettings((("max_queue", 3), ("placement", 2)))) == SettingsUpdated()
     settings = world.state.settings
     assert (settings.max_queue, settings.placement) == (3, Placement.BINPACK)
     assert isinstance(settings.placement, Placement)
@@ -44,13 +44,13 @@ def test_a_value_outside_of_the_limits_is_refused(name: str) -> None:
 
 def test_lease_ms_can_only_be_raised() -> None:
     world = SchedulerWorld()
-    assert world.do(SetSettings((("lease_ms", 12_000),))) == SettingsSet()
+    assert world.do(SetSettings((("lease_ms", 12_000),))) == SettingsUpdated()
     assert world.refused(SetSettings((("lease_ms", 6_000),))) == "rejected"
 
 
 def test_request_retention_ms_can_only_be_lowered() -> None:
     world = SchedulerWorld()
-    assert world.do(SetSettings((("request_retention_ms", 600_000),))) == SettingsSet()
+    assert world.do(SetSettings((("request_retention_ms", 600_000),))) == SettingsUpdated()
     assert world.refused(SetSettings((("request_retention_ms", 3_600_000),))) == "rejected"
 
 

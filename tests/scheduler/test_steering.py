@@ -28,7 +28,7 @@ def counts(world: SchedulerWorld, job_id: int) -> tuple[int, int, int, int, int]
 
 
 def bars(world: SchedulerWorld) -> list[int]:
-    return [job.id for job in job_progress.with_bars(world.state)]
+    return [job.id for job in job_progress.active_jobs(world.state)]
 
 
 def retry(world: SchedulerWorld, task_id: int) -> Accepted:

@@ -193,4 +193,4 @@ def test_reservations_do_not_keep_a_late_owner_waiting(kind: str, wanted: Needs 
         leader.place()
         shares.append(slots_of(world)["ben"])
     assert sum(shares[8:]) / 20 == pytest.approx(2, abs=0.5)
-    assert world.state.indexes.reserving, "short tasks keep their speed"
+    assert world.state.indexes.prefetching, "short tasks keep their speed"

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.reads.queries import assignment
 from raftd.scheduler.state.model import ArraySpec, TaskSpec, Value
-from raftd.scheduler.state.placeholders import MAX_TITLE_CHARS, PARTS, fill, task_args, task_title
+from raftd.scheduler.state.placeholders import MAX_TITLE_CHARS, MODIFIERS, fill, task_args, task_title
 from tests.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
 
 NAMES = st.text("ab{}$.*\\", max_size=3)
@@ -63,7 +63,7 @@ def test_a_variable_of_the_shell_is_not_replaced() -> None:
 @given(st.text("ab{}$.*\\ "), st.dictionaries(NAMES, st.text(max_size=5)))
 def test_text_without_the_names_never_changes(text: str, values: dict[str, str]) -> None:
     wanted = tuple(Value(name, value) for name, value in values.items())
-    if not any(f"{{{name}{part}}}" in text for name in {"", *values} for part in PARTS):
+    if not any(f"{{{name}{part}}}" in text for name in {"", *values} for part in MODIFIERS):
         assert fill(text, 1, wanted) == text
 
 

@@ -8,7 +8,7 @@ from raftd.scheduler.planning.planner import InFlight, Observations, PlanningVie
 from raftd.scheduler.reads.queries import explain
 from raftd.scheduler.rules.nodes import LOST_WORKER_TTL_MS
 from raftd.scheduler.state.commands import ForgetNode, NodeLost, RecordBlob, RegisterNode
-from raftd.scheduler.state.indexes import class_of
+from raftd.scheduler.state.indexes import classify
 from raftd.scheduler.state.model import BlobRef, Eligibility, NodeRole, TaskSpec, TaskState
 from tests.scheduler.test_reserving import Leader
 from tests.scheduler.world import START_MS, SchedulerWorld, registration, submission
@@ -52,14 +52,14 @@ def test_a_worker_with_a_directory_counts_as_stopped_and_keeps_its_cordon_and_la
     world.set_labels("w7", ("rack", "a"))
     world.do(NodeLost("w7", 1, stopped=True))
     world.later(100 * LOST_WORKER_TTL_MS)
-    assert (world.state.nodes["w7"].health_word, world.plan()) == ("stopped", ())
+    assert (world.state.nodes["w7"].health_status, world.plan()) == ("stopped", ())
     world.do(worker(2))
     node = world.state.nodes["w7"]
-    assert (node.health_word, node.eligibility) == ("up", Eligibility.CORDONED)
+    assert (node.health_status, node.eligibility) == ("up", Eligibility.CORDONED)
     assert node.all_labels == (("rack", "a"),)
     world.lose("w7")
     world.later(100 * LOST_WORKER_TTL_MS)
-    assert (world.state.nodes["w7"].health_word, world.plan()) == ("lost", ())
+    assert (world.state.nodes["w7"].health_status, world.plan()) == ("lost", ())
 
 
 def test_a_temporary_worker_is_removed_an_hour_after_it_was_last_lost() -> None:
@@ -124,7 +124,7 @@ def test_a_worker_corrects_its_time_limit_without_losing_its_tasks() -> None:
 
 def test_times_are_rounded_up_a_little_and_make_few_classes() -> None:
     rounded = {
-        ms: class_of(TaskSpec("noop", run_timeout_ms=ms)).time_ms for ms in range(1, 24 * HOUR_MS, 9_973)
+        ms: classify(TaskSpec("noop", run_timeout_ms=ms)).time_ms for ms in range(1, 24 * HOUR_MS, 9_973)
     }
     assert all(ms <= time_ms <= max(ms + 1_000, 1.1 * ms) for ms, time_ms in rounded.items())
     assert len({*rounded.values()}) < 300

@@ -54,7 +54,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replicated import State, reserved_on
+from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
 from tests.scheduler import invariants
 
@@ -261,7 +261,7 @@ class SchedulerWorld:
     def on_slot(self, node: str = "n1", slot: int = 0) -> list[int]:
         """Return the ids of the tasks on a slot: the running one, then the reserved ones."""
         head = self.state.nodes[node].executing[slot]
-        return [] if head is None else [head, *reserved_on(self.state.nodes[node], slot)]
+        return [] if head is None else [head, *prefetched_on(self.state.nodes[node], slot)]
 
     def end(
         self,

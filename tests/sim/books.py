@@ -50,13 +50,13 @@ from raftd.scheduler.state.replies import (
     Accepted,
     Assigned,
     Expired,
-    NodeSet,
+    NodeUpdated,
     Occupied,
     Purged,
     Registered,
     Rejection,
     Reply,
-    SettingsSet,
+    SettingsUpdated,
     SlotFreed,
     StopRequested,
     TaskChange,
@@ -309,10 +309,10 @@ class Books:
         match command:
             case RegisterNode() if isinstance(reply, Registered):
                 self._nodes.setdefault(command.name, _Node()).labels = dict(command.labels)
-            case SetEligibility() if isinstance(reply, NodeSet):
+            case SetEligibility() if isinstance(reply, NodeUpdated):
                 self._nodes[command.name].eligibility = command.eligibility
                 self._trace.count(f"node {command.eligibility.name.lower()}")
-            case SetLabels() if isinstance(reply, NodeSet):
+            case SetLabels() if isinstance(reply, NodeUpdated):
                 labels = self._nodes[command.name].set_labels
                 labels |= dict(command.set)
                 for name in command.remove:
@@ -323,12 +323,14 @@ class Books:
                     self._tasks[task_id].paused = command.paused
                     self._trace.count("tasks paused", command.paused and not self._tasks[task_id].ended_ms)
             case SetSettings():
-                if isinstance(reply, SettingsSet):
+                if isinstance(reply, SettingsUpdated):
                     changes: dict[str, Any] = dict(command.changes)
                     if "placement" in changes:
                         changes["placement"] = Placement(changes["placement"])
                     self.settings = structs.replace(self.settings, **changes)
-                self._trace.count("settings set" if isinstance(reply, SettingsSet) else "settings refused")
+                self._trace.count(
+                    "settings set" if isinstance(reply, SettingsUpdated) else "settings refused"
+                )
             case _:
                 pass
 

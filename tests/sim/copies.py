@@ -48,7 +48,7 @@ class Copies:
         for name in sorted(self._voters - voters):
             self._check_handed_over(name, voters)
         self._voters, self.records = voters, list(state.blobs.values())
-        lost = state.indexes.blob_users.keys() - {
+        lost = state.indexes.blob_refcounts.keys() - {
             blob_key(one.ref.digest) for one in self.records if one.holders
         }
         lost -= {blob_key(digest) for _, digest in self._destroyed_at_s}

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 from raftd.errors import RaftdError
 from raftd.scheduler.state.commands import Cancel, Command, SetEligibility, SetLabels, SetPaused, SetSettings
-from raftd.scheduler.state.indexes import tasks_under
+from raftd.scheduler.state.indexes import tasks_for_job
 from raftd.scheduler.state.model import Eligibility, Health, Node, Placement
 from raftd.scheduler.state.replicated import State
 from tests.sim.loop import sleep
@@ -57,7 +57,7 @@ class Steward:
             if state is not None:
                 words = [word for node in state.nodes.values() for word in self._releasing(state, node)]
                 words += [
-                    SetPaused(False, task_id) for task_id in tasks_under(state.indexes.paused, 0, limit=20)
+                    SetPaused(False, task_id) for task_id in tasks_for_job(state.indexes.paused, 0, limit=20)
                 ]
                 words += [Cancel(task.id) for task, _ in state.schedules()][:20]
                 if words:

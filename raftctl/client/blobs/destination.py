@@ -13,7 +13,7 @@ from pathlib import Path
 from raftctl.base.identifiers import number_of
 from raftctl.client.errors import PathRefused
 from raftctl.client.models import Submission, Task, Value
-from raftctl.client.placeholders import any_of, fill, from_utf8, placeholders
+from raftctl.client.placeholders import fill, from_utf8, placeholder_regex, placeholders
 from raftd.base.digests import digest_of, digest_of_file
 from raftd.tasks.files import TASK_DIR, is_output
 
@@ -56,7 +56,7 @@ class Destination:
         """Fill a path such as ``out/run-{}`` from the record of a task. Outside of an array, ``{}`` is its id."""
         index = task.array_index or 0
         values = (Value("", task.task_id),) if task.array_index is None else task.values
-        pattern = any_of(tuple(placeholders(tuple(value.name for value in values))))
+        pattern = placeholder_regex(tuple(placeholders(tuple(value.name for value in values))))
         first = pattern.search(into)
         end = len(into) if first is None else into.rfind("/", 0, first.start()) + 1
         below, *used = (from_utf8(fill(text, index, values)) for text in (into[end:], *pattern.findall(into)))

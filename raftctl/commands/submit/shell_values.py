@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
 from raftctl.client.models import ArrayRange, Value
-from raftctl.client.placeholders import PARTS, any_of, fill, used_in
+from raftctl.client.placeholders import MODIFIERS, fill, placeholder_regex, used_in
 from raftctl.errors import UsageError
 
 _REFERENCES = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
@@ -57,7 +57,7 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     if array is None:
         return _words(line, {})
     texts = _texts(line, array)
-    if texts and (syntax := _EVALUATES.search(any_of(tuple(texts)).sub("$?", line))):
+    if texts and (syntax := _EVALUATES.search(placeholder_regex(tuple(texts)).sub("$?", line))):
         for placeholder, values in texts.items():
             if risky := next(filter(_RISKY.search, values), ""):
                 raise UsageError(
@@ -81,7 +81,7 @@ def _texts(line: str, array: ArrayRange) -> dict[str, list[str]]:
     """Return the values of each placeholder of a command line. One number stands for all indexes."""
     values = {one.name: one.values for one in array.parameters}
     used = used_in([line], array.names)
-    return {one: [*map(PARTS[part], values.get(name, ["0"]))] for one, (name, part) in used.items()}
+    return {one: [*map(MODIFIERS[part], values.get(name, ["0"]))] for one, (name, part) in used.items()}
 
 
 def _needs_variable(line: str, placeholder: str, texts: Sequence[str]) -> bool:
@@ -132,7 +132,7 @@ def quoted_line(line: str, index: int | None, values: Sequence[Value]) -> str:
 
 def _with_references(line: str, variables: Mapping[str, str], forms: Mapping[str, str] = _REFERENCES) -> str:
     """Replace each placeholder by a reference to its variable, quoted as its position requires."""
-    placeholders = any_of(tuple(variables))
+    placeholders = placeholder_regex(tuple(variables))
     token = re.compile(
         rf"(?s)[\\$]?(?:{placeholders.pattern})|\\.|\$\(|<<<?|(?<![^\s;&|(])case(?=\s)"
         r"""|\$\{[^{}'"`$\\]*"""  # in ${x%% #*} and ${x%)}, no comment begins and no parenthesis ends

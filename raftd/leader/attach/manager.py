@@ -64,7 +64,7 @@ from raftd.scheduler.state.attach import (
     Waiting,
     Welcome,
 )
-from raftd.scheduler.state.capacity import offered
+from raftd.scheduler.state.capacity import total_capacity
 from raftd.scheduler.state.commands import Command, ForgetNode, NodeLost, SetWaiting
 from raftd.scheduler.state.file_names import STDIN
 from raftd.scheduler.state.model import MAX_DURATION_MS, FencingToken, Health, Task
@@ -391,7 +391,7 @@ class SessionManager:
     def _assignment(self, session: Session, task: Task) -> Assignment:
         made = session.assignment(task)
         node = self._member.state.nodes.get(session.hello.name) if made.memory_bytes else None
-        return made if node is None else replace(made, node_memory_bytes=offered(node)[0] * MIB)
+        return made if node is None else replace(made, node_memory_bytes=total_capacity(node)[0] * MIB)
 
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
         """Handle the executor's messages until the stream ends."""

@@ -30,7 +30,7 @@ class InvitationToken:
     @property
     def invitation(self) -> str:
         """The invitation id."""
-        return Invitation.id_of(self.digest)
+        return Invitation.derive_id(self.digest)
 
     @staticmethod
     def make_secret(role: str, name: str) -> str:

@@ -29,7 +29,7 @@ from itertools import chain, islice
 
 from raftd.scheduler.planning.missing_modules import MissingModules
 from raftd.scheduler.planning.placement import Ranking, sort_of
-from raftd.scheduler.state.indexes import TaskClass, class_of, task_of
+from raftd.scheduler.state.indexes import TaskClass, classify, key_task_id
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
 
@@ -73,7 +73,7 @@ def queues_to_plan(state: State, last: PlannerState) -> dict[TaskClass, Iterable
     queue = state.indexes.queue
     if len(queue) <= MAX_CLASSES and not last.left_out:
         return {**queue}
-    chosen = [class_of(task.spec) for task in map(state.tasks.get, last.holders) if task]
+    chosen = [classify(task.spec) for task in map(state.tasks.get, last.holders) if task]
     for classes in state.indexes.classes.values():
         start = last.number % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
         chosen += [
@@ -174,7 +174,7 @@ class FairShareQueue:
         self.largest_owners: set[str] = set()
         if len(self.slots.used) > 1:
             for task in filter(None, map(state.tasks.get, last.holders)):
-                wanted = class_of(task.spec)
+                wanted = classify(task.spec)
                 if (
                     wanted in heads
                     and task.id not in skipped
@@ -188,7 +188,7 @@ class FairShareQueue:
 
     def __iter__(self) -> Iterator[tuple[Task, TaskClass]]:
         for wanted in chain(self._holders, iter(self._next_class, None)):
-            yield self._state.tasks[task_of(self._heads.pop(wanted))], wanted
+            yield self._state.tasks[key_task_id(self._heads.pop(wanted))], wanted
 
     def placed(self, wanted: TaskClass) -> None:
         """Count a task of this class for its owner, and go on with the next task of the class."""
@@ -207,7 +207,7 @@ class FairShareQueue:
 
     def _advance(self, wanted: TaskClass) -> None:
         for key in self._queues[wanted]:
-            if task_of(key) not in self._skipped:
+            if key_task_id(key) not in self._skipped:
                 self._heads[wanted] = key
                 return
 
@@ -254,7 +254,7 @@ class Blocked:
         """Return the next ``PlannerState.holders``, from the present ones and the tasks that are being placed, by id."""
         order, ranking = self._state.indexes.queue_key, self._ranking
         # The classes that have kept their turns before, and those of case 1.
-        keeping = {class_of(task.spec) for task in before if task.id not in started}
+        keeping = {classify(task.spec) for task in before if task.id not in started}
         keeping |= {held.task_class for held in ranking.held.values() if held.is_partial}
         latest = {task.spec.owner: task for task in started.values()}
         oldest = None

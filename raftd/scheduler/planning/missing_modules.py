@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.capacity import can_run
-from raftd.scheduler.state.indexes import TaskClass, class_of
+from raftd.scheduler.state.indexes import TaskClass, classify
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.resources import MISSING_ON
@@ -46,7 +46,7 @@ class MissingModules:
         task = state.tasks.get(end.task_id)
         if task is None or task.current is None or task.current.token != end.token:
             return end
-        wanted = class_of(task.spec)
+        wanted = classify(task.spec)
         if end.outcome is not AttemptOutcome.FAILED or not wanted.python:
             return end
         lacking = self._add(wanted, module, task.current.node, now_ms)

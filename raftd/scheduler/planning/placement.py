@@ -19,8 +19,8 @@ from heapq import heappop, heappush, merge
 
 from msgspec.structs import replace
 
-from raftd.scheduler.state.capacity import FreeCapacity, can_run, room_of, waiting_among
-from raftd.scheduler.state.indexes import TaskClass, load_of
+from raftd.scheduler.state.capacity import FreeCapacity, can_run, filter_waiting, free_capacity
+from raftd.scheduler.state.indexes import TaskClass, node_load
 from raftd.scheduler.state.model import Needs, Node, Placement, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 
@@ -217,7 +217,8 @@ class Ranking:
         fitting = [
             node.name
             for node in self._known(wanted)
-            if self._fits(node, wanted) and room_of(self._state, node, node.waiting).pick(needs) is not None
+            if self._fits(node, wanted)
+            and free_capacity(self._state, node, node.waiting).pick(needs) is not None
         ]
         if not fitting:
             self._without_hold.add(wanted)
@@ -266,7 +267,7 @@ class Ranking:
     def rank(self, name: str) -> int:
         """Return the rank of a node, as if all proposed commands were applied. Nodes with lower ranks are preferred."""
         slots = self._state.nodes[name].slots
-        return self._sign * load_of(slots - len(self._free_slots(name)), slots)
+        return self._sign * node_load(slots - len(self._free_slots(name)), slots)
 
     def has_room(self, name: str, wanted: TaskClass) -> bool:
         """Return whether a task of this class can be placed on the node now."""
@@ -284,7 +285,7 @@ class Ranking:
 
     def _room(self, name: str) -> FreeCapacity:
         if name not in self._rooms:
-            self._rooms[name] = room_of(self._state, self._state.nodes[name])
+            self._rooms[name] = free_capacity(self._state, self._state.nodes[name])
         return self._rooms[name]
 
     def _use(self, name: str, needs: Needs) -> None:
@@ -303,13 +304,13 @@ class Ranking:
         if needs.memory_mib:
             shares.append(max(room.memory_mib, 0) / needs.memory_mib)
         if needs.milli_gpus:
-            shares.append(room.free_of(room.best_gpus(needs), needs) / needs.milli_gpus)
+            shares.append(room.free_share(room.best_gpus(needs), needs) / needs.milli_gpus)
         return min(shares), min(max(self.spare_slots(name), 0) / wanted.slots, 1.0)
 
     def _waiting_tasks_fill_a_limit(self, needs: Needs) -> bool:
         state = self._state
         return any(
-            len(waiting_among(state, state.indexes.limits[name].running)) >= most
+            len(filter_waiting(state, state.indexes.limits[name].running)) >= most
             for name, most in needs.limits
         )
 

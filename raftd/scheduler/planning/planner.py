@@ -42,7 +42,7 @@ from raftd.scheduler.state.commands import (
     Submit,
     UseFormat,
 )
-from raftd.scheduler.state.indexes import TaskClass, class_of, order_of, task_of
+from raftd.scheduler.state.indexes import TaskClass, classify, key_order, key_task_id
 from raftd.scheduler.state.model import (
     MAX_TIME_MS,
     AttemptOutcome,
@@ -195,7 +195,7 @@ class Observations:
     """What the leader knows in addition to the state.
 
     Attributes:
-        expired: nodes whose leases have expired (``LeaseBook.expired``), each with the attempts that have a lease of
+        expired: nodes whose leases have expired (``LeaseTable.expired``), each with the attempts that have a lease of
             their own.
         silent: names of nodes whose executor has no working connection (Attach stream) to this leader. They get no new
             tasks.
@@ -260,9 +260,9 @@ def next_wakeup_ms(state: State, now_ms: int) -> int | None:
     """
     indexes = state.indexes
     ascending_ms: tuple[Iterable[int], ...] = (
-        map(order_of, indexes.delayed),
-        map(order_of, indexes.queue_deadlines),
-        (order_of(key) + RUN_TIMEOUT_GRACE_MS for key in indexes.run_deadlines),
+        map(key_order, indexes.delayed),
+        map(key_order, indexes.queue_deadlines),
+        (key_order(key) + RUN_TIMEOUT_GRACE_MS for key in indexes.run_deadlines),
         (deadline_ms for deadline_ms, _ in indexes.unready),
     )
     firsts_ms = [next((one for one in times if one > now_ms), MAX_TIME_MS) for times in ascending_ms]
@@ -287,23 +287,23 @@ def _losses(view: PlanningView, observations: Observations) -> list[Command]:
 
 def _forgotten(view: PlanningView, now_ms: int, limit: int) -> Sequence[Command]:
     """Return commands that delete the records of temporary workers that were lost long ago."""
-    due = takewhile(lambda key: key[0] <= now_ms, view.state.indexes.forgettable)
+    due = takewhile(lambda key: key[0] <= now_ms, view.state.indexes.evictable)
     return [ForgetNode(name) for _, name in due if name not in view.in_flight.forgetting][: max(limit, 0)]
 
 
 def _timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
     commands: list[Command] = []
     for key in view.state.indexes.run_deadlines:
-        if len(commands) >= limit or order_of(key) + RUN_TIMEOUT_GRACE_MS > now_ms:
+        if len(commands) >= limit or key_order(key) + RUN_TIMEOUT_GRACE_MS > now_ms:
             break
-        task_id = task_of(key)
+        task_id = key_task_id(key)
         if task_id not in view.in_flight.stopping:
             attempt = view.state.tasks[task_id].attempts[-1]
             commands.append(MarkStopping(task_id, attempt.number, attempt.token, StopReason.TIMED_OUT))
     for key in view.state.indexes.queue_deadlines:
-        if len(commands) >= limit or order_of(key) > now_ms:
+        if len(commands) >= limit or key_order(key) > now_ms:
             break
-        task_id = task_of(key)
+        task_id = key_task_id(key)
         # Do not expire a task that is being placed. If the placement fails, the next plan expires it.
         if task_id not in view.in_flight.expiring and task_id not in view.in_flight.tasks:
             commands.append(Expire(task_id))
@@ -440,7 +440,7 @@ def _most_nodes(view: PlanningView, task: Task, wanted: TaskClass) -> float:
     each node gets its share of them in one plan, instead of one task in each plan.
     """
     indexes = view.state.indexes
-    count = len(indexes.queue.get(class_of(task.spec) if wanted.avoided else wanted, ()))
+    count = len(indexes.queue.get(classify(task.spec) if wanted.avoided else wanted, ()))
     if count <= MAX_PLACEMENTS or view.reservable is None or not view.reservable.accepts(task):
         return math.inf
     return max(MIN_NODES, sum(map(len, indexes.free.values())) * MAX_PLACEMENTS / count)
@@ -481,10 +481,10 @@ def due_tasks(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int
     """
     keys: dict[TaskClass, list[int]] = {}
     for count, key in enumerate(state.indexes.delayed):
-        if count >= limit or order_of(key) > now_ms:
+        if count >= limit or key_order(key) > now_ms:
             break
-        task = state.tasks[task_of(key)]
-        keys.setdefault(class_of(task.spec), []).append(state.indexes.queue_key(task))
+        task = state.tasks[key_task_id(key)]
+        keys.setdefault(classify(task.spec), []).append(state.indexes.queue_key(task))
     for found in keys.values():
         found.sort()
     return keys
@@ -520,7 +520,7 @@ def place_new_tasks(
         return ()
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
-        array, wanted = command.array, view.last.missing.restrict(state, class_of(command.spec), now_ms)
+        array, wanted = command.array, view.last.missing.restrict(state, classify(command.spec), now_ms)
         count = len(command.requests)
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.max_array)

@@ -17,9 +17,9 @@ from collections.abc import Set as AbstractSet
 from raftd.scheduler.planning.missing_modules import MissingModules
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.commands import MarkStopping
-from raftd.scheduler.state.indexes import OrderedKeys, TaskClass, class_of
+from raftd.scheduler.state.indexes import OrderedKeys, TaskClass, classify
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, Node, StopReason, Task
-from raftd.scheduler.state.replicated import State, reserved_on
+from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import (
     Assigned,
     Effect,
@@ -164,7 +164,7 @@ class Prefetcher:
                     continue
                 more = coming.get((name, slot), ())
                 wait_us = self._expected_wait_us(state, node, slot, more)
-                length = len(reserved_on(node, slot)) + len(more)
+                length = len(prefetched_on(node, slot)) + len(more)
                 if wait_us is not None and length < state.settings.reserve_depth:
                     self._lengths[name, slot] = length
                     places.append((wait_us, name, slot))
@@ -178,7 +178,7 @@ class Prefetcher:
         if attempt.stopping is not None or attempt.extra_slots:
             return None
         wait_us = 0
-        for task_id in (running.id, *reserved_on(node, slot), *more):
+        for task_id in (running.id, *prefetched_on(node, slot), *more):
             task = state.tasks.get(task_id)
             run_us = None if task is None else self.run_times.estimate_us(task.spec.kind)
             if run_us is None:
@@ -326,7 +326,7 @@ def plan_retractions(
         excluded: names of nodes on which nothing may be placed.
     """
     idle: dict[TaskClass, int] = {}
-    for name in state.indexes.reserving:
+    for name in state.indexes.prefetching:
         node = state.nodes[name]
         if node.eligibility is not Eligibility.READY:
             continue
@@ -346,7 +346,7 @@ def plan_retractions(
                 attempt = task.attempts[-1]
                 if attempt.stopping is not None or task_id in stopping:
                     continue
-                wanted = class_of(task.spec)
+                wanted = classify(task.spec)
                 if not hopeless:
                     if waits_us <= WORTHWHILE_US or wanted in state.indexes.queue:
                         continue

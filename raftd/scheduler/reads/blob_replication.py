@@ -13,12 +13,12 @@ LOST_AFTER_MS = 300_000
 """If a voter is down for this long, its copies do not count. Most voters return sooner."""
 
 
-def majority_of(voters: Sized) -> int:
+def quorum_size(voters: Sized) -> int:
     """Return how many of these voters must have a blob."""
     return len(voters) // 2 + 1
 
 
-def staying_voters(state: State) -> list[str]:
+def remaining_voters(state: State) -> list[str]:
     """Return the names of the voters, except those whose removal is in the log already."""
     return [member.name for member in state.members if member.standing is Standing.VOTER]
 
@@ -33,19 +33,19 @@ def next_voters(state: State) -> list[str]:
     ]
 
 
-def counted_voters(state: State, now_ms: int, lost_after_ms: int = LOST_AFTER_MS) -> list[str]:
+def live_voters(state: State, now_ms: int, lost_after_ms: int = LOST_AFTER_MS) -> list[str]:
     """Return the voters whose copies count at this cluster time."""
 
     def counts(name: str) -> bool:
         node = state.nodes.get(name)
         return node is None or node.health is Health.UP or now_ms - node.down_at_ms < lost_after_ms
 
-    return list(filter(counts, staying_voters(state)))
+    return list(filter(counts, remaining_voters(state)))
 
 
-def lacking_blobs(state: State, counted: Collection[str]) -> dict[tuple[str, ...], set[int]]:
+def under_replicated(state: State, counted: Collection[str]) -> dict[tuple[str, ...], set[int]]:
     """Return the keys of the blobs with too few copies on these voters, by their holders. Do not change the sets."""
-    wanted = majority_of(staying_voters(state))
+    wanted = quorum_size(remaining_voters(state))
     return {
         holders: keys
         for holders, keys in state.indexes.blobs_by_holders.items()
@@ -53,15 +53,15 @@ def lacking_blobs(state: State, counted: Collection[str]) -> dict[tuple[str, ...
     }
 
 
-class Shortage(NamedTuple):
+class BlobHealth(NamedTuple):
     """How many blobs have too few copies, and how many others have none."""
 
-    too_few_count: int
+    degraded_count: int
     lost_count: int
 
 
-def shortage(state: State, now_ms: int) -> Shortage:
+def blob_health(state: State, now_ms: int) -> BlobHealth:
     """Count the blobs that lack copies. The time that this takes does not grow with the number of blobs."""
-    lacking = lacking_blobs(state, counted_voters(state, now_ms))
+    lacking = under_replicated(state, live_voters(state, now_ms))
     lost_count = len(lacking.pop((), ()))
-    return Shortage(sum(map(len, lacking.values())), lost_count)
+    return BlobHealth(sum(map(len, lacking.values())), lost_count)

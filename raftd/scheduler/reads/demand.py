@@ -13,8 +13,8 @@ from msgspec import Struct
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.planning.planner import due_tasks
-from raftd.scheduler.state.capacity import FreeCapacity, why_unfit
-from raftd.scheduler.state.indexes import TaskClass, task_of
+from raftd.scheduler.state.capacity import FreeCapacity, unfit_reasons
+from raftd.scheduler.state.indexes import TaskClass, key_task_id
 from raftd.scheduler.state.model import (
     MAX_LABELS,
     MAX_SLOTS,
@@ -76,7 +76,7 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
     for queues in (state.indexes.queue, due_tasks(state, now_ms, MAX_WORKERS * offer.slots)):
         for wanted, keys in queues.items():
             counts[wanted] += len(keys)
-            examples.setdefault(wanted, task_of(next(iter(keys))))
+            examples.setdefault(wanted, key_task_id(next(iter(keys))))
     start_ms = min(START_MS, offer.time_limit_ms // 4)
     node = Node(
         name="",
@@ -92,12 +92,12 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
         changed_index=0,
         ends_at_ms=offer.time_limit_ms and now_ms + offer.time_limit_ms - start_ms,
     )
-    reasons = {wanted: tuple(why_unfit(node, wanted, now_ms)) for wanted in counts}
+    reasons = {wanted: tuple(unfit_reasons(node, wanted, now_ms)) for wanted in counts}
     classes = (WaitingClass(examples[wanted], count, reasons[wanted]) for wanted, count in counts.items())
     fitting = {
         wanted: counts[wanted] for wanted in sorted(counts, key=_size, reverse=True) if not reasons[wanted]
     }
-    allowed = {name: limit.most - len(limit.running) for name, limit in state.indexes.limits.items()}
+    allowed = {name: limit.maximum - len(limit.running) for name, limit in state.indexes.limits.items()}
     workers = 0
     while workers < MAX_WORKERS and _fill(node, fitting, allowed):
         workers += 1

@@ -9,7 +9,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.reuse import array_tasks
-from raftd.scheduler.state.indexes import task_key, tasks_under
+from raftd.scheduler.state.indexes import task_key, tasks_for_job
 from raftd.scheduler.state.model import Job, TaskSpec, TaskState
 from raftd.scheduler.state.placeholders import array_title
 from raftd.scheduler.state.replicated import State
@@ -21,7 +21,7 @@ class UnfinishedJob:
 
     Attributes:
         job: see ``with_retries``.
-        spec: see ``spec_of``.
+        spec: see ``sample_spec``.
         left_ms: about how long it takes until all of its tasks have ended; None if that cannot be estimated yet.
     """
 
@@ -44,7 +44,7 @@ def with_retries(state: State, job: Job) -> Job:
         pending=job.pending + job.retrying - running,
         running=job.running + running,
         succeeded=job.succeeded + job.repaired,
-        failed=job.lacking_count - cancelled,
+        failed=job.unsuccessful_count - cancelled,
         cancelled=cancelled,
         stopping=job.stopping and not (job.finished_at_ms and job.retrying),
         finished_at_ms=0 if job.retrying else job.finished_at_ms,
@@ -58,7 +58,7 @@ def evicted_count(state: State, job: Job) -> int:
 
 
 def _is_paused(state: State, job: Job) -> bool:
-    return bool(tasks_under(state.indexes.paused, job.id, limit=1))
+    return bool(tasks_for_job(state.indexes.paused, job.id, limit=1))
 
 
 def paused_count(state: State) -> int:
@@ -88,25 +88,25 @@ def current_task_ids(state: State, job: Job) -> list[int]:
     return [task_id for _, task_id in sorted(zip(indexes, task_ids, strict=True))]
 
 
-def with_bars(state: State) -> Iterator[Job]:
+def active_jobs(state: State) -> Iterator[Job]:
     """Yield the unfinished jobs, oldest first, except those whose remaining tasks all belong to other jobs."""
     for job in map(state.jobs.__getitem__, state.indexes.unfinished_jobs):
-        if not job.finished_at_ms or tasks_under(state.indexes.counted_singles, job.id, limit=1):
+        if not job.finished_at_ms or tasks_for_job(state.indexes.counted_standalone, job.id, limit=1):
             yield job
 
 
 def unfinished(state: State, now_ms: int, limit: int) -> tuple[UnfinishedJob, ...]:
-    """Return the first jobs of ``with_bars``. `now_ms` is the cluster time."""
+    """Return the first jobs of ``active_jobs``. `now_ms` is the cluster time."""
     return tuple(
-        UnfinishedJob(with_retries(state, job), spec_of(state, job), _left_ms(state, job, now_ms))
-        for job in islice(with_bars(state), limit)
+        UnfinishedJob(with_retries(state, job), sample_spec(state, job), _left_ms(state, job, now_ms))
+        for job in islice(active_jobs(state), limit)
     )
 
 
-def spec_of(state: State, job: Job) -> TaskSpec:
+def sample_spec(state: State, job: Job) -> TaskSpec:
     """Return the spec of the first task of a job that has a record. All tasks of a job have the same owner."""
     # The records of its tasks may have been deleted. Then the next record belongs to something else.
-    task = next(state.tasks.from_key(job.first_task_id), None)
+    task = next(state.tasks.values_from(job.first_task_id), None)
     return TaskSpec(job.kind) if task is None or task.job_id != job.id else task.spec
 
 

@@ -20,9 +20,9 @@ from raftd.scheduler.reads.search import Search
 from raftd.scheduler.rules.schedules import has_active_run
 from raftd.scheduler.rules.upstream_files import input_files
 from raftd.scheduler.state.attach import Assignment
-from raftd.scheduler.state.capacity import can_run, other_pythons, why_unfit
-from raftd.scheduler.state.dates import utc_text
-from raftd.scheduler.state.indexes import TaskClass, blob_key, class_of, task_of, tasks_under
+from raftd.scheduler.state.capacity import can_run, python_mismatch, unfit_reasons
+from raftd.scheduler.state.dates import format_utc
+from raftd.scheduler.state.indexes import TaskClass, blob_key, classify, key_task_id, tasks_for_job
 from raftd.scheduler.state.model import (
     WHOLE_GPU,
     Attempt,
@@ -36,7 +36,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.placeholders import fill_all, fill_one, task_args
-from raftd.scheduler.state.replicated import BLOB_BUCKETS, State, reserved_on
+from raftd.scheduler.state.replicated import BLOB_BUCKETS, State, prefetched_on
 from raftd.scheduler.state.resources import MIB, WAITS_FOR_PYTHON
 from raftd.scheduler.state.tables import TaskSummary
 
@@ -100,7 +100,7 @@ class BlobRow:
 
     record: BlobRecord
     names: tuple[str, ...]
-    user_count: int
+    ref_count: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +124,7 @@ def executing(state: State) -> tuple[ExecutingRow, ...]:
 
 def free_nodes(state: State) -> list[Node]:
     """Return the nodes that accept tasks and have a free slot, sorted by name: the *Free Nodes* table."""
-    return [node for _, node in sorted(state.nodes.items()) if node.takes_work]
+    return [node for _, node in sorted(state.nodes.items()) if node.is_available]
 
 
 def counts(state: State) -> TaskCounts:
@@ -146,7 +146,7 @@ def blob_row(state: State, record: BlobRecord) -> BlobRow:
     names = tuple(
         name.name for name in state.blob_names.values() if name.digest == digest and not name.removed
     )
-    return BlobRow(record, names, state.indexes.blob_users.get(blob_key(digest), 0))
+    return BlobRow(record, names, state.indexes.blob_refcounts.get(blob_key(digest), 0))
 
 
 def blob_page(
@@ -179,7 +179,7 @@ def blob_page(
             if holders is not None and record.holders not in holders:
                 continue
             if (wanted is None or record.ref.digest in wanted) and not (
-                unused and key in state.indexes.blob_users
+                unused and key in state.indexes.blob_refcounts
             ):
                 found.append(record)
     return BlobPage(tuple(blob_row(state, record) for record in found), "")
@@ -304,19 +304,19 @@ def next_pending(state: State, limit: int) -> tuple[Task, ...]:
     heads.sort()
     heads = heads[:limit]
     heads += islice(state.indexes.delayed, limit - len(heads))
-    paused = tasks_under(state.indexes.paused, 0, limit=limit - len(heads))
-    return tuple(state.tasks[task_id] for task_id in (*map(task_of, heads), *paused))
+    paused = tasks_for_job(state.indexes.paused, 0, limit=limit - len(heads))
+    return tuple(state.tasks[task_id] for task_id in (*map(key_task_id, heads), *paused))
 
 
-def recently_ended(state: State, limit: int) -> tuple[Task, ...]:
+def recently_finished(state: State, limit: int) -> tuple[Task, ...]:
     """Return the tasks that ended last, the latest first."""
-    return tuple(state.tasks[task_of(key)] for key in islice(state.indexes.latest_ended(), limit))
+    return tuple(state.tasks[key_task_id(key)] for key in islice(state.indexes.newest_finished(), limit))
 
 
 def recently_failed(state: State, limit: int) -> tuple[Task, ...]:
     """Return the tasks that failed last, the latest first."""
-    latest = reversed(state.indexes.ended[TaskState.FAILED])
-    return tuple(state.tasks[task_of(key)] for key in islice(latest, limit))
+    latest = reversed(state.indexes.finished[TaskState.FAILED])
+    return tuple(state.tasks[key_task_id(key)] for key in islice(latest, limit))
 
 
 def assignment(task: Task, access_token: str = "") -> Assignment:
@@ -324,7 +324,7 @@ def assignment(task: Task, access_token: str = "") -> Assignment:
     attempt = task.attempts[-1]
     spec, env = task.spec, dict(task.spec.env)
     if spec.schedule_id:
-        env["RAFTD_SCHEDULED_AT"] = utc_text(spec.scheduled_date_ms)
+        env["RAFTD_SCHEDULED_AT"] = format_utc(spec.scheduled_date_ms)
     return Assignment(
         task_id=task.id,
         attempt=attempt.number,
@@ -387,15 +387,15 @@ def _candidates(
         running = [task_id for node in state.nodes.values() for task_id in node.occupants if task_id in ids]
         return (state.tasks[task_id] for task_id in sorted(running, reverse=newest_first))
     if states and all(wanted is TaskState.SCHEDULED for wanted in states):
-        found = [task_id for task_id in map(task_of, state.indexes.schedules) if task_id in ids]
+        found = [task_id for task_id in map(key_task_id, state.indexes.schedules) if task_id in ids]
         return (state.tasks[task_id] for task_id in sorted(found, reverse=newest_first))
-    ended = state.indexes.ended
+    ended = state.indexes.finished
     if states and ended.keys() >= set(states) and sum(len(ended[one]) for one in states) <= MAX_SORTED:
-        found = [task_id for one in states for task_id in map(task_of, ended[one]) if task_id in ids]
+        found = [task_id for one in states for task_id in map(key_task_id, ended[one]) if task_id in ids]
         return (state.tasks[task_id] for task_id in sorted(found, reverse=newest_first))
     if states and not newest_first:
         return (state.tasks[one.id] if one.state in states else one for one in state.tasks.summaries(ids))
-    return state.tasks.down_from(ids.stop - 1) if newest_first else state.tasks.from_key(ids.start)
+    return state.tasks.values_down_from(ids.stop - 1) if newest_first else state.tasks.values_from(ids.start)
 
 
 # --- explanations ----------------------------------------------------------------------------------------------------
@@ -471,7 +471,7 @@ def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
     """Explain a schedule. The verdicts of the nodes are those that a run would get."""
     task = as_pending.task
     assert task.schedule is not None
-    waits = [*_pause(state, task), f"its next date, {utc_text(task.schedule.next_date_ms)}"]
+    waits = [*_pause(state, task), f"its next date, {format_utc(task.schedule.next_date_ms)}"]
     if has_active_run(state, task.schedule):
         waits.append(f"its last run t{task.schedule.last_run} to end")
     if state.awaits_uncordon:
@@ -502,7 +502,7 @@ def _running(state: State, task: Task) -> str:
 def _explain_reserved(state: State, task: Task) -> Explanation:
     attempt = task.attempts[-1]
     node = state.nodes[attempt.node]
-    reserved = reserved_on(node, attempt.slot)
+    reserved = prefetched_on(node, attempt.slot)
     before = [node.executing[attempt.slot], *reserved[: reserved.index(task.id)]]
     words = (
         f"its turn on slot {attempt.slot} of {node.name}, after {', '.join(f't{other}' for other in before)}"
@@ -513,7 +513,7 @@ def _explain_reserved(state: State, task: Task) -> Explanation:
 def _explain_pending(
     state: State, task: Task, now_ms: int, silent: frozenset[str], last: PlannerState | None
 ) -> Explanation:
-    wanted = (last or PlannerState()).missing.restrict(state, class_of(task.spec), now_ms)
+    wanted = (last or PlannerState()).missing.restrict(state, classify(task.spec), now_ms)
     waits = _pause(state, task) + [_dependency(state, task, one) for one in task.after[:MAX_NAMED]]
     if len(task.after) > MAX_NAMED:
         waits.append(f"{len(task.after) - MAX_NAMED} more dependencies")
@@ -535,7 +535,7 @@ def _explain_pending(
         waits.append("a node that can run it")
         summary = f"t{task.id} waits for a node that can run it; none of the {len(verdicts)} nodes can"
         anywhere = replace(wanted, python="")
-        if others := wanted.python and other_pythons(
+        if others := wanted.python and python_mismatch(
             state, wanted.python, lambda node: can_run(node, anywhere, now_ms)
         ):
             summary = f"t{task.id} {WAITS_FOR_PYTHON} {wanted.python}; the nodes have {others}"
@@ -611,7 +611,7 @@ def _held_before(
 
 def _ahead(state: State, task: Task, silent: frozenset[str], now_ms: int) -> tuple[int, int]:
     """Return how many earlier tasks of its owner, and how many other owners, wait for the same nodes as this task."""
-    key, mine = state.indexes.queue_key(task), class_of(task.spec)
+    key, mine = state.indexes.queue_key(task), classify(task.spec)
     nodes = [node for node in state.nodes.values() if not _unfit(node, mine, silent, now_ms)]
     rivals = [
         wanted for wanted in state.indexes.queue if any(can_run(node, wanted, now_ms) for node in nodes)
@@ -621,6 +621,6 @@ def _ahead(state: State, task: Task, silent: frozenset[str], now_ms: int) -> tup
 
 
 def _unfit(node: Node, wanted: TaskClass, silent: frozenset[str], now_ms: int) -> list[str]:
-    """Return ``why_unfit``, and that a node is silent."""
+    """Return ``unfit_reasons``, and that a node is silent."""
     is_silent = node.health is Health.UP and node.name in silent
-    return [*["it has no working connection to the leader"] * is_silent, *why_unfit(node, wanted, now_ms)]
+    return [*["it has no working connection to the leader"] * is_silent, *unfit_reasons(node, wanted, now_ms)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from raftd.scheduler.planning.placement import Hold
-from raftd.scheduler.state.capacity import room_of, waiting_among
+from raftd.scheduler.state.capacity import filter_waiting, free_capacity
 from raftd.scheduler.state.indexes import TaskClass
 from raftd.scheduler.state.model import Needs, Node
 from raftd.scheduler.state.replicated import State
@@ -41,7 +41,7 @@ def _lacking_slots(node: Node, needed: int, holds: Sequence[Hold]) -> Iterator[t
 
 
 def _lacking_room(state: State, node: Node, needs: Needs, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
-    free, left = room_of(state, node), room_of(state, node)
+    free, left = free_capacity(state, node), free_capacity(state, node)
     for held in holds:
         left.take(held.task_class.needs or Needs())
     running = {task_id: state.tasks[task_id].spec.needs or Needs() for task_id in node.occupants}
@@ -54,7 +54,7 @@ def _lacking_room(state: State, node: Node, needs: Needs, holds: Sequence[Hold])
     gpus = Needs(milli_gpus=needs.milli_gpus)
     if free.pick(gpus) is None:
         users = _users(state, [task_id for task_id, its in running.items() if its.milli_gpus])
-        has, needed = format_gpus(free.free_of(free.best_gpus(gpus), gpus)), format_gpus(needs.milli_gpus)
+        has, needed = format_gpus(free.free_share(free.best_gpus(gpus), gpus)), format_gpus(needs.milli_gpus)
         yield "GPUs", f"its GPUs are used by {users}: {has} free, {needed} needed"
     elif left.pick(gpus) is None:
         yield "GPUs", f"its free GPUs are kept for {_ids(holds)}"
@@ -79,7 +79,7 @@ def _ids(holds: Sequence[Hold]) -> str:
 def _users(state: State, task_ids: Collection[int]) -> str:
     """Return a list of running tasks. The parent of a task is not recorded, but it is among the waiting tasks."""
     words = _listed(sorted(task_ids))
-    if waiting := waiting_among(state, sorted(task_ids)):
+    if waiting := filter_waiting(state, sorted(task_ids)):
         who = f"{_listed(waiting)} {'waits' if len(waiting) == 1 else 'wait'}"
         words += f" ({who} for other tasks; if that includes this one, it waits for ever)"
     return words

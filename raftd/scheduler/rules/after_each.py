@@ -18,7 +18,7 @@ from raftd.scheduler.rules.upstream_files import ReturnedFiles, with_sources
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.model import ArraySpec, Condition, Dependency, Needs, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Rejection, no_job
+from raftd.scheduler.state.replies import Rejection, job_not_found
 
 _SAME_TASKS = "give both arrays the same values in the same order, or use --after"
 
@@ -75,7 +75,7 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
     """Return the id of the partner in a job for each task of an array, or why there are none."""
     job = state.jobs.get(job_id)
     if job is None:
-        return no_job(job_id)
+        return job_not_found(job_id)
     if not job.kind:
         return Rejection(
             "invalid_request", f"--after-each needs an array, and j{job_id} is a graph", "--after instead"
@@ -90,7 +90,7 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
     for index in array.indexes:
         if index not in task_ids and None not in task_ids:
             return Rejection("invalid_request", f"j{job_id} has no task with the index {index}", _SAME_TASKS)
-        partner = state.in_place_of(task_ids.get(index, 0))
+        partner = state.effective_task(task_ids.get(index, 0))
         if partner is None:
             message = (
                 f"--after-each needs the task of j{job_id} with the index {index}, whose record was deleted"

@@ -125,14 +125,14 @@ def is_missing_from_backup(state: State, digest: str) -> bool:
     return (
         state.epoch > FIRST_EPOCH
         and state.blob(digest) is None
-        and blob_key(digest) in state.indexes.blob_users
+        and blob_key(digest) in state.indexes.blob_refcounts
     )
 
 
 def is_unused(state: State, record: BlobRecord, now_ms: int) -> bool:
     """Return whether no task and no name has referred to a blob for ``Settings.blob_retention_ms``."""
     return (
-        blob_key(record.ref.digest) not in state.indexes.blob_users
+        blob_key(record.ref.digest) not in state.indexes.blob_refcounts
         and now_ms - record.used_at_ms >= state.settings.blob_retention_ms
     )
 
@@ -140,7 +140,7 @@ def is_unused(state: State, record: BlobRecord, now_ms: int) -> bool:
 def is_needed_on(state: State, digest: str, node: str) -> bool:
     """Return whether a node must keep its copy of a blob: it is a holder, or something refers to the blob."""
     record = state.blob(digest)
-    return blob_key(digest) in state.indexes.blob_users or (record is not None and node in record.holders)
+    return blob_key(digest) in state.indexes.blob_refcounts or (record is not None and node in record.holders)
 
 
 def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
@@ -149,10 +149,10 @@ def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
     count = 0
     for digest in command.digests:
         record = find_blob(state, digest)
-        if record is None or blob_key(digest) in state.indexes.blob_users:
+        if record is None or blob_key(digest) in state.indexes.blob_refcounts:
             continue
         if command.at_once or is_unused(state, record, ctx.now_ms):
-            state.forget_blob(blob_key(digest))
+            state.delete_blob(blob_key(digest))
             count += 1
     return Affected(count, None)
 

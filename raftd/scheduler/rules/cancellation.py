@@ -16,7 +16,7 @@ from raftd.scheduler.state.indexes import queue_deadline_ms
 from raftd.scheduler.state.model import MAX_REASON_CHARS, Job, StopReason, Task, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import (
-    CHANGE_TO,
+    CHANGE_BY_STATE,
     Affected,
     Expired,
     JobChange,
@@ -25,8 +25,8 @@ from raftd.scheduler.state.replies import (
     Reply,
     StopRequested,
     TaskChange,
-    no_job,
-    no_task,
+    job_not_found,
+    task_not_found,
 )
 
 _WITHOUT_ATTEMPT = (TaskState.PENDING, TaskState.SCHEDULED)
@@ -65,7 +65,7 @@ def revivable_tasks(state: State, named: Task | Job) -> Iterator[Task]:
     task_ids = named.task_ids if isinstance(named, Job) else range(named.id, named.id + 1)
     found = state.tasks.summaries(task_ids) if state.indexes.revivable else ()
     for task_id in [one.id for one in found if one.state in (TaskState.FAILED, TaskState.CANCELLED)]:
-        task = state.in_place_of(task_id)
+        task = state.effective_task(task_id)
         if task is not None and task.revivable:
             yield task
 
@@ -73,9 +73,9 @@ def revivable_tasks(state: State, named: Task | Job) -> Iterator[Task]:
 def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> Task | Job | Rejection:
     """Return the task or the job that a command names, or why there is none. One of the two ids must be None."""
     if task_id is not None and job_id is None:
-        return state.tasks.get(task_id) or no_task(task_id)
+        return state.tasks.get(task_id) or task_not_found(task_id)
     if job_id is not None and task_id is None:
-        return state.jobs.get(job_id) or no_job(job_id)
+        return state.jobs.get(job_id) or job_not_found(job_id)
     return Rejection("invalid_request", "the command must name either a task or a job")
 
 
@@ -83,7 +83,7 @@ def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
     """Ask the current attempt of a task to stop."""
     task = ctx.state.tasks.get(command.task_id)
     if task is None:
-        return no_task(command.task_id)
+        return task_not_found(command.task_id)
     attempt = task.current
     if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
         return Rejection("stale_token", f"attempt {command.attempt} of t{task.id} is not the current one")
@@ -103,7 +103,7 @@ def expire(ctx: ApplyContext, command: Expire) -> Reply:
     """Fail a pending task that has never started and whose queue timeout has passed."""
     task = ctx.state.tasks.get(command.task_id)
     if task is None:
-        return no_task(command.task_id)
+        return task_not_found(command.task_id)
     waits = task.state is TaskState.PENDING and not task.after
     deadline_ms = queue_deadline_ms(task) if waits else None
     if deadline_ms is None or deadline_ms > ctx.now_ms:
@@ -132,9 +132,9 @@ def stop_job(ctx: ApplyContext, job: Job, reason: str) -> int:
     return count
 
 
-def _stop_retries(ctx: ApplyContext, job: Job, reason: str, *, singles_only: bool = False) -> int:
+def _stop_retries(ctx: ApplyContext, job: Job, reason: str, *, standalone_only: bool = False) -> int:
     """Cancel ``State.unfinished_retries``. Return how many tasks this has changed."""
-    task_ids = ctx.state.unfinished_retries(job, singles_only=singles_only)
+    task_ids = ctx.state.unfinished_retries(job, standalone_only=standalone_only)
     return sum([_cancel(ctx, ctx.state.tasks[task_id], reason) for task_id in task_ids])
 
 
@@ -156,7 +156,7 @@ def enforce_max_failures(ctx: ApplyContext, job: Job) -> None:
     """Stop a job if it has reached its limit of failed tasks."""
     if job.max_failures and job.failed >= job.max_failures:
         if not job.stopping:  # otherwise, the user has asked for the retries after the stop
-            _stop_retries(ctx, job, _limit_reason(job), singles_only=True)
+            _stop_retries(ctx, job, _limit_reason(job), standalone_only=True)
         stop_job(ctx, job, _limit_reason(job))
 
 
@@ -164,7 +164,7 @@ def count_failed_retry(ctx: ApplyContext, job: Job) -> None:
     """Count the failure of a retry without a job of its own. At ``max_failures``, stop all such retries."""
     ctx.state.put_job(replace(job, failed_again=(job.failed_again + 1) % job.max_failures))
     if job.failed_again + 1 == job.max_failures:
-        _stop_retries(ctx, job, _limit_reason(job), singles_only=True)
+        _stop_retries(ctx, job, _limit_reason(job), standalone_only=True)
 
 
 def _limit_reason(job: Job) -> str:
@@ -183,7 +183,7 @@ def finish_pending(
     else:
         ended = replace(ended, after=(), keeps_files=True)
     ctx.state.replace_task(task, ended)
-    ctx.task_changed(CHANGE_TO[state], ended, message=reason)
+    ctx.task_changed(CHANGE_BY_STATE[state], ended, message=reason)
     ctx.count_in_job(task.job_id, TaskState.PENDING, state)
 
 

@@ -204,12 +204,12 @@ def add_resolved(
     at_once = 0 if job_id is None else state.jobs[job_id].max_running
     for position, ((spec, index, values), resolution) in enumerate(tasks):
         turn = (turn_in_job(job_id),) if job_id is not None and 0 < at_once <= position else ()
-        after = ctx.shared((*resolution.unmet, *turn))
+        after = ctx.intern((*resolution.unmet, *turn))
         task = add_task(ctx, spec, request_id, state.next_task_id, job_id, index, after, values)
         state.next_task_id += 1
         if resolution.cancel_reason:
             finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
-    ctx.ended += {(type(one), one.id): one for _, resolution in tasks for one in resolution.ended}.values()
+    ctx.finished += {(type(one), one.id): one for _, resolution in tasks for one in resolution.ended}.values()
 
 
 def _add_part(
@@ -247,14 +247,14 @@ def create_next(ctx: ApplyContext, job: Job) -> Job:
     # A dependency without a record has ended well: otherwise, the first tasks would have been cancelled, and the job
     # would be stopping. But if they still wait for it, its tasks are being retried, and they will be cancelled.
     known = [one for one in large.after if one.target in (state.jobs if one.job else state.tasks)]
-    if any(state.indexes.dependents_of(one.target, one.job) for one in {*large.after} - {*known}):
+    if any(state.indexes.find_dependents(one.target, one.job) for one in {*large.after} - {*known}):
         return job
     resolution = resolve_dependencies(state, known)
     assert not isinstance(resolution, Rejection)  # it refuses only dependencies without a record
     if resolution.cancel_reason:
         stop_job(ctx, job, resolution.cancel_reason)
         return state.jobs[job.id]
-    after = ctx.shared((*resolution.unmet, *((turn_in_job(job.id),) if job.max_running else ())))
+    after = ctx.intern((*resolution.unmet, *((turn_in_job(job.id),) if job.max_running else ())))
     start = job.total - job.uncreated
     for position in range(start, start + count):
         index = large.array.index_at(position)

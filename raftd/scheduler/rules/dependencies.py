@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from raftd.scheduler.rules.cancellation import count_failed_retry, finish_pending, stop_job
 from raftd.scheduler.rules.upstream_files import ReturnedFiles, input_sources, refuse_source
 from raftd.scheduler.state import stored_strings
-from raftd.scheduler.state.indexes import dependency_key, task_of
+from raftd.scheduler.state.indexes import dependency_key, key_task_id
 from raftd.scheduler.state.model import Condition, Dependency, Job, Task, TaskSpec, TaskState, Value
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import JobChange, Rejection, TaskChange
@@ -42,7 +42,7 @@ class Resolution:
         unmet: dependencies that have not ended or can never be met, and those in ``ended``.
         cancel_reason: why the task can never run, because a dependency has ended in the wrong way; or empty.
         ended: tasks and jobs that have succeeded, and whose files the task still has to get. After the new task was
-            created, add them to ``ApplyContext.ended``, as if they had just ended.
+            created, add them to ``ApplyContext.finished``, as if they had just ended.
     """
 
     unmet: tuple[Dependency, ...] = ()
@@ -189,28 +189,28 @@ def resolve_task(
 def update_dependents(ctx: ApplyContext) -> None:
     """Update all tasks that depend on tasks and jobs that have just ended.
 
-    This can end further tasks, which are appended to ``ctx.ended`` while the loop runs. Recursion would be too deep,
+    This can end further tasks, which are appended to ``ctx.finished`` while the loop runs. Recursion would be too deep,
     because a chain of dependencies can be as long as the queue.
     """
     _count_retries(ctx)
-    for ended in ctx.ended:
+    for ended in ctx.finished:
         if isinstance(ended, Task) or _has_ended(ended := ctx.state.jobs[ended.id]):
             _update_dependents_of(ctx, ended)
-    ctx.ended.clear()
+    ctx.finished.clear()
 
 
 def _count_retries(ctx: ApplyContext) -> None:
     """Update the jobs for which retries and reused tasks count (``Task.counts_in``), after these have ended."""
-    state, retries, ctx.ended_retries = ctx.state, ctx.ended_retries, []
+    state, retries, ctx.finished_retries = ctx.state, ctx.finished_retries, []
     for task in retries:
         for job in filter(None, map(state.jobs.get, task.counts_in)):
             _count_retry(ctx, job, task)
     for job_id in dict.fromkeys([job_id for task in retries for job_id in task.counts_in]):
         if job_id in state.jobs:
-            ctx.ended.append(state.jobs[job_id])
+            ctx.finished.append(state.jobs[job_id])
             continue
         reason = stored_strings.DEPENDENCY_EVICTED.format(id=job_id)
-        waiting = [state.tasks[task_id] for task_id in state.indexes.dependents_of(job_id, True)]
+        waiting = [state.tasks[task_id] for task_id in state.indexes.find_dependents(job_id, True)]
         for task in waiting:
             finish_pending(ctx, task, TaskState.CANCELLED, reason)
         for large_id in sorted({task.job_id or 0 for task in waiting} & state.arrays.keys()):
@@ -240,7 +240,7 @@ def _update_dependents_of(ctx: ApplyContext, ended: Task | Job) -> None:
     left: tuple[Dependency, ...] = ()
     condition = Condition.ANY
     files = ReturnedFiles(state, ended)
-    for task_id in state.indexes.dependents_of(ended.id, job):
+    for task_id in state.indexes.find_dependents(ended.id, job):
         task = state.tasks[task_id]
         if task.after is not waited:
             # The tasks of an array share one tuple of dependencies. Compute the new tuple once, so that they still
@@ -276,7 +276,7 @@ def release_throttled(ctx: ApplyContext, job: Job) -> None:
     free = job.max_running - (job.unfinished_count - waiting)
     turn = turn_in_job(job.id)
     for key in dependents.between(first, last, max(free, 0)):
-        task = ctx.state.tasks[task_of(key)]
+        task = ctx.state.tasks[key_task_id(key)]
         _drop_dependency(ctx, task, tuple([one for one in task.after if one != turn]), job.id, True)
 
 
@@ -311,7 +311,9 @@ def _drop_dependency(
 def _has_ended(target: Task | Job) -> bool:
     if isinstance(target, Task):
         return target.state.terminal
-    return not target.pending and not target.running and (not target.retrying or target.lacking_count > 0)
+    return (
+        not target.pending and not target.running and (not target.retrying or target.unsuccessful_count > 0)
+    )
 
 
 def _is_met(condition: Condition, ended: Task | Job) -> bool:

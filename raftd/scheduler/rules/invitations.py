@@ -10,7 +10,7 @@ from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Invite, Uninvite
 from raftd.scheduler.state.model import MAX_DURATION_MS, SUBMITTING_ROLES, Dismissal, Invitation, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Affected, ClusterChange, NodeSet, Rejection, Reply, Uninvited
+from raftd.scheduler.state.replies import Affected, ClusterChange, NodeUpdated, Rejection, Reply, Uninvited
 
 MAX_INVITATIONS = 1_000
 MAX_NAME_CHARS = 64
@@ -39,7 +39,7 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
             f"there are {MAX_INVITATIONS} invitations, which is the limit",
             "raftctl cluster uninvite NAME",
         )
-    if Invitation.id_of(command.token_digest) in [one.id for one in current]:
+    if Invitation.derive_id(command.token_digest) in [one.id for one in current]:
         return Rejection("name_taken", "another invitation has the same token", "run the command again")
     ends_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
     new = Invitation(command.name, command.role, command.token_digest, ends_ms)
@@ -74,4 +74,4 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
         replace(one, withdrawn=True) if one.name == command.name else one for one in state.invitations
     )
     state.invitations = current_invitations(state, ctx.now_ms)
-    return Uninvited(tuple(NodeSet(node.name, len(node.occupants)) for node in workers))
+    return Uninvited(tuple(NodeUpdated(node.name, len(node.occupants)) for node in workers))

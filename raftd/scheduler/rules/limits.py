@@ -150,12 +150,12 @@ def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: in
 
     They need not agree with those of the schedule ``replaced_id``, which ends in the same step.
     """
-    known, limits_of = state.indexes.limits, state.indexes.limits_of
+    known, limits_by_owner = state.indexes.limits, state.indexes.limits_by_owner
     new: dict[str, int] = {}
     new_of: dict[str, set[str]] = {}
     for spec in specs:
         for name, most in () if spec.needs is None else spec.needs.limits:
-            other = known[name].most if name in known else new.setdefault(name, most)
+            other = known[name].maximum if name in known else new.setdefault(name, most)
             user = ""
             if other != most:
                 user = (
@@ -167,11 +167,11 @@ def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: in
                     f"the limit {name} cannot be {most}: {user} has {name}={other} and has not ended",
                     f"--limit {name}={other}, or another name, or wait until no task has this limit",
                 )
-            if name not in limits_of.get(spec.owner, ()):
+            if name not in limits_by_owner.get(spec.owner, ()):
                 new_of.setdefault(spec.owner, set()).add(name)
     share = MAX_LIMIT_NAMES // OWNER_SHARES
     for owner, names in new_of.items():
-        if (count := len(limits_of.get(owner, ())) + len(names)) > share:
+        if (count := len(limits_by_owner.get(owner, ())) + len(names)) > share:
             return Rejection(
                 "invalid_request",
                 f"the tasks of {owner or 'this owner'} that have not ended would have {count} different limits; "
@@ -180,7 +180,7 @@ def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: in
             )
     if len(known) + len(new) <= MAX_LIMIT_NAMES:
         return None
-    example = f", such as {_first_user(state, min(largest_share(limits_of)))}," if known else ""
+    example = f", such as {_first_user(state, min(largest_share(limits_by_owner)))}," if known else ""
     return Rejection(
         "invalid_request",
         f"the tasks that have not ended{example} would have {len(known) + len(new)} different limits; "

@@ -99,7 +99,7 @@ def _apply_changes(
 def _retire(ctx: ApplyContext, member: MemberRecord) -> None:
     """Stop placing tasks on the node of a removed member. Its attempts may continue until its lease ends."""
     remove_holder(ctx.state, member.name)
-    node = ctx.state.node_of(member.store_id)
+    node = ctx.state.node_by_store(member.store_id)
     if node is None:
         return
     if node.health is Health.LOST:
@@ -112,7 +112,7 @@ def _retire(ctx: ApplyContext, member: MemberRecord) -> None:
 
 
 def _update_role(ctx: ApplyContext, member: MemberRecord) -> None:
-    node = ctx.state.node_of(member.store_id)
+    node = ctx.state.node_by_store(member.store_id)
     if node is not None and node.role is not member.role:
         ctx.change_node(NodeChange.UPDATED, replace(node, role=member.role))
 
@@ -271,5 +271,5 @@ def _refuse_replacement(state: State, change: MembershipChange) -> Rejection | N
 
 def _addresses(state: State, member: MemberRecord) -> tuple[str, ...]:
     """Return the address with which the member was added and the one with which its node has registered."""
-    node = state.node_of(member.store_id)
+    node = state.node_by_store(member.store_id)
     return (member.address,) if node is None or not node.address else (member.address, node.address)

@@ -42,8 +42,8 @@ from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import (
     Lost,
     NodeChange,
-    NodeForgotten,
-    NodeSet,
+    NodeDeleted,
+    NodeUpdated,
     Registered,
     Rejection,
     Reply,
@@ -134,7 +134,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     slots = NodeSlots(
         replace(node, health=Health.UNREACHABLE if kept else Health.LOST, down_at_ms=down_at_ms)
     )
-    slots.end_others(kept, ctx.now_ms)
+    slots.retain_only(kept, ctx.now_ms)
     left = slots.to_record(ctx.index)
     if node.temporary and not kept:
         left = replace(left, forget_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
@@ -151,7 +151,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
 def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
     """End the incarnation of a worker that has ended in good order. Keep its record only if it can come back."""
     slots = NodeSlots(replace(node, health=Health.LOST, stopped=True, down_at_ms=ctx.now_ms))
-    slots.end_others(set(), ctx.now_ms)
+    slots.retain_only(set(), ctx.now_ms)
     left = slots.to_record(ctx.index)
     ctx.change_node(NodeChange.STOPPED, left)
     reason = stored_strings.NODE_STOPPED.format(node=node.name)
@@ -176,12 +176,12 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
         )
     if node.health is Health.UNREACHABLE:
         node_lost(ctx, NodeLost(node.name, node.incarnation))
-    return NodeSet(node.name, 0)
+    return NodeUpdated(node.name, 0)
 
 
 def drop_node(ctx: ApplyContext, node: Node) -> None:
     """Delete the record of a lost node, so that its name can be used again."""
-    ctx.state.forget_node(node)
+    ctx.state.delete_node(node)
     remove_holder(ctx.state, node.name)
 
 
@@ -248,9 +248,9 @@ def set_waiting(ctx: ApplyContext, command: SetWaiting) -> Reply:
     waiting = [
         task_id for task_id in node.task_ids if state.tasks[task_id].attempts[-1].token in command.attempts
     ]
-    ctx.slots_of(node).set_waiting(waiting[:MAX_WAITING])
+    ctx.node_slots(node).set_waiting(waiting[:MAX_WAITING])
     ctx.effects.append(WaitingChanged(ctx.index, node.name))
-    return NodeSet(node.name, len(waiting))
+    return NodeUpdated(node.name, len(waiting))
 
 
 def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
@@ -276,7 +276,7 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
             retryable=True,
         )
     dismiss(ctx, node, Dismissal.AT_ONCE)
-    return NodeForgotten(node.name)
+    return NodeDeleted(node.name)
 
 
 def _running_node(state: State, command: NodeLost | SetWaiting) -> Node | Rejection:
@@ -291,10 +291,10 @@ def _running_node(state: State, command: NodeLost | SetWaiting) -> Node | Reject
     return node
 
 
-def _put(ctx: ApplyContext, old: Node, new: Node) -> NodeSet:
+def _put(ctx: ApplyContext, old: Node, new: Node) -> NodeUpdated:
     if new != old:
         ctx.change_node(NodeChange.UPDATED, new)
-    return NodeSet(new.name, len(new.occupants))
+    return NodeUpdated(new.name, len(new.occupants))
 
 
 def _unknown(state: State, name: str) -> Rejection:
@@ -409,7 +409,7 @@ def _refuse_identity(state: State, command: RegisterNode) -> Rejection | None:
 
 def _refuse_worker(ctx: ApplyContext, command: RegisterNode) -> Rejection | None:
     """Return why a worker cannot register with its invitation, or None if it can."""
-    old = ctx.state.node_of(command.store_id)
+    old = ctx.state.node_by_store(command.store_id)
     if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
         return invitation_error(command.name)
     # A new incarnation would end the attempts of the old one before their leases have ended.

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from raftd.base.measured import NOT_MEASURED, Measured, Usage
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_holders
 from raftd.scheduler.state import stored_strings
-from raftd.scheduler.state.capacity import room_of
+from raftd.scheduler.state.capacity import free_capacity
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.state.model import (
     MAX_FILE_NAME_CHARS,
@@ -47,7 +47,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.node_slots import NodeSlots
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import (
-    CHANGE_TO,
+    CHANGE_BY_STATE,
     Accepted,
     Assigned,
     Merged,
@@ -57,7 +57,7 @@ from raftd.scheduler.state.replies import (
     SlotFreed,
     TaskChange,
     Vacated,
-    no_task,
+    task_not_found,
 )
 from raftd.scheduler.state.resources import MAX_MEMORY_MIB, MIB
 
@@ -252,7 +252,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     state = ctx.state
     task = state.tasks.get(command.task_id)
     if task is None:
-        return no_task(command.task_id)
+        return task_not_found(command.task_id)
     if task.state is not TaskState.PENDING:
         return _refuse_for_now(f"task t{task.id} is {task.state.name.lower()}, not pending")
     if task.after:
@@ -266,7 +266,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     node = state.nodes.get(command.node)
     if node is None:
         return Rejection("node_not_found", f"no node {command.node!r} has registered")
-    slots = ctx.slots_of(node)
+    slots = ctx.node_slots(node)
     refusal = _refuse_node(node, command) or _refuse_slots(slots, command, task.spec)
     if refusal is not None:
         return refusal
@@ -335,7 +335,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     state = ctx.state
     task = state.tasks.get(command.task_id)
     if task is None:
-        return no_task(command.task_id)
+        return task_not_found(command.task_id)
     attempt = task.current
     if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
         return Rejection(
@@ -356,7 +356,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         measured = replace(measured, exit_status=None)
     if measured.usage is not None and not _is_possible(measured.usage):
         measured = replace(measured, usage=None)
-    slots = ctx.slots_of(state.nodes[attempt.node])
+    slots = ctx.node_slots(state.nodes[attempt.node])
     times_ms = None
     if command.started_at_ms:
         times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.ended_at_ms, ctx.now_ms)
@@ -465,7 +465,7 @@ def end_attempt(
     )
     if settled.state is TaskState.PENDING and settlement.charge is Charge.NOTHING and waited:
         return settled  # users see a reserved task as pending, so nothing has changed for them
-    ctx.task_changed(CHANGE_TO[settled.state], settled, attempt.node, ended.reason)
+    ctx.task_changed(CHANGE_BY_STATE[settled.state], settled, attempt.node, ended.reason)
     ctx.count_in_job(task.job_id, task.state, settled.state)
     return settled
 
@@ -513,7 +513,7 @@ def _refuse_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Rejectio
             return _refuse_for_now(f"node {node.name!r} has no slot {slot}")
         if slots.is_occupied(slot) and not (command.reserve and len(wanted) == 1):
             return _refuse_for_now(f"slot {slot} of node {node.name!r} is occupied")
-    if not slots.has_room(len(wanted)) and not any(map(slots.is_occupied, wanted)):
+    if not slots.has_capacity(len(wanted)) and not any(map(slots.is_occupied, wanted)):
         return _refuse_for_now(f"all slots of node {node.name!r} are busy")
     for name, value in spec.require:
         # The label may have been removed after the command was proposed.
@@ -552,7 +552,7 @@ def _pick_gpus(
     for name, most in needs.limits:
         if len(state.indexes.limits[name].running) >= most:
             return _refuse_for_now(f"the limit {name}={most} is reached")
-    gpus = room_of(state, slots.node, slots.executing).pick(needs, position)
+    gpus = free_capacity(state, slots.node, slots.executing).pick(needs, position)
     if gpus is None:
         return _refuse_for_now(f"node {slots.node.name!r} has too little free memory or too few free GPUs")
     return gpus

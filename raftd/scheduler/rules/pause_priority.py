@@ -32,10 +32,10 @@ def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
     for task in tasks:
         if task.spec.priority != priority:
             # To save memory, the tasks of an array share one spec object.
-            spec = ctx.shared(replace(task.spec, priority=priority))
+            spec = ctx.intern(replace(task.spec, priority=priority))
             state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
     if isinstance(found, Job) and not found.stopping and (large := state.arrays.get(found.id)):
-        state.arrays[found.id] = replace(large, spec=ctx.shared(replace(large.spec, priority=priority)))
+        state.arrays[found.id] = replace(large, spec=ctx.intern(replace(large.spec, priority=priority)))
     if isinstance(found, Job) and state.format >= 7:
         state.put_job(replace(found, priority=priority))
     return affected
@@ -56,7 +56,7 @@ def set_paused(ctx: ApplyContext, command: SetPaused) -> Reply:
         pause_task(ctx, task, paused)
     if not paused and state.format >= 7:
         for task in revivable_tasks(state, found):  # otherwise they would be requeued as paused
-            state.amend_task(task, replace(task, spec=ctx.shared(replace(task.spec, paused=False))))
+            state.amend_task(task, replace(task, spec=ctx.intern(replace(task.spec, paused=False))))
     if isinstance(found, Task):
         if changed:
             ctx.task_changed(TaskChange.PAUSED if paused else TaskChange.RESUMED, state.tasks[found.id])
@@ -68,7 +68,7 @@ def set_paused(ctx: ApplyContext, command: SetPaused) -> Reply:
 
 def pause_task(ctx: ApplyContext, task: Task, paused: bool) -> None:
     """Pause or resume a task that has not ended. Its queue timeout begins again."""
-    new = replace(task, spec=ctx.shared(replace(task.spec, paused=paused)), changed_index=ctx.index)
+    new = replace(task, spec=ctx.intern(replace(task.spec, paused=paused)), changed_index=ctx.index)
     if task.spec.queue_timeout_ms:
         new = replace(new, not_before_ms=max(task.not_before_ms, ctx.now_ms))
     ctx.state.replace_task(task, new)
@@ -84,7 +84,7 @@ def _pause_job(ctx: ApplyContext, job: Job, paused: bool) -> None:
     if large := ctx.state.arrays.get(job.id):
         if large.spec.queue_timeout_ms and (large.released_at_ms or not large.after):
             large = replace(large, released_at_ms=ctx.now_ms)
-        ctx.state.arrays[job.id] = replace(large, spec=ctx.shared(replace(large.spec, paused=paused)))
+        ctx.state.arrays[job.id] = replace(large, spec=ctx.intern(replace(large.spec, paused=paused)))
 
 
 def _unfinished(state: State, named: Task | Job) -> tuple[list[Task], Affected]:

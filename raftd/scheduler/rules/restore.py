@@ -25,7 +25,7 @@ from raftd.scheduler.state.file_names import (
 from raftd.scheduler.state.members import Genesis
 from raftd.scheduler.state.model import Keys, Node, StopReason, Task, TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext, FrozenState
-from raftd.scheduler.state.tables import PackedTask, SharingTask, as_task, pack
+from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, as_task, pack
 
 SKIPPED_IDS = 1_000_000
 """The old cluster may have given ids to further tasks after the backup. The new cluster does not use these ids, so that
@@ -62,7 +62,7 @@ def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[st
             state.put_blob(replace(record, holders=members, last_removed=""))
         else:
             # With a record, clients would not send the blob again, and new tasks that need it would be accepted.
-            state.forget_blob(key)
+            state.delete_blob(key)
 
 
 def _forget(ctx: ApplyContext, node: Node) -> None:
@@ -77,7 +77,7 @@ def _forget(ctx: ApplyContext, node: Node) -> None:
             state.replace_task(task, replace(task, attempts=(*task.attempts[:-1], stopped)))
     node_lost(ctx, NodeLost(node.name, node.incarnation))
     if node.name in state.nodes:
-        state.forget_node(state.nodes[node.name])
+        state.delete_node(state.nodes[node.name])
 
 
 def redact_environments(frozen: FrozenState) -> FrozenState:
@@ -117,8 +117,8 @@ def _with_specs(frozen: FrozenState, change: Callable[[TaskSpec], TaskSpec]) -> 
     shared = cache(change)  # tasks of an array share one spec, and must also share the new one
 
     def changed_task(record: Task | PackedTask) -> Task | PackedTask:
-        if isinstance(record, SharingTask):
-            return SharingTask(shared(record.spec), record.request_id, record.data)
+        if isinstance(record, SharedSpecTask):
+            return SharedSpecTask(shared(record.spec), record.request_id, record.data)
         task = as_task(record)
         spec = change(task.spec)
         return record if spec == task.spec else pack(replace(task, spec=spec))

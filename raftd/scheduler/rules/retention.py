@@ -19,10 +19,10 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.upstream_files import MAX_SOURCE_FILES, MAX_TASKS, returned_by
 from raftd.scheduler.state.commands import Purge
-from raftd.scheduler.state.indexes import order_of, task_of
+from raftd.scheduler.state.indexes import key_order, key_task_id
 from raftd.scheduler.state.model import Job, RequestRecord, Task, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Purged, Rejection, Reply, no_job, no_task
+from raftd.scheduler.state.replies import Purged, Rejection, Reply, job_not_found, task_not_found
 
 _SPARE = 16
 
@@ -40,7 +40,7 @@ def enforce_retention(state: State, commands_count: int, created_count: int) -> 
     """
     budget = _SPARE + 2 * (commands_count + created_count)
     _evict_over_count(state, _expire(state, budget))
-    if state.indexes.ended_sizes.size_bytes > state.settings.max_queue_memory_bytes:
+    if state.indexes.finished_sizes.size_bytes > state.settings.max_queue_memory_bytes:
         _free_memory(state, budget + MAX_FREED)
     _forget_requests(state, budget)
 
@@ -50,54 +50,54 @@ def _expire(state: State, budget: int) -> int:
     by_job = state.format >= 7  # format 6 counts from the end of each task
     while budget:
         state.expiry.refresh()  # a deletion can release other groups
-        key = state.expiry.queue.first if by_job else state.indexes.first_ended
-        if key is None or state.cluster_time_ms - order_of(key) <= state.settings.tasks_kept_ms:
+        key = state.expiry.queue.first if by_job else state.indexes.oldest_finished
+        if key is None or state.cluster_time_ms - key_order(key) <= state.settings.tasks_kept_ms:
             break
-        job = state.expiry.job_of(task_of(key)) if by_job else None
+        job = state.expiry.find_job(key_task_id(key)) if by_job else None
         if job is None:
-            forget_task(state, state.tasks[task_of(key)])
+            forget_task(state, state.tasks[key_task_id(key)])
             budget -= 1
         elif count := _purge_job(state, job.id, budget):
             budget -= count
         else:  # a job from a corrupt backup can count tasks that have no record
-            state.forget_job(job)
+            state.delete_job(job)
             budget -= 1
     return budget
 
 
 def _evict_over_count(state: State, budget: int) -> None:
     indexes, settings = state.indexes, state.settings
-    if indexes.ended_count > settings.tasks_kept:
+    if indexes.finished_count > settings.tasks_kept:
         for _, keys in sorted(
-            indexes.ended_by_owner.items()
+            indexes.finished_by_owner.items()
         ):  # the order of the dict differs after a snapshot
             for key in list(islice(keys, min(budget, max(0, len(keys) - settings.tasks_kept)))):
-                forget_task(state, state.tasks[task_of(key)])
+                forget_task(state, state.tasks[key_task_id(key)])
                 budget -= 1
 
 
 def _free_memory(state: State, budget: int) -> None:
-    indexes, sizes = state.indexes, state.indexes.ended_sizes
+    indexes, sizes = state.indexes, state.indexes.finished_sizes
     largest = [(-size_bytes, owner) for owner, size_bytes in sizes.by_owner.items()]
     heapify(largest)
     while budget and sizes.size_bytes > state.settings.max_queue_memory_bytes:
         _, owner = largest[0]
-        forget_task(state, state.tasks[task_of(next(iter(indexes.ended_by_owner[owner])))])
+        forget_task(state, state.tasks[key_task_id(next(iter(indexes.finished_by_owner[owner])))])
         heapreplace(largest, (-sizes.by_owner.get(owner, 0), owner))
         budget -= 1
 
 
 def forget_task(state: State, task: Task) -> None:
     """Delete the record of an ended task. With the last task of a job, delete the job as well."""
-    state.forget_task(task)
+    state.delete_task(task)
     if task.job_id is not None:
         job = state.jobs[task.job_id]
         if job.forgotten + 1 + job.uncreated < job.total:
             job = replace(job, forgotten=job.forgotten + 1)
-            state.keep_returned(job, tuple(returned_by(task)) if _are_files_needed(state, job) else ())
+            state.retain_returned(job, tuple(returned_by(task)) if _are_files_needed(state, job) else ())
             return
-        state.forget_job(job)
-    state.requests.forget_held(task.request_id)
+        state.delete_job(job)
+    state.requests.evict_retained(task.request_id)
 
 
 def _are_files_needed(state: State, job: Job) -> bool:
@@ -114,9 +114,9 @@ def _forget_requests(state: State, budget: int) -> None:
         if oldest.expires_at_ms >= state.cluster_time_ms:
             return
         if _must_be_held(state, oldest):
-            state.requests.hold_oldest()
+            state.requests.retain_oldest()
         else:
-            state.requests.forget_oldest()
+            state.requests.evict_oldest()
         budget -= 1
 
 
@@ -166,7 +166,7 @@ def _purge_named(state: State, command: Purge) -> Purged:
     for task_id in command.task_ids:
         task = state.tasks.get(task_id)
         if task is None:
-            refused.append((f"t{task_id}", no_task(task_id)))
+            refused.append((f"t{task_id}", task_not_found(task_id)))
         elif not task.state.terminal:
             word = task.state.public_state.name.lower()
             refused.append((f"t{task_id}", _not_yet(f"task t{task_id} is {word}")))
@@ -176,7 +176,7 @@ def _purge_named(state: State, command: Purge) -> Purged:
     for job_id in command.job_ids:
         job = state.jobs.get(job_id)
         if job is None:
-            refused.append((f"j{job_id}", no_job(job_id)))
+            refused.append((f"j{job_id}", job_not_found(job_id)))
         elif job.pending or job.running:
             words = f"{job.pending + job.running} tasks of job j{job_id} have not ended"
             refused.append((f"j{job_id}", _not_yet(words)))
@@ -187,7 +187,7 @@ def _purge_named(state: State, command: Purge) -> Purged:
 
 def _purge_job(state: State, job_id: int, limit: int) -> int:
     ids = state.jobs[job_id].task_ids
-    of_job = takewhile(lambda task: task.id < ids.stop, state.tasks.from_key(ids.start))
+    of_job = takewhile(lambda task: task.id < ids.stop, state.tasks.values_from(ids.start))
     tasks = list(islice(of_job, limit))
     for task in tasks:
         forget_task(state, task)
@@ -196,13 +196,13 @@ def _purge_job(state: State, job_id: int, limit: int) -> int:
 
 def _purge_old(state: State, ended_before_ms: int, states: tuple[TaskState, ...]) -> int:
     keys: list[int] = []
-    for ended_state, ended in state.indexes.ended.items():
+    for ended_state, ended in state.indexes.finished.items():
         if not states or ended_state in states:
             keys += islice(ended, MAX_PURGED)
     keys.sort()
-    keys = [key for key in keys[:MAX_PURGED] if order_of(key) < ended_before_ms]
+    keys = [key for key in keys[:MAX_PURGED] if key_order(key) < ended_before_ms]
     for key in keys:
-        forget_task(state, state.tasks[task_of(key)])
+        forget_task(state, state.tasks[key_task_id(key)])
     return len(keys)
 
 

@@ -74,7 +74,7 @@ from raftd.scheduler.state.model import (
     encoded_bytes,
 )
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Accepted, Rejection, Reply, no_job, no_task
+from raftd.scheduler.state.replies import Accepted, Rejection, Reply, job_not_found, task_not_found
 from raftd.scheduler.state.resources import check_needs
 
 MAX_CREATED = 10_000
@@ -166,7 +166,7 @@ class _Request:
 
     def inherit(self, old: Task) -> Task:
         """Return a finished task with the rules of its jobs in its spec."""
-        newest = self.ctx.state.in_place_of(old.id) or old
+        newest = self.ctx.state.effective_task(old.id) or old
         return replace(old, spec=self.with_job_rules(old.spec, _jobs_of(self.ctx.state, newest)))
 
     def resolve(self, old: Task) -> ResolvedTask | Rejection:
@@ -178,7 +178,7 @@ class _Request:
         others = {one: newest.target for one, newest in pairs if not one.job}
         if refusal := _validate_environment(old.spec, f"t{old.id}"):
             return refusal
-        task = self.ctx.shared(with_sources(self.detached(old.spec), others)), old.array_index, old.values
+        task = self.ctx.intern(with_sources(self.detached(old.spec), others)), old.array_index, old.values
         # As in a submission, only the first of the tasks with the same dependencies and inputs is checked.
         key = tuple(after), task[0].inputs
         resolution = self._accepted.get(key) or resolve_task(state, after, *task, self._returned)
@@ -198,7 +198,9 @@ def _jobs_of(state: State, task: Task) -> list[Job]:
 def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]:
     """Return dependencies on the retries that have replaced these tasks. Those on jobs and on other tasks stay."""
     return [
-        replace(one, target=newest.id) if not one.job and (newest := state.in_place_of(one.target)) else one
+        replace(one, target=newest.id)
+        if not one.job and (newest := state.effective_task(one.target))
+        else one
         for one in after
     ]
 
@@ -212,10 +214,10 @@ def _plan(request: _Request) -> _Plan | Rejection:
         return refusal
     if command.job_id is not None:
         job = state.jobs.get(command.job_id)
-        return no_job(command.job_id) if job is None else _plan_array(request, job)
+        return job_not_found(command.job_id) if job is None else _plan_array(request, job)
     task = state.tasks.get(command.task_id)
     if task is None:
-        return no_task(command.task_id)
+        return task_not_found(command.task_id)
     return _plan_schedule(request, task, task.schedule) if task.schedule else _plan_task(request, task)
 
 
@@ -322,7 +324,7 @@ def _skip_resubmitted(request: _Request, job: Job, selected: dict[int, int]) -> 
 def _viable_tasks(state: State, job: Job) -> Iterator[tuple[int, int]]:
     """Yield the id and index of each task of an array, or of its replacement, that succeeded or still can."""
     for task in state.tasks.summaries(job.task_ids):
-        newest = state.in_place_of(task.id) if job.last_retry_id and task.state in _UNSUCCESSFUL else task
+        newest = state.effective_task(task.id) if job.last_retry_id and task.state in _UNSUCCESSFUL else task
         if newest is not None and newest.state not in _UNSUCCESSFUL:
             yield newest.id, task.array_index or 0
     if not job.stopping:
@@ -338,7 +340,7 @@ def _uncreated_tasks(state: State, job: Job) -> dict[int, int]:
 def _failed_reused(request: _Request, job: Job) -> Iterator[Task]:
     """Yield the unsuccessful tasks that a job reuses, and that can be retried as part of it."""
     for reused in job.reused:
-        task = request.ctx.state.in_place_of(reused.task_id)
+        task = request.ctx.state.effective_task(reused.task_id)
         if task is None or task.state not in _UNSUCCESSFUL:
             continue
         if task.array_index == reused.index:
@@ -401,7 +403,7 @@ def _dependency_error(what: str, resolution: Resolution) -> Rejection:
 
 def _validate_not_replaced(state: State, old: Task, *, failed_only: bool) -> Rejection | None:
     """Refuse a cancelled task that has come back already. With ``failed_only``, refuse each task that was replaced."""
-    newest = state.in_place_of(old.id) if old.after or failed_only else None
+    newest = state.effective_task(old.id) if old.after or failed_only else None
     if newest is None or newest.state in _UNSUCCESSFUL or (newest.state.terminal and not failed_only):
         return None
     return _resubmitted_error(old.id, newest.id)
@@ -524,11 +526,11 @@ def _replace_all(request: _Request, job: Job | None, new_ids: range) -> list[int
 def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
     """Let a new task count in place of an old one, unless another retry does. Return the tasks that may come back."""
     state = request.ctx.state
-    old = state.in_place_of(old_id)
+    old = state.effective_task(old_id)
     if old is None or old.state not in _UNSUCCESSFUL:
         return []
     state.amend_task(old, replace(old, replaced_by=new_id, revivable=False))
-    dependents = state.indexes.dependents_of(old.id, False, revivable=True)
+    dependents = state.indexes.find_dependents(old.id, False, revivable=True)
     jobs = _jobs_of(state, old)
     for job in jobs:
         counted = replace(
@@ -540,8 +542,8 @@ def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
             changed_index=request.ctx.index,
         )
         state.put_job(counted)
-        if not counted.lacking_count:
-            dependents += state.indexes.dependents_of(job.id, True, revivable=True)
+        if not counted.unsuccessful_count:
+            dependents += state.indexes.find_dependents(job.id, True, revivable=True)
     new = state.tasks[new_id]
     state.amend_task(new, replace(new, counts_in=tuple([job.id for job in jobs])))
     to_resume = {f"j{job.id}" for job in jobs if job.paused}

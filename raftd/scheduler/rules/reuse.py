@@ -54,7 +54,7 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
     retrying = repaired = cancelled = 0
     newest = []
     for one in reused:
-        task = state.in_place_of(one.task_id)
+        task = state.effective_task(one.task_id)
         newest.append(replace(one, task_id=task.id) if task else one)
         if task is None:
             repaired += one.index is None

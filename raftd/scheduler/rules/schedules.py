@@ -13,7 +13,7 @@ from raftd.scheduler.rules.creation import add_task
 from raftd.scheduler.rules.limits import OWNER_SHARES, largest_share, with_owner
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Fire, Submit
-from raftd.scheduler.state.dates import utc_text
+from raftd.scheduler.state.dates import format_utc
 from raftd.scheduler.state.model import MAX_REASON_CHARS, Schedule, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, Rejection, Reply, TaskChange
@@ -61,15 +61,15 @@ def refuse_schedule(state: State, command: Submit) -> Rejection | None:
         return (
             None if command.replaces else Rejection("rejected", message, "add --replace, or use another name")
         )
-    schedules_of, share = state.indexes.schedules_of, MAX_SCHEDULES // OWNER_SHARES
-    if len(schedules_of.get(spec.owner, ())) >= share:
+    schedules_by_owner, share = state.indexes.schedules_by_owner, MAX_SCHEDULES // OWNER_SHARES
+    if len(schedules_by_owner.get(spec.owner, ())) >= share:
         return Rejection(
             "rejected",
             f"{spec.owner or 'this owner'} has {share} schedules, which is the limit for one owner",
             "cancel some of them: raftctl task list --state scheduled --mine",
         )
     if len(state.indexes.schedules) >= MAX_SCHEDULES:
-        example = with_owner(state, min(largest_share(schedules_of)))
+        example = with_owner(state, min(largest_share(schedules_by_owner)))
         return Rejection(
             "rejected",
             f"there are {MAX_SCHEDULES} schedules, such as {example}, which is the limit",
@@ -80,7 +80,7 @@ def refuse_schedule(state: State, command: Submit) -> Rejection | None:
 
 def with_same_name(state: State, spec: TaskSpec) -> tuple[Task, Schedule] | None:
     """Return the schedule that has the owner and the name of this spec, or None."""
-    own = state.schedules_of(spec.owner) if spec.name else []
+    own = state.schedules_by_owner(spec.owner) if spec.name else []
     return next((one for one in own if one[0].spec.name == spec.name), None)
 
 
@@ -165,10 +165,10 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
         finish_pending(ctx, task, TaskState.FAILED, command.error[:MAX_REASON_CHARS])
         return Affected(1, TaskState.FAILED)
     new = replace(old, last_date_ms=command.date_ms, next_date_ms=command.next_date_ms)
-    date = utc_text(command.date_ms)
+    date = format_utc(command.date_ms)
     if command.is_reset:
         used_ms = tuple(dict.fromkeys((*old.used_dates_ms, old.run_date_ms)))[-_USED_KEPT:]
-        message = f"its last date {utc_text(old.last_date_ms)} is ahead of the leader's clock; it goes on from {date}"
+        message = f"its last date {format_utc(old.last_date_ms)} is ahead of the leader's clock; it goes on from {date}"
         _change(ctx, task, replace(new, used_dates_ms=used_ms), TaskChange.RESET, message)
     elif task.spec.paused:
         _change(ctx, task, new, TaskChange.SKIPPED, f"{date} has no run, because the schedule is paused")

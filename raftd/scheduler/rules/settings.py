@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftd.scheduler.state.commands import SetSettings, UseFormat
 from raftd.scheduler.state.model import Placement, Settings
 from raftd.scheduler.state.replicated import ApplyContext
-from raftd.scheduler.state.replies import ClusterChange, Rejection, Reply, SettingsSet
+from raftd.scheduler.state.replies import ClusterChange, Rejection, Reply, SettingsUpdated
 
 _DAY_MS = 24 * 3_600_000
 
@@ -92,13 +92,13 @@ def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
         state.change_settings(new)
         words = (f"{name}={value}" for name, value in command.changes)
         ctx.cluster_changed(ClusterChange.SETTINGS, ", ".join(words))
-    return SettingsSet()
+    return SettingsUpdated()
 
 
 def use_format(ctx: ApplyContext, command: UseFormat) -> Reply:
     """Use a newer format from now on. Idempotent."""
     ctx.state.format = max(ctx.state.format, command.format)
-    return SettingsSet()
+    return SettingsUpdated()
 
 
 def _refuse(settings: Settings, name: str, value: int) -> Rejection | None:

@@ -155,7 +155,7 @@ def _complete(ctx: ApplyContext) -> None:
     """
     while ctx.has_changes:
         flush_slots(ctx)
-        for written in ctx.write_jobs():
+        for written in ctx.flush_jobs():
             enforce_max_failures(ctx, written)
             job = create_next(ctx, written) if written.uncreated else written
             if job.max_running:

@@ -94,7 +94,7 @@ def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Rejection
         answer = answer_known(ctx, request) if command.variants else None
         if answer is None:
             answer = record_request(ctx, request, ctx.state.next_task_id + len(new), 1)
-            new.append((ctx.shared(spec), request.request_id))
+            new.append((ctx.intern(spec), request.request_id))
         replies.append(answer)
     for _, similar in groupby(new, lambda one: one[0].payload_ref):
         _create_tasks(ctx, command, list(similar), resolution)
@@ -116,17 +116,17 @@ def _create_tasks(
     state.next_task_id += len(new)
     if resolution.cancel_reason:
         finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
-    ctx.ended += resolution.ended
+    ctx.finished += resolution.ended
 
 
 def _create_array(
     ctx: ApplyContext, command: Submit, array: ArraySpec, resolution: Resolution | list[ResolvedTask]
 ) -> Accepted:
-    spec, first_task_id = ctx.shared(command.spec), ctx.state.next_task_id
+    spec, first_task_id = ctx.intern(command.spec), ctx.state.next_task_id
     _record_payload(ctx.state, spec, command.payload_holders)
     if isinstance(resolution, Resolution):
         job_id = add_array(ctx, command.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
-        ctx.ended += resolution.ended
+        ctx.finished += resolution.ended
     else:
         job_id = add_job(ctx, spec.owner, spec.name, spec.kind, array.max_failures, first_task_id, array.size)
         add_resolved(ctx, command.request_id, resolution, job_id)
@@ -340,17 +340,17 @@ def _accept(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence[Resol
         added.append(
             add_task(
                 ctx,
-                ctx.shared(with_task_ids(task.spec, first_task_id)),
+                ctx.intern(with_task_ids(task.spec, first_task_id)),
                 command.request_id,
                 first_task_id + offset,
                 job_id,
-                after=ctx.shared(after),
+                after=ctx.intern(after),
             )
         )
     for new, resolution in zip(added, resolutions, strict=True):
         if resolution.cancel_reason:
             finish_pending(ctx, new, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
-        ctx.ended += resolution.ended
+        ctx.finished += resolution.ended
     return record_request(ctx, command, first_task_id, count, job_id)
 
 

@@ -314,11 +314,11 @@ class ReturnedFiles:
         for task in filter(None, map(self._state.tasks.get, self._source.task_ids)):
             if task.replaced_by is None:
                 yield from returned_by(task)
-            elif (retry := self._state.in_place_of(task.replaced_by)) is not None:
+            elif (retry := self._state.effective_task(task.replaced_by)) is not None:
                 repaired += 1
                 yield from returned_by(retry)
         for one in self._source.reused:
-            if (earlier := self._state.in_place_of(one.task_id)) is not None:
+            if (earlier := self._state.effective_task(one.task_id)) is not None:
                 repaired += 1
                 yield from returned_by(replace(earlier, array_index=one.index))
         if repaired < self._source.repaired:

@@ -297,7 +297,7 @@ class LeasePolicy:
         return -(-lease_ms * (1000 + self.drift_permille) // 1000) + self.margin_ms
 
 
-class LeaseBook:
+class LeaseTable:
     """The leader's deadlines for all nodes, from its first applied entry until it steps down.
 
     The book also has the deadlines of the attempts whose own leases are longer. When the lease of their node has
@@ -331,7 +331,7 @@ class LeaseBook:
     def grant(self, node: NodeKey, now_ms: int) -> None:
         """Start the lease of a node that has registered.
 
-        Do nothing after ``give_up``, because the leader has already proposed to mark this node as lost.
+        Do nothing after ``revoke``, because the leader has already proposed to mark this node as lost.
         """
         if node not in self._given_up:
             self._deadlines.pop(node, None)  # if it was unreachable, this is the deadline of an attempt
@@ -346,7 +346,7 @@ class LeaseBook:
             attempts: the attempts on the node whose own lease is longer than that of the node.
 
         Returns:
-            Whether to confirm the renewal to the executor. False after ``give_up``, because the tasks of the node may
+            Whether to confirm the renewal to the executor. False after ``revoke``, because the tasks of the node may
             already run elsewhere.
         """
         if node in self._given_up or node not in self._deadlines:
@@ -359,14 +359,14 @@ class LeaseBook:
         self._attempts[node] = leases
         return True
 
-    def stalled(self, stall_ms: int) -> None:
+    def record_stall(self, stall_ms: int) -> None:
         """Extend all leases by the time for which the leader's event loop was blocked.
 
         Heartbeats may have waited unread during this time.
         """
         self._stalls_ms += max(0, stall_ms)
 
-    def give_up(self, node: NodeKey, kept: Collection[FencingToken] = ()) -> None:
+    def revoke(self, node: NodeKey, kept: Collection[FencingToken] = ()) -> None:
         """Do not renew the lease of this incarnation, because the leader has proposed to end its attempts.
 
         Args:
@@ -386,7 +386,7 @@ class LeaseBook:
         self._deadlines[node] = min(self._attempts[node].values(), default=self._deadlines[node])
         self._soonest_ms = min(self._soonest_ms, self._deadlines[node] + self._stalls_ms)
 
-    def forget(self, node: NodeKey) -> None:
+    def remove(self, node: NodeKey) -> None:
         """Remove everything about an incarnation that is marked as lost or has been replaced by a later one.
 
         Another node can then have the same name and incarnation.
@@ -414,8 +414,8 @@ class LeaseBook:
     def expired(self, now_ms: int) -> tuple[NodeKey, ...]:
         """Return the nodes whose leases have expired, sorted by name.
 
-        The leader then proposes to end their attempts (``give_up``), except those that have a lease (``leased``). The
-        nodes stay in the result until the proposal is applied (``mark_unreachable`` or ``forget``).
+        The leader then proposes to end their attempts (``revoke``), except those that have a lease (``leased``). The
+        nodes stay in the result until the proposal is applied (``mark_unreachable`` or ``remove``).
         """
         if now_ms <= self._soonest_ms:
             return ()

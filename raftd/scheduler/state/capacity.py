@@ -38,7 +38,7 @@ class FreeCapacity:
     __slots__ = ("gpus", "memory_mib")
 
     def __init__(self, node: Node) -> None:
-        self.memory_mib, names = offered(node)
+        self.memory_mib, names = total_capacity(node)
         self.gpus = dict.fromkeys(names, WHOLE_GPU)
 
     @property
@@ -53,7 +53,7 @@ class FreeCapacity:
         if not needs.milli_gpus:
             return ()
         gpus = self.best_gpus(needs, position)
-        return gpus if self.free_of(gpus, needs) == needs.milli_gpus else None
+        return gpus if self.free_share(gpus, needs) == needs.milli_gpus else None
 
     def best_gpus(self, needs: Needs, position: int = 0) -> tuple[str, ...]:
         """Return as many GPUs as a task needs, whether or not they are free.
@@ -72,7 +72,7 @@ class FreeCapacity:
         )
         return tuple(order[: _gpu_count(needs)])
 
-    def free_of(self, gpus: Iterable[str], needs: Needs) -> int:
+    def free_share(self, gpus: Iterable[str], needs: Needs) -> int:
         """Return how many of the thousandths that a task needs are free on these GPUs."""
         return sum([min(max(self.gpus[name], 0), _part(needs)) for name in gpus])
 
@@ -93,7 +93,7 @@ def _gpu_count(needs: Needs) -> int:
     return -(-needs.milli_gpus // WHOLE_GPU)
 
 
-def room_of(state: State, node: Node, task_ids: Iterable[int | None] | None = None) -> FreeCapacity:
+def free_capacity(state: State, node: Node, task_ids: Iterable[int | None] | None = None) -> FreeCapacity:
     """Return what is free on a node while these tasks have attempts there; None means the tasks that run there."""
     room = FreeCapacity(node)
     for task_id in dict.fromkeys(node.executing if task_ids is None else task_ids):
@@ -102,12 +102,12 @@ def room_of(state: State, node: Node, task_ids: Iterable[int | None] | None = No
     return room
 
 
-def waiting_among(state: State, task_ids: Iterable[int]) -> list[int]:
+def filter_waiting(state: State, task_ids: Iterable[int]) -> list[int]:
     """Return those of these running tasks that wait for other tasks. They keep their memory, GPUs and limits."""
     return [one for one in task_ids if one in state.nodes[state.tasks[one].attempts[-1].node].waiting]
 
 
-def offered(node: Node) -> tuple[int, tuple[str, ...]]:
+def total_capacity(node: Node) -> tuple[int, tuple[str, ...]]:
     """Return the memory of a node in MiB, and the names of its GPUs."""
     return _read_labels(node.labels + node.operator_labels)
 
@@ -129,7 +129,7 @@ def python_of(node: Node) -> str:
     return dict(node.labels + node.operator_labels).get(PYTHON_LABEL, "")
 
 
-def other_pythons(state: State, version: str, is_suitable: Callable[[Node], bool]) -> str:
+def python_mismatch(state: State, version: str, is_suitable: Callable[[Node], bool]) -> str:
     """Return the versions of the suitable nodes, as in ``3.11 (n1, n2)``; empty if one of them has this version.
 
     If no node is suitable, all nodes count.
@@ -153,13 +153,13 @@ def other_pythons(state: State, version: str, is_suitable: Callable[[Node], bool
 
 def can_run(node: Node, wanted: TaskClass, now_ms: int) -> bool:
     """Return whether a node could start a task of this class at this cluster time if it ran nothing else."""
-    return not any(why_unfit(node, wanted, now_ms))
+    return not any(unfit_reasons(node, wanted, now_ms))
 
 
-def why_unfit(node: Node, wanted: TaskClass, now_ms: int) -> Iterator[str]:
+def unfit_reasons(node: Node, wanted: TaskClass, now_ms: int) -> Iterator[str]:
     """Yield the reasons why a node could not run a task of this class even if it ran nothing else."""
     if node.health is not Health.UP:
-        yield f"it is {node.health_word}"
+        yield f"it is {node.health_status}"
     elif wanted.time_ms and 0 < node.ends_at_ms < now_ms + wanted.time_ms:
         left, needed = format_duration(node.ends_at_ms - now_ms), format_duration(wanted.time_ms)
         yield f"its time limit ends in {left}, and --run-timeout and --grace need {needed}"
@@ -177,7 +177,7 @@ def why_unfit(node: Node, wanted: TaskClass, now_ms: int) -> Iterator[str]:
     if node.slots < wanted.slots:
         yield _too_few("slot", node.slots, wanted.slots)
     if wanted.needs is not None:
-        (memory_mib, gpus), needs = offered(node), wanted.needs
+        (memory_mib, gpus), needs = total_capacity(node), wanted.needs
         if memory_mib < needs.memory_mib:
             some = (
                 f"it has {format_memory(memory_mib)} of memory, {format_memory(needs.memory_mib)} are needed"

@@ -21,7 +21,7 @@ MAX_READINGS = 100
 """The state stores at most this many readings of wall clocks (``Reading``). If another one is added, the oldest is
 dropped. Cluster times before all stored readings are converted to dates with the oldest of them."""
 
-EXACT_MS = 100
+JITTER_MS = 100
 """A new reading of the leader's wall clock is stored only if the clock has moved against the cluster time by at least
 this much.
 
@@ -44,7 +44,7 @@ EARLIEST_DATE_MS = 1_735_689_600_000
 _LATEST_DATE_S = 253_402_300_799  # the end of the year 9999
 
 
-def utc_text(date_ms: int) -> str:
+def format_utc(date_ms: int) -> str:
     """Format Unix milliseconds like ``2026-01-31T01:30:00Z``. Frozen: the request ids of scheduled runs contain it."""
     return datetime.fromtimestamp(min(max(date_ms // 1000, 0), _LATEST_DATE_S), UTC).strftime(
         "%Y-%m-%dT%H:%M:%SZ"
@@ -86,7 +86,7 @@ class Dates(Record):
     def with_reading(self, time_ms: int, date_ms: int) -> Dates:
         """Return a copy with a new reading: the wall clock showed ``date_ms`` at the cluster time ``time_ms``."""
         new = Reading(time_ms, date_ms - time_ms)
-        if self.readings and abs(self.readings[-1].offset_ms - new.offset_ms) < EXACT_MS:
+        if self.readings and abs(self.readings[-1].offset_ms - new.offset_ms) < JITTER_MS:
             return self
         readings = self.readings
         if readings and (readings[-1].date_ms >= EARLIEST_DATE_MS) != (date_ms >= EARLIEST_DATE_MS):
@@ -98,6 +98,6 @@ class Dates(Record):
             returned = abs(before.offset_ms - new.offset_ms) < RESTART_MS
             if returned and abs(last.offset_ms - new.offset_ms) >= RESTART_MS:
                 readings = readings[:-1]
-        if readings and abs(readings[-1].offset_ms - new.offset_ms) < EXACT_MS:
+        if readings and abs(readings[-1].offset_ms - new.offset_ms) < JITTER_MS:
             return Dates(readings)
         return Dates((*readings, new)[-MAX_READINGS:])

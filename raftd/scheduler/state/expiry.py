@@ -94,7 +94,7 @@ class ExpiryIndex:
         """Move the groups whose pins have changed. This is deferred because one entry can change them many times."""
         while self._stale:
             group = self._stale.pop()
-            if (job := self.job_of(group)) is not None:
+            if (job := self.find_job(group)) is not None:
                 end_ms = _end_ms(job)
             elif (task := self._tasks.get(group)) is not None and task.state.terminal:
                 end_ms = task.finished_at_ms
@@ -107,14 +107,14 @@ class ExpiryIndex:
             if latest_ms > end_ms:
                 self._postponed[group] = key
 
-    def job_of(self, task_id: int) -> Job | None:
+    def find_job(self, task_id: int) -> Job | None:
         """Return the job that a task belongs to, even if the task's record was evicted."""
         position = bisect_right(self._job_starts, (task_id + 1, 0))
         job = self._jobs[self._job_starts[position - 1][1]] if position else None
         return job if job is not None and task_id in job.task_ids else None
 
     def _group_of(self, task_id: int) -> int:
-        job = self.job_of(task_id)
+        job = self.find_job(task_id)
         return task_id if job is None else job.first_task_id
 
     def _unindex(self, task: Task) -> None:
@@ -132,7 +132,7 @@ class ExpiryIndex:
 
     def _release_dependents(self, target: int, is_job: bool) -> None:
         if self._edges:
-            for task_id in self._indexes.dependents_of(target, is_job, revivable=True):
+            for task_id in self._indexes.find_dependents(target, is_job, revivable=True):
                 self._remove_edge(target, is_job, task_id)
 
     def _remove_edge(self, target: int, is_job: bool, task_id: int) -> None:

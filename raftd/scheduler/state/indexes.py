@@ -29,7 +29,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.sizes import EndedSizes, InputSizes
+from raftd.scheduler.state.sizes import FinishedSizes, InputSizes
 from raftd.scheduler.state.tables import TaskTable
 
 _ID_BITS = 64
@@ -61,7 +61,7 @@ class TaskClass(Record):
     avoided: frozenset[str] = frozenset()
 
 
-def class_of(spec: TaskSpec) -> TaskClass:
+def classify(spec: TaskSpec) -> TaskClass:
     """Return the class of the tasks with this spec."""
     time_ms = spec.run_timeout_ms and _rounded_up(spec.run_timeout_ms + spec.grace_ms)
     if spec.kind == "python" and spec.args:
@@ -101,17 +101,17 @@ def dependency_key(target: int, job: bool, dependent: int) -> int:
     return task_key(target << 1 | job, dependent)
 
 
-def task_of(key: int) -> int:
+def key_task_id(key: int) -> int:
     """Return the task id in a key."""
     return key & _ID_MASK
 
 
-def order_of(key: int) -> int:
+def key_order(key: int) -> int:
     """Return the ``order`` that was passed to ``task_key`` for this key."""
     return key >> _ID_BITS
 
 
-def load_of(executing: int, slots: int) -> int:
+def node_load(executing: int, slots: int) -> int:
     """Return the load of a node as an integer that can be compared between nodes with different numbers of slots."""
     return executing * _LOAD_UNIT // slots
 
@@ -126,7 +126,7 @@ class Limit:
         running: the ids of those that run, or that were already prefetched when a retry gave them the limit.
     """
 
-    most: int
+    maximum: int
     task_ids: OrderedKeys[int]
     running: set[int] = field(default_factory=set)
 
@@ -147,12 +147,12 @@ class Indexes:
         run_deadlines: running tasks with a run timeout that have not been asked to stop, sorted by the end of the
             timeout.
         ended: ended tasks for each terminal state, sorted by the time of their end.
-        ended_by_owner: the same keys for each owner who has any.
-        ended_sizes: the size of the records of these tasks.
+        finished_by_owner: the same keys for each owner who has any.
+        finished_sizes: the size of the records of these tasks.
         schedules: the schedules that have not ended, sorted by their next date.
         unfinished_jobs: ids of the jobs with tasks, retries or reused tasks that have not ended.
-        counted_singles: the unfinished tasks without a job, by each job in their ``Task.counts_in``.
-        counted_others: the same for the tasks that have a job.
+        counted_standalone: the unfinished tasks without a job, by each job in their ``Task.counts_in``.
+        counted_in_jobs: the same for the tasks that have a job.
         paused: the unfinished paused tasks, by each job in which they count. The pending ones also have a key for the
             job 0. They are not in ``queue``, ``delayed`` or ``queue_deadlines``.
         free: nodes that can get another task, for each set of task kinds that they offer, sorted by (load, name).
@@ -161,45 +161,45 @@ class Indexes:
         unready: nodes that are up but cordoned or draining, and still have tasks, sorted by (drain deadline, name).
         forgettable: temporary workers that were lost, sorted by (``Node.forget_at_ms``, name).
         clients: for each client, its tasks that have not ended and must be cancelled when the client is gone.
-        blob_users: for each blob (``blob_key``), how many tasks, jobs and names refer to it, if there are any.
+        blob_refcounts: for each blob (``blob_key``), how many tasks, jobs and names refer to it, if there are any.
         blobs_by_holders: the keys of all blobs, by their holders. There are only a few different sets of holders.
         inputs: the total size of the inputs of all tasks that have not ended.
         occupied: the slots and the thousandths of GPUs of the running tasks, for each owner who has any.
         limits: the named limits of the tasks that have not ended.
-        limits_of: the names of these limits, each with its number of tasks, for each owner who has any.
-        schedules_of: the ids of the schedules that have not ended, for each owner who has any.
+        limits_by_owner: the names of these limits, each with its number of tasks, for each owner who has any.
+        schedules_by_owner: the ids of the schedules that have not ended, for each owner who has any.
     """
 
     __slots__ = (
         "_ageing_ms",
         "_counts",
-        "blob_users",
+        "blob_refcounts",
         "blobs_by_holders",
         "classes",
         "clients",
-        "counted_others",
-        "counted_singles",
+        "counted_in_jobs",
+        "counted_standalone",
         "delayed",
         "dependents",
-        "ended",
-        "ended_by_owner",
-        "ended_sizes",
-        "forgettable",
+        "evictable",
+        "finished",
+        "finished_by_owner",
+        "finished_sizes",
         "free",
         "inputs",
         "labelled",
         "limits",
-        "limits_of",
+        "limits_by_owner",
         "now_ms",
         "occupied",
         "paused",
+        "prefetching",
         "queue",
         "queue_deadlines",
-        "reserving",
         "revivable",
         "run_deadlines",
         "schedules",
-        "schedules_of",
+        "schedules_by_owner",
         "unfinished_jobs",
         "unready",
     )
@@ -212,26 +212,26 @@ class Indexes:
         self.revivable: OrderedKeys[int] = OrderedKeys()
         self.queue_deadlines: OrderedKeys[int] = OrderedKeys()
         self.run_deadlines: OrderedKeys[int] = OrderedKeys()
-        self.ended: dict[TaskState, OrderedKeys[int]] = {state: OrderedKeys() for state in _ENDS}
-        self.ended_by_owner: dict[str, OrderedKeys[int]] = {}
-        self.ended_sizes = EndedSizes()
+        self.finished: dict[TaskState, OrderedKeys[int]] = {state: OrderedKeys() for state in _ENDS}
+        self.finished_by_owner: dict[str, OrderedKeys[int]] = {}
+        self.finished_sizes = FinishedSizes()
         self.schedules: OrderedKeys[int] = OrderedKeys()
         self.unfinished_jobs: OrderedKeys[int] = OrderedKeys()
-        self.counted_singles: OrderedKeys[int] = OrderedKeys()
-        self.counted_others: OrderedKeys[int] = OrderedKeys()
+        self.counted_standalone: OrderedKeys[int] = OrderedKeys()
+        self.counted_in_jobs: OrderedKeys[int] = OrderedKeys()
         self.paused: OrderedKeys[int] = OrderedKeys()
         self.free: dict[tuple[str, ...], OrderedKeys[tuple[int, str]]] = {}
         self.labelled: dict[tuple[str, str], dict[str, None]] = {}
-        self.reserving: OrderedKeys[str] = OrderedKeys()
+        self.prefetching: OrderedKeys[str] = OrderedKeys()
         self.unready: OrderedKeys[tuple[int, str]] = OrderedKeys()
-        self.forgettable: OrderedKeys[tuple[int, str]] = OrderedKeys()
-        self.blob_users: dict[int, int] = {}
+        self.evictable: OrderedKeys[tuple[int, str]] = OrderedKeys()
+        self.blob_refcounts: dict[int, int] = {}
         self.blobs_by_holders: dict[tuple[str, ...], set[int]] = {}
         self.inputs = InputSizes()
         self.clients: dict[str, set[int]] = {}
         self.limits: dict[str, Limit] = {}
-        self.limits_of: dict[str, dict[str, int]] = {}
-        self.schedules_of: dict[str, set[int]] = {}
+        self.limits_by_owner: dict[str, dict[str, int]] = {}
+        self.schedules_by_owner: dict[str, set[int]] = {}
         self.occupied: dict[str, tuple[int, int]] = {}
         self.now_ms = 0
         self._ageing_ms = ageing_ms
@@ -247,18 +247,18 @@ class Indexes:
         return self._counts[TaskState.PENDING] + self._counts[TaskState.RESERVED]
 
     @property
-    def ended_count(self) -> int:
+    def finished_count(self) -> int:
         """The number of ended tasks that have records."""
-        return sum(map(len, self.ended.values()))
+        return sum(map(len, self.finished.values()))
 
     @property
-    def first_ended(self) -> int | None:
+    def oldest_finished(self) -> int | None:
         """The key of the task that ended first, or None."""
-        return min([keys.first for keys in self.ended.values() if keys.first is not None], default=None)
+        return min([keys.first for keys in self.finished.values() if keys.first is not None], default=None)
 
-    def latest_ended(self) -> Iterator[int]:
+    def newest_finished(self) -> Iterator[int]:
         """Yield the keys of the ended tasks, the latest first."""
-        return merge(*map(reversed, self.ended.values()), reverse=True)
+        return merge(*map(reversed, self.finished.values()), reverse=True)
 
     def queue_key(self, task: Task) -> int:
         """Return the key that the task has in the queue, or would have if it were there."""
@@ -268,7 +268,7 @@ class Indexes:
         """Sort the queue again after ``ageing_ms`` has changed."""
         self._ageing_ms = ageing_ms
         for wanted, keys in self.queue.items():
-            self.queue[wanted] = OrderedKeys([queue_key(tasks[task_of(key)], ageing_ms) for key in keys])
+            self.queue[wanted] = OrderedKeys([queue_key(tasks[key_task_id(key)], ageing_ms) for key in keys])
 
     def add_task(self, task: Task, count: int = 1) -> None:
         """Add the record of a task. ``State`` counts its inputs and its blobs.
@@ -300,7 +300,7 @@ class Indexes:
             self._add_ended(task)
         elif task.schedule is not None:
             self.schedules.add(task_key(task.schedule.next_date_ms, task.id))
-            self.schedules_of.setdefault(task.spec.owner, set()).add(task.id)
+            self.schedules_by_owner.setdefault(task.spec.owner, set()).add(task.id)
 
     def remove_task(self, task: Task) -> None:
         """Remove the record of a task."""
@@ -328,14 +328,14 @@ class Indexes:
             self._remove_ended(task)
         elif task.schedule is not None:
             self.schedules.remove(task_key(task.schedule.next_date_ms, task.id))
-            _remove_from(self.schedules_of, task.spec.owner, task.id)
+            _remove_from(self.schedules_by_owner, task.spec.owner, task.id)
 
     def _by_job(self, task: Task) -> Iterator[tuple[OrderedKeys[int], int]]:
         """Yield the indexes that list a task under a job, each with the id of this job."""
         if task.state.terminal:
             return
         for job_id in task.counts_in:
-            yield self.counted_singles if task.job_id is None else self.counted_others, job_id
+            yield self.counted_standalone if task.job_id is None else self.counted_in_jobs, job_id
         if task.spec.paused:
             for job_id in filter(None, (task.job_id, *task.counts_in)):
                 yield self.paused, job_id
@@ -343,23 +343,23 @@ class Indexes:
                 yield self.paused, 0
 
     def _add_ended(self, task: Task) -> None:
-        key, own = task_key(task.finished_at_ms, task.id), self.ended_by_owner.get(task.spec.owner)
+        key, own = task_key(task.finished_at_ms, task.id), self.finished_by_owner.get(task.spec.owner)
         if own is None:
-            own = self.ended_by_owner[task.spec.owner] = OrderedKeys()
+            own = self.finished_by_owner[task.spec.owner] = OrderedKeys()
         own.add(key)
-        self.ended[task.state].add(key)
-        self.ended_sizes.count(task, +1)
+        self.finished[task.state].add(key)
+        self.finished_sizes.count(task, +1)
         if task.revivable:
             for one in task.after:
                 self.revivable.add(dependency_key(one.target, one.job, task.id))
 
     def _remove_ended(self, task: Task) -> None:
-        key, own = task_key(task.finished_at_ms, task.id), self.ended_by_owner[task.spec.owner]
+        key, own = task_key(task.finished_at_ms, task.id), self.finished_by_owner[task.spec.owner]
         own.remove(key)
         if not own:
-            del self.ended_by_owner[task.spec.owner]
-        self.ended[task.state].remove(key)
-        self.ended_sizes.count(task, -1)
+            del self.finished_by_owner[task.spec.owner]
+        self.finished[task.state].remove(key)
+        self.finished_sizes.count(task, -1)
         if task.revivable:
             for one in task.after:
                 self.revivable.remove(dependency_key(one.target, one.job, task.id))
@@ -367,7 +367,7 @@ class Indexes:
     def count_job(self, job: Job, by: Literal[1, -1]) -> None:
         """Add the size of a job, or remove it."""
         if job.finished_at_ms:
-            self.ended_sizes.add(job.owner, by * job.size_bytes)
+            self.finished_sizes.add(job.owner, by * job.size_bytes)
         else:
             self.inputs.memory_bytes += by * job.size_bytes
 
@@ -377,12 +377,12 @@ class Indexes:
             self.occupied[spec.owner] = slots, milli_gpus + (by * spec.needs.milli_gpus if spec.needs else 0)
 
     def _count_limits(self, task: Task, needs: Needs, by: int) -> None:
-        own = self.limits_of.pop(task.spec.owner, {})
+        own = self.limits_by_owner.pop(task.spec.owner, {})
         for name, most in needs.limits:
             limit = self.limits.setdefault(name, Limit(most, OrderedKeys()))
             if by > 0:
                 limit.task_ids.add(task.id, by)
-                limit.most = most  # it changes if a schedule replaces the only task with this limit
+                limit.maximum = most  # it changes if a schedule replaces the only task with this limit
             else:
                 limit.task_ids.remove(task.id)
             if task.current is not None:
@@ -392,7 +392,7 @@ class Indexes:
             if count := own.pop(name, 0) + by:
                 own[name] = count
         if own:
-            self.limits_of[task.spec.owner] = own
+            self.limits_by_owner[task.spec.owner] = own
 
     def remove_holders(self, key: int, holders: tuple[str, ...]) -> None:
         """Record that a blob does not have exactly these holders any more."""
@@ -402,20 +402,22 @@ class Indexes:
 
     def use_blob(self, key: int, count: int = 1) -> None:
         """Record that more tasks or names refer to a blob."""
-        self.blob_users[key] = self.blob_users.get(key, 0) + count
+        self.blob_refcounts[key] = self.blob_refcounts.get(key, 0) + count
 
     def release_blob(self, key: int) -> None:
         """Record that a task or a name does not refer to a blob any more."""
-        left = self.blob_users[key] - 1
+        left = self.blob_refcounts[key] - 1
         if left:
-            self.blob_users[key] = left
+            self.blob_refcounts[key] = left
         else:
-            del self.blob_users[key]
+            del self.blob_refcounts[key]
 
-    def dependents_of(self, target: int, job: bool, *, revivable: bool = False) -> list[int]:
+    def find_dependents(self, target: int, job: bool, *, revivable: bool = False) -> list[int]:
         """Return the ids of the pending or the revivable tasks that depend on a task or a job, in ascending order."""
         low, high = dependency_key(target, job, 0), dependency_key(target, job, _ID_MASK)
-        return [task_of(key) for key in (self.revivable if revivable else self.dependents).between(low, high)]
+        return [
+            key_task_id(key) for key in (self.revivable if revivable else self.dependents).between(low, high)
+        ]
 
     def has_dependents(self, job: Job) -> bool:
         """Return whether tasks outside of a job depend on it.
@@ -437,7 +439,7 @@ class Indexes:
     def due(self, now_ms: int) -> int | None:
         """Return the id of a delayed task that may start at this time, or None."""
         key = self.delayed.first
-        return None if key is None or order_of(key) > now_ms else task_of(key)
+        return None if key is None or key_order(key) > now_ms else key_task_id(key)
 
     def release(self, task: Task) -> None:
         """Put a delayed task into the queue, because it may start now."""
@@ -447,8 +449,8 @@ class Indexes:
     def add_node(self, node: Node) -> None:
         """Add the record of a node."""
         if node.reserved:
-            self.reserving.add(node.name)
-        if node.takes_work:
+            self.prefetching.add(node.name)
+        if node.is_available:
             ranked = self.free.get(node.kinds)
             if ranked is None:
                 ranked = self.free[node.kinds] = OrderedKeys()
@@ -456,13 +458,13 @@ class Indexes:
         elif _is_unready(node):
             self.unready.add(_unready_key(node))
         elif node.forget_at_ms:
-            self.forgettable.add((node.forget_at_ms, node.name))
+            self.evictable.add((node.forget_at_ms, node.name))
 
     def remove_node(self, node: Node) -> None:
         """Remove the record of a node."""
         if node.reserved:
-            self.reserving.remove(node.name)
-        if node.takes_work:
+            self.prefetching.remove(node.name)
+        if node.is_available:
             ranked = self.free[node.kinds]
             ranked.remove(_rank(node))
             if not ranked:
@@ -470,7 +472,7 @@ class Indexes:
         elif _is_unready(node):
             self.unready.remove(_unready_key(node))
         elif node.forget_at_ms:
-            self.forgettable.remove((node.forget_at_ms, node.name))
+            self.evictable.remove((node.forget_at_ms, node.name))
 
     def relabel(self, old: Node | None, new: Node | None) -> None:
         """Update the index of labels. Labels rarely change, so ``add_node`` does not do this."""
@@ -501,7 +503,7 @@ class Indexes:
         if task.not_before_ms > self.now_ms:
             self.delayed.remove(task_key(task.not_before_ms, task.id))
         else:
-            wanted = class_of(task.spec)
+            wanted = classify(task.spec)
             keys = self.queue[wanted]
             keys.remove(self.queue_key(task))
             if not keys:
@@ -513,7 +515,7 @@ class Indexes:
             self.queue_deadlines.remove(task_key(deadline_ms, task.id))
 
     def _enqueue(self, task: Task, count: int = 1) -> None:
-        wanted = class_of(task.spec)
+        wanted = classify(task.spec)
         keys = self.queue.get(wanted)
         if keys is None:
             keys = self.queue[wanted] = OrderedKeys()
@@ -521,12 +523,12 @@ class Indexes:
         keys.add(self.queue_key(task), count)
 
 
-def tasks_under(
+def tasks_for_job(
     keys: OrderedKeys[int], job_id: int, first_task_id: int = 0, limit: int | None = None
 ) -> list[int]:
     """Return the ids from ``first_task_id`` on that an index lists under a job."""
     return list(
-        map(task_of, keys.between(task_key(job_id, first_task_id), task_key(job_id, _ID_MASK), limit))
+        map(key_task_id, keys.between(task_key(job_id, first_task_id), task_key(job_id, _ID_MASK), limit))
     )
 
 
@@ -538,11 +540,11 @@ def _remove_from(groups: dict[str, set[int]], name: str, task_id: int) -> None:
 
 
 def blob_key(digest: str) -> int:
-    """Return the key of a blob in ``State.blobs`` and in ``Indexes.blob_users``."""
+    """Return the key of a blob in ``State.blobs`` and in ``Indexes.blob_refcounts``."""
     return int(digest, 16)
 
 
-def results_of(task: Task) -> list[int]:
+def result_blobs(task: Task) -> list[int]:
     """Return the keys of the blobs that a task has returned: its result, if that is a blob, and its output files."""
     keys = [blob_key(ref.digest) for _, ref in task.output_files]
     if isinstance(task.result, BlobRef):
@@ -550,14 +552,14 @@ def results_of(task: Task) -> list[int]:
     return keys
 
 
-def blobs_of(task: Task) -> list[int]:
+def referenced_blobs(task: Task) -> list[int]:
     """Return the keys of the blobs that a task needs: result, output files and, until it has ended, input files.
 
     A failed task can be submitted again, so it still needs its payload and its input files. A running task also needs
     the blobs that its attempt has stored.
     """
     spec, has_ended = task.spec, task.state.terminal
-    keys = results_of(task) if has_ended else [blob_key(one.digest) for one in spec.received]
+    keys = result_blobs(task) if has_ended else [blob_key(one.digest) for one in spec.received]
     keys += map(blob_key, task.stored)
     for name, digest in spec.files:
         if name == SURROUNDINGS or not has_ended or task.keeps_files:
@@ -598,7 +600,7 @@ def run_deadline_ms(task: Task) -> int | None:
 
 def _rank(node: Node) -> tuple[int, str]:
     slots = node.slots
-    return load_of(slots - node.slots_free, slots), node.name
+    return node_load(slots - node.slots_free, slots), node.name
 
 
 def _is_unready(node: Node) -> bool:

@@ -699,7 +699,7 @@ class Job(Record):
         return not self.finished_at_ms or self.retrying > 0
 
     @property
-    def lacking_count(self) -> int:
+    def unsuccessful_count(self) -> int:
         """How many tasks have ended without success, and have no retry that has succeeded or still can."""
         return self.failed + self.cancelled + len(self.reused) - self.retrying - self.repaired
 
@@ -785,7 +785,7 @@ class Node(Record):
     down_at_ms: int = 0
 
     @property
-    def health_word(self) -> str:
+    def health_status(self) -> str:
         """The health as users see it: up, unreachable, lost or stopped."""
         return "stopped" if self.stopped else self.health.name.lower()
 
@@ -831,7 +831,7 @@ class Node(Record):
         return self.health is Health.UP and self.eligibility is Eligibility.READY
 
     @property
-    def takes_work(self) -> bool:
+    def is_available(self) -> bool:
         """Whether the node can get another task: it is ready and has a free slot."""
         return self.is_ready and self.slots_free > 0
 
@@ -914,10 +914,10 @@ class Invitation(Record):
     @property
     def id(self) -> str:
         """A random id. Unlike the name, no later invitation has it."""
-        return self.id_of(self.token_digest)
+        return self.derive_id(self.token_digest)
 
     @staticmethod
-    def id_of(token_digest: bytes) -> str:
+    def derive_id(token_digest: bytes) -> str:
         """Return the id of the invitation whose token has this digest."""
         return token_digest[:16].hex()
 

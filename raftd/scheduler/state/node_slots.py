@@ -41,7 +41,7 @@ class NodeSlots:
         """Return whether a task runs on the slot or waits for it."""
         return self.executing[slot] is not None or bool(self.reserved[slot])
 
-    def has_room(self, count: int) -> bool:
+    def has_capacity(self, count: int) -> bool:
         """Return whether tasks may occupy this many more slots.
 
         A task that waits for other tasks keeps its slots. The node adds slots for tasks that run in the meantime
@@ -80,7 +80,7 @@ class NodeSlots:
         else:
             self.reserved[slots[0]].remove(task_id)
 
-    def end_others(self, kept: Collection[int], now_ms: int) -> None:
+    def retain_only(self, kept: Collection[int], now_ms: int) -> None:
         """Remove all tasks except these, which must be running. The slots of the others become free now."""
         self.changed = True
         for slot, task_id in enumerate(self.executing):

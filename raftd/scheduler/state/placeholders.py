@@ -20,7 +20,7 @@ def _directory(path: str) -> str:
     return path.rstrip("/").rpartition("/")[0].rstrip("/") or ("/" if path.startswith("/") else ".")
 
 
-PARTS: dict[str, Callable[[str], str]] = {
+MODIFIERS: dict[str, Callable[[str], str]] = {
     "": str,
     ".": _without_extension,
     "/": lambda path: path.rpartition("/")[2],
@@ -35,19 +35,21 @@ For ``in/a.txt``, ``{.}`` is ``in/a``, ``{/}`` is ``a.txt``, ``{//}`` is ``in``,
 
 @lru_cache(64)
 def placeholders(names: tuple[str, ...]) -> Mapping[str, tuple[str, str]]:
-    """Return the placeholders for values with these names, each with its name and its key in ``PARTS``.
+    """Return the placeholders for values with these names, each with its name and its key in ``MODIFIERS``.
 
     Args:
         names: the names of the parameters of an array. Without a parameter that has no name, ``{}`` is the index.
     """
-    return {f"{{{name}{part}}}": (name, part) for name in names or ("",) for part in PARTS} | {"{}": ("", "")}
+    return {f"{{{name}{part}}}": (name, part) for name in names or ("",) for part in MODIFIERS} | {
+        "{}": ("", "")
+    }
 
 
 def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
     """Replace ``{lr}`` by the value with the name ``lr``, and ``{}`` by the value without a name.
 
     If there is no value without a name, ``{}`` is replaced by the array index. ``{.}``, ``{lr.}`` and the other
-    ``PARTS`` are replaced, too. All other text stays as it is, also ``${lr}`` and braces in the values.
+    ``MODIFIERS`` are replaced, too. All other text stays as it is, also ``${lr}`` and braces in the values.
 
     Args:
         index: the array index; None if the task is not part of an array. Then nothing is replaced.
@@ -59,9 +61,9 @@ def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
 
     def value_of(found: re.Match[str]) -> str:
         name, part = known[found[0]]
-        return PARTS[part](texts[name])
+        return MODIFIERS[part](texts[name])
 
-    return any_of(tuple(known)).sub(value_of, text)
+    return placeholder_regex(tuple(known)).sub(value_of, text)
 
 
 def has_placeholder(text: str, array: ArraySpec) -> bool:
@@ -70,7 +72,7 @@ def has_placeholder(text: str, array: ArraySpec) -> bool:
 
 
 @lru_cache(64)
-def any_of(texts: tuple[str, ...]) -> re.Pattern[str]:
+def placeholder_regex(texts: tuple[str, ...]) -> re.Pattern[str]:
     """Return the pattern that finds these placeholders. It leaves ``${lr}`` to the shell."""
     return re.compile(r"(?!(?<=\$)\{\w)(?:" + "|".join(map(re.escape, texts)) + ")")
 
@@ -92,7 +94,7 @@ def task_args(task: Task) -> tuple[str, ...]:
     return fill_all(task.spec.args, task)
 
 
-def label_of(values: Sequence[Value]) -> str:
+def format_values(values: Sequence[Value]) -> str:
     """Return what distinguishes a task from the others of its array: ``lr=0.1 depth=3``, or the first cell of a row."""
     words = []
     for position, value in enumerate(values, 1):
@@ -115,11 +117,11 @@ def task_title(task: Task) -> str:
     title = " ".join(filled)
     if task.array_index is not None and filled == words:
         if task.values:
-            title += f" {label_of(task.values)}"
+            title += f" {format_values(task.values)}"
         else:
             title += f"[{task.array_index}]" if spec.name else f" [{task.array_index}]"
     elif task.values and not spec.name and any(value.zipped for value in task.values):
-        title = f"{label_of(task.values)}: {title}"
+        title = f"{format_values(task.values)}: {title}"
     return _shorten(title)
 
 

@@ -18,7 +18,7 @@ from raftd.base.formats import BASE_FORMAT
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.expiry import ExpiryIndex
-from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of, task_of, tasks_under
+from raftd.scheduler.state.indexes import Indexes, blob_key, key_task_id, referenced_blobs, tasks_for_job
 from raftd.scheduler.state.members import Genesis, MemberRecord
 from raftd.scheduler.state.model import (
     BlobName,
@@ -208,13 +208,13 @@ class State:
 
     def schedules(self) -> Iterator[tuple[Task, Schedule]]:
         """Yield the schedules that have not ended, in the order of their next dates. They may be changed meanwhile."""
-        for task in [self.tasks[task_of(key)] for key in self.indexes.schedules]:
+        for task in [self.tasks[key_task_id(key)] for key in self.indexes.schedules]:
             assert task.schedule is not None
             yield task, task.schedule
 
-    def schedules_of(self, owner: str) -> list[tuple[Task, Schedule]]:
+    def schedules_by_owner(self, owner: str) -> list[tuple[Task, Schedule]]:
         """Return the schedules of one owner that have not ended, the oldest first."""
-        tasks = [self.tasks[task_id] for task_id in sorted(self.indexes.schedules_of.get(owner, ()))]
+        tasks = [self.tasks[task_id] for task_id in sorted(self.indexes.schedules_by_owner.get(owner, ()))]
         return [(task, task.schedule) for task in tasks if task.schedule is not None]
 
     def valid_invitations(self, now_ms: int) -> dict[str, Invitation]:
@@ -241,7 +241,7 @@ class State:
         """Add a new task."""
         self.tasks.put(task.id, task)
         self.indexes.add_task(task)
-        for key in blobs_of(task):
+        for key in referenced_blobs(task):
             self.indexes.use_blob(key)
         if task.state.terminal:
             self.expiry.add_task(task)
@@ -259,7 +259,7 @@ class State:
         """
         self.tasks.add_pending(tasks, packed, self.indexes.count(TaskState.PENDING))
         self.indexes.add_task(tasks[0], len(tasks))
-        for key in blobs_of(tasks[0]):
+        for key in referenced_blobs(tasks[0]):
             self.indexes.use_blob(key, len(tasks))
         self.indexes.inputs.add_similar(tasks)
 
@@ -278,7 +278,7 @@ class State:
         # would slow down every call and program, because their environments are blobs. Here and above, `is` only saves
         # time: counting an equal spec again changes nothing.
         if new.state.terminal or new.spec is not old.spec or new.stored != old.stored:
-            before, after = blobs_of(old), blobs_of(new)
+            before, after = referenced_blobs(old), referenced_blobs(new)
             if before != after:
                 for key in after:
                     self.indexes.use_blob(key)
@@ -291,20 +291,22 @@ class State:
         self.indexes.add_task(new)
         self.expiry.amend_task(old, new)
 
-    def in_place_of(self, task_id: int) -> Task | None:
+    def effective_task(self, task_id: int) -> Task | None:
         """Return a task, or the newest retry that has replaced it. None if one of these records was deleted."""
         task = self.tasks.get(task_id)
         while task is not None and task.replaced_by is not None:
             task = self.tasks.get(task.replaced_by)
         return task
 
-    def unfinished_retries(self, job: Job, *, singles_only: bool = False) -> list[int]:
+    def unfinished_retries(self, job: Job, *, standalone_only: bool = False) -> list[int]:
         """Return the retries in a job that have not ended, or only those that have no job of their own.
 
         The tasks that the job reuses have lower ids, and are left out: they belong to an earlier job.
         """
-        others = [] if singles_only else tasks_under(self.indexes.counted_others, job.id, job.first_task_id)
-        return others + tasks_under(self.indexes.counted_singles, job.id, job.first_task_id)
+        others = (
+            [] if standalone_only else tasks_for_job(self.indexes.counted_in_jobs, job.id, job.first_task_id)
+        )
+        return others + tasks_for_job(self.indexes.counted_standalone, job.id, job.first_task_id)
 
     def remove_dependency(self, new: Task, target: int, job: bool) -> None:
         """Replace the record of a pending task by ``new``, which no longer depends on the task or job ``target``."""
@@ -318,12 +320,12 @@ class State:
             self.tasks.put(task.id, replace(task, stored=(*task.stored, digest)))
             self.indexes.use_blob(blob_key(digest))
 
-    def forget_task(self, task: Task) -> None:
+    def delete_task(self, task: Task) -> None:
         """Delete the record of an ended task."""
         self.indexes.remove_task(task)
         self.expiry.remove_task(task)
         self.tasks.remove(task.id)
-        self._release_blobs(blobs_of(task))
+        self._release_blobs(referenced_blobs(task))
 
     def put_job(self, job: Job) -> None:
         """Add a job, or replace its record."""
@@ -340,7 +342,7 @@ class State:
         elif was_unfinished and not job.is_unfinished:
             self.indexes.unfinished_jobs.remove(job.id)
 
-    def forget_job(self, job: Job) -> None:
+    def delete_job(self, job: Job) -> None:
         """Delete the record of a job, and its large array."""
         self._release_blobs(self._blobs_of_uncreated(job))
         self.arrays.pop(job.id, None)
@@ -369,7 +371,7 @@ class State:
         ref = self.arrays[job.id].spec.payload_ref if job.uncreated else None
         return [] if ref is None else [blob_key(ref.digest)]
 
-    def keep_returned(self, job: Job, files: Sequence[ReceivedFile]) -> None:
+    def retain_returned(self, job: Job, files: Sequence[ReceivedFile]) -> None:
         """Keep files that a task of an unfinished job has returned, although the record of the task is deleted."""
         for one in files:
             self.indexes.use_blob(blob_key(one.digest))
@@ -401,7 +403,7 @@ class State:
         """Return the member with this store, or None."""
         return next((member for member in self.members if member.store_id == store_id), None)
 
-    def node_of(self, store_id: int) -> Node | None:
+    def node_by_store(self, store_id: int) -> Node | None:
         """Return the node with this store, or None."""
         return next((node for node in self.nodes.values() if node.store_id == store_id), None)
 
@@ -418,7 +420,7 @@ class State:
             return not node.is_locked_out
         return any(one.id == invitation and one.is_valid(now_ms) for one in self.invitations)
 
-    def forget_node(self, node: Node) -> None:
+    def delete_node(self, node: Node) -> None:
         """Delete the record of a node, which must not have any tasks."""
         self.indexes.remove_node(node)
         self.indexes.relabel(node, None)
@@ -436,7 +438,7 @@ class State:
         self.blobs.put(key, record)
         self.indexes.blobs_by_holders.setdefault(record.holders, set()).add(key)
 
-    def forget_blob(self, key: int) -> None:
+    def delete_blob(self, key: int) -> None:
         """Delete the record of a blob."""
         self.indexes.remove_holders(key, self.blobs[key].holders)
         self.blobs.remove(key)
@@ -454,10 +456,10 @@ class State:
         """Count one user fewer for each blob. If that was the last, set ``used_at_ms``, or forget a payload at once."""
         for key in keys:
             self.indexes.release_blob(key)
-            if key in self.indexes.blob_users or (record := self.blobs.get(key)) is None:
+            if key in self.indexes.blob_refcounts or (record := self.blobs.get(key)) is None:
                 continue
             if record.is_payload:
-                self.forget_blob(key)
+                self.delete_blob(key)
             else:
                 self.blobs.put(key, replace(record, used_at_ms=self.cluster_time_ms))
 
@@ -556,7 +558,7 @@ class ApplyContext:
         effects: what the commands have changed so far. The module ``raftd.scheduler.state.replies`` defines the types.
         ended: tasks and jobs that have just ended. Their dependents are updated later
             (``dependencies.update_dependents``).
-        ended_retries: those of these tasks that count in other jobs (``Task.counts_in``).
+        finished_retries: those of these tasks that count in other jobs (``Task.counts_in``).
         slots: the slots of the nodes that commands have read or changed (``attempts.flush_slots``).
         replies: the replies to the previous commands of the entry.
         by: who has sent the current command, for its effects; empty if the cluster itself did.
@@ -568,8 +570,8 @@ class ApplyContext:
         "by",
         "created_count",
         "effects",
-        "ended",
-        "ended_retries",
+        "finished",
+        "finished_retries",
         "index",
         "now_ms",
         "random_u64",
@@ -586,8 +588,8 @@ class ApplyContext:
         self.created_count = 0
         self.by = ""
         self.effects: list[Effect] = []
-        self.ended: list[Task | Job] = []
-        self.ended_retries: list[Task] = []
+        self.finished: list[Task | Job] = []
+        self.finished_retries: list[Task] = []
         self.replies: list[Reply] = []
         self.slots: dict[str, NodeSlots] = {}
         self._job_changes: dict[int, list[int]] = {}
@@ -596,16 +598,16 @@ class ApplyContext:
     @property
     def has_changes(self) -> bool:
         """Whether there are changes of slots, jobs or dependents that are not in the state yet."""
-        return bool(self.slots or self._job_changes or self.ended or self.ended_retries)
+        return bool(self.slots or self._job_changes or self.finished or self.finished_retries)
 
-    def slots_of(self, node: Node) -> NodeSlots:
+    def node_slots(self, node: Node) -> NodeSlots:
         """Return the slots of a node, to change them."""
         slots = self.slots.get(node.name)
         if slots is None:
             slots = self.slots[node.name] = NodeSlots(node)
         return slots
 
-    def shared(self, value: V) -> V:
+    def intern(self, value: V) -> V:
         """Return ``value``, or an equal object from an earlier command of this entry, to store it only once."""
         found: V = self._values.setdefault(value, value)
         return found
@@ -615,15 +617,15 @@ class ApplyContext:
         self.effects.append(TaskChanged(self.index, self.now_ms, change, task, node, message, self.by))
         if task.state.terminal:
             if self.state.indexes.dependents:
-                self.ended.append(task)
+                self.finished.append(task)
             if task.counts_in:
-                self.ended_retries.append(task)
+                self.finished_retries.append(task)
             if task.spec.schedule_id:
                 self._note_end_of_run(task)
 
     def _note_end_of_run(self, run: Task) -> None:
         # The schedule that has created the run may have been replaced by another one.
-        for task, schedule in self.state.schedules_of(run.spec.owner):
+        for task, schedule in self.state.schedules_by_owner(run.spec.owner):
             if schedule.last_run == run.id:
                 noted = replace(schedule, last_run_state=stored_strings.LAST_RUN_STATES[run.state])
                 self.state.amend_task(task, replace(task, schedule=noted, changed_index=self.index))
@@ -646,10 +648,10 @@ class ApplyContext:
         """Report that a job has changed, with a ``JobChanged`` effect."""
         self.effects.append(JobChanged(self.index, self.now_ms, change, job, self.by))
         if change is JobChange.FINISHED and (self.state.indexes.dependents or job.returned):
-            self.ended.append(job)
+            self.finished.append(job)
 
     def count_in_job(self, job_id: int | None, left: TaskState, entered: TaskState, count: int = 1) -> None:
-        """Count tasks of a job that have changed from one state to another. ``write_jobs`` then updates the job."""
+        """Count tasks of a job that have changed from one state to another. ``flush_jobs`` then updates the job."""
         if job_id is None:
             return
         changes = self._job_changes.get(job_id)
@@ -658,7 +660,7 @@ class ApplyContext:
         changes[_COUNTED[left]] -= count
         changes[_COUNTED[entered]] += count
 
-    def write_jobs(self) -> list[Job]:
+    def flush_jobs(self) -> list[Job]:
         """Update the records of all jobs whose tasks have changed state (``count_in_job``), and return the new records.
 
         If all tasks of a job have ended, the job is finished.
@@ -700,6 +702,6 @@ _COUNTED = {
 """For each state, the position of its count in the record of a job."""
 
 
-def reserved_on(node: Node, slot: int) -> tuple[int, ...]:
+def prefetched_on(node: Node, slot: int) -> tuple[int, ...]:
     """Return the ids of the tasks that are reserved on a slot, the next one first."""
     return node.reserved[slot] if node.reserved else ()

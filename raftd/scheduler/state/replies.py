@@ -32,12 +32,12 @@ class Rejection(Struct, frozen=True, gc=False):
     retryable: bool = False
 
 
-def no_task(task_id: int) -> Rejection:
+def task_not_found(task_id: int) -> Rejection:
     """Return the refusal of a command that names a task without a record."""
     return Rejection("task_not_found", f"no task t{task_id}")
 
 
-def no_job(job_id: int) -> Rejection:
+def job_not_found(job_id: int) -> Rejection:
     """Return the refusal of a command that names a job without a record."""
     return Rejection("job_not_found", f"no job j{job_id}")
 
@@ -162,7 +162,7 @@ class Purged(Struct, frozen=True, gc=False):
     refused: tuple[tuple[str, Rejection], ...] = ()
 
 
-class NodeSet(Struct, frozen=True, gc=False):
+class NodeUpdated(Struct, frozen=True, gc=False):
     """The reply to commands that change a node: SetEligibility, SetLabels, SetWaiting and DeclareDead.
 
     Attributes:
@@ -173,7 +173,7 @@ class NodeSet(Struct, frozen=True, gc=False):
     running: int
 
 
-class NodeForgotten(Struct, frozen=True, gc=False):
+class NodeDeleted(Struct, frozen=True, gc=False):
     """The reply to ForgetNode: the record of the node is deleted."""
 
     name: str
@@ -182,10 +182,10 @@ class NodeForgotten(Struct, frozen=True, gc=False):
 class Uninvited(Struct, frozen=True, gc=False):
     """The reply to Uninvite: the workers of the invitation, each with the number of tasks that run on it."""
 
-    workers: tuple[NodeSet, ...]
+    workers: tuple[NodeUpdated, ...]
 
 
-class SettingsSet(Struct, frozen=True, gc=False):
+class SettingsUpdated(Struct, frozen=True, gc=False):
     """The reply to SetSettings: the settings are changed."""
 
 
@@ -209,10 +209,10 @@ Reply: TypeAlias = (
     | Named
     | Expired
     | Purged
-    | NodeSet
-    | NodeForgotten
+    | NodeUpdated
+    | NodeDeleted
     | Uninvited
-    | SettingsSet
+    | SettingsUpdated
     | ComparisonDue
 )
 
@@ -240,7 +240,7 @@ class TaskChange(StrEnum):
     CANCELLED = "cancelled"
 
 
-CHANGE_TO = {
+CHANGE_BY_STATE = {
     TaskState.PENDING: TaskChange.RETRYING,
     TaskState.SUCCEEDED: TaskChange.SUCCEEDED,
     TaskState.FAILED: TaskChange.FAILED,

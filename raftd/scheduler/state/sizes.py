@@ -1,4 +1,4 @@
-"""How many bytes the tasks need: those that have not ended (``InputSizes``), and those that have (``EndedSizes``).
+"""How many bytes the tasks need: those that have not ended (``InputSizes``), and those that have (``FinishedSizes``).
 
 Both count encodings (``model.encoded_bytes``), so a new field counts by itself. The sums depend only on the records,
 and not on the order of their changes: a node that has read a snapshot must refuse and delete the same tasks.
@@ -116,7 +116,7 @@ def values_bytes(array: ArraySpec, count: int) -> int:
     return total_bytes
 
 
-class EndedSizes:
+class FinishedSizes:
     """The total size of the records of all ended tasks and finished jobs.
 
     Attributes:

@@ -184,7 +184,7 @@ class TaskSummary(Struct, frozen=True, gc=False, array_like=True):
 _decode_summary = Decoder(TaskSummary).decode
 
 
-class SharingTask(Struct, frozen=True, gc=False):
+class SharedSpecTask(Struct, frozen=True, gc=False):
     """A task that is encoded without its spec and request id.
 
     Other tasks may have the same spec and request id. They all refer to the same two objects, which saves memory.
@@ -195,7 +195,7 @@ class SharingTask(Struct, frozen=True, gc=False):
     data: bytes
 
 
-PackedTask = bytes | SharingTask
+PackedTask = bytes | SharedSpecTask
 """A task as ``pack`` encodes it."""
 
 
@@ -205,7 +205,7 @@ def pack(task: Task) -> PackedTask:
         data = encode(task)
         if len(data) <= _OWN_BYTES:
             return data
-    return SharingTask(task.spec, task.request_id, encode(replace(task, spec=_NO_SPEC, request_id="")))
+    return SharedSpecTask(task.spec, task.request_id, encode(replace(task, spec=_NO_SPEC, request_id="")))
 
 
 def unpack(packed: PackedTask) -> Task:
@@ -329,11 +329,11 @@ class TaskTable:
         """Yield every task, in the order of their ids."""
         return map(as_task, self._table.values())
 
-    def from_key(self, first: int) -> Iterator[Task]:
+    def values_from(self, first: int) -> Iterator[Task]:
         """Yield the tasks from this id on, in ascending order."""
         return (as_task(record) for _, record in self._table.items_from(first))
 
-    def down_from(self, last: int) -> Iterator[Task]:
+    def values_down_from(self, last: int) -> Iterator[Task]:
         """Yield the tasks up to this id, in descending order."""
         return (as_task(record) for _, record in self._table.items_down_from(last))
 
@@ -365,10 +365,10 @@ _decode_request = Decoder(RequestRecord).decode
 
 
 @lru_cache(maxsize=1)  # a table is first searched for the id of a new request, and then gets its record
-def key_of(request_id: str) -> int:
+def request_key(request_id: str) -> int:
     """Return a request id as a number. For the ids that the SDK creates, a number needs half the memory of the text.
 
-    The ids of the SDK are 32 hex digits and a hyphen. ``id_of`` is the inverse.
+    The ids of the SDK are 32 hex digits and a hyphen. ``key_to_request_id`` is the inverse.
     """
     if _SDK_REQUEST_ID.fullmatch(request_id):
         return int(request_id.replace("-", ""), 16) << 1 | 1
@@ -376,7 +376,7 @@ def key_of(request_id: str) -> int:
     return int.from_bytes(b"\1" + request_id.encode(), "big") << 1
 
 
-def id_of(key: int) -> str:
+def key_to_request_id(key: int) -> str:
     """Return the request id with this key."""
     if key & 1:
         digits = f"{key >> 1:032x}"
@@ -387,12 +387,12 @@ def id_of(key: int) -> str:
 
 def pack_request(record: RequestRecord) -> tuple[int, bytes]:
     """Return the key and the encoding of a record."""
-    return key_of(record.request_id), encode(replace(record, request_id=""))
+    return request_key(record.request_id), encode(replace(record, request_id=""))
 
 
-def read_request(key: int, data: bytes) -> RequestRecord:
+def unpack_request(key: int, data: bytes) -> RequestRecord:
     """Return the record with this key and encoding; the reverse of ``pack_request``."""
-    return replace(_decode_request(data), request_id=id_of(key))
+    return replace(_decode_request(data), request_id=key_to_request_id(key))
 
 
 class RequestTable:
@@ -419,9 +419,9 @@ class RequestTable:
 
     def get(self, request_id: str) -> RequestRecord | None:
         """Return the record of a request id, or None."""
-        key = key_of(request_id)
+        key = request_key(request_id)
         data = self._table.get(key)
-        return None if data is None else read_request(key, data)
+        return None if data is None else unpack_request(key, data)
 
     @property
     def oldest(self) -> RequestRecord | None:
@@ -429,16 +429,16 @@ class RequestTable:
         if not self._keys:
             return None
         key = self._keys[0]
-        return read_request(key, self._table[key])
+        return unpack_request(key, self._table[key])
 
     def add(self, record: RequestRecord) -> None:
         """Add the record of a new request. The record gets the next number."""
-        key = key_of(record.request_id)
+        key = request_key(record.request_id)
         self._table.put(key, encode(replace(record, request_id="", number=self.next_number)))
         self._keys.append(key)
         self.next_number += 1
 
-    def forget_oldest(self) -> None:
+    def evict_oldest(self) -> None:
         """Delete the oldest record that has not expired.
 
         Raises:
@@ -447,8 +447,8 @@ class RequestTable:
         self._table.remove(self._keys.popleft())
         self.oldest_number += 1
 
-    def hold_oldest(self) -> None:
-        """Mark the oldest record as expired, but keep it until ``forget_held``.
+    def retain_oldest(self) -> None:
+        """Mark the oldest record as expired, but keep it until ``evict_retained``.
 
         While the tasks of the request are still listed, its record is needed to detect a repeated request.
 
@@ -458,15 +458,15 @@ class RequestTable:
         self._keys.popleft()
         self.oldest_number += 1
 
-    def forget_held(self, request_id: str) -> None:
-        """Delete the record of this id if it has expired (``hold_oldest``)."""
-        key = key_of(request_id)
+    def evict_retained(self, request_id: str) -> None:
+        """Delete the record of this id if it has expired (``retain_oldest``)."""
+        key = request_key(request_id)
         data = self._table.get(key)
         if data is not None and _decode_request(data).number < self.oldest_number:
             self._table.remove(key)
 
     def freeze(self) -> tuple[dict[int, bytes], ...]:
-        """Return the current records as chunks that will not change any more. Read them with ``read_request``."""
+        """Return the current records as chunks that will not change any more. Read them with ``unpack_request``."""
         return self._table.freeze()
 
     @classmethod

@@ -104,7 +104,9 @@ class InvitationCalls(MemberService):
 
     def _admits(self, caller: Principal, store_id: int) -> bool:
         state = self._member.state
-        return state.admits(caller.invitation, state.node_of(store_id), self._member.cluster_clock.now_ms())
+        return state.admits(
+            caller.invitation, state.node_by_store(store_id), self._member.cluster_clock.now_ms()
+        )
 
 
 def _check_token(worker: Principal, text: str) -> None:

@@ -32,7 +32,7 @@ from raftd.scheduler.state.commands import (
     SetSettings,
 )
 from raftd.scheduler.state.model import MAX_DURATION_MS, Eligibility, Settings
-from raftd.scheduler.state.replies import NodeSet
+from raftd.scheduler.state.replies import NodeUpdated
 from raftd.services.admin.invitations import InvitationCalls
 from raftd.services.admin.key_rotation import KeyCalls
 from raftd.services.admin.raft_inspection import RaftCalls
@@ -250,7 +250,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         deadline_ms = self._member.cluster_clock.now_ms() + request.deadline_ms if request.deadline_ms else 0
         command = SetEligibility(request.node, eligibility, deadline_ms, current_principal().user)
         reply = await self._execute(command, context)
-        running = reply.running if isinstance(reply, NodeSet) else 0
+        running = reply.running if isinstance(reply, NodeUpdated) else 0
         return pb.SetEligibilityResponse(index=self._member.state.applied_index, running=running)
 
     @rpc_handler

@@ -230,7 +230,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
 
     def _encode_job(self, job: Job, *, detailed: bool = False) -> pb.Job:
         state = self._member.state
-        spec = ownership.shown_spec(job_progress.spec_of(state, job))
+        spec = ownership.shown_spec(job_progress.sample_spec(state, job))
         message = encode_job(job_progress.with_retries(state, job), state.dates, spec)
         if detailed:  # too large and too slow for a list of jobs
             message.args.extend(spec.args if job.kind else ())

@@ -14,11 +14,11 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.ready import Status
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
-from raftd.scheduler.reads.blob_replication import shortage
-from raftd.scheduler.reads.job_progress import paused_count, title, unfinished, with_bars
+from raftd.scheduler.reads.blob_replication import blob_health
+from raftd.scheduler.reads.job_progress import active_jobs, paused_count, title, unfinished
 from raftd.scheduler.reads.queries import explain
 from raftd.scheduler.state.attach import STORING, AttemptProgress
-from raftd.scheduler.state.capacity import offered, room_of
+from raftd.scheduler.state.capacity import free_capacity, total_capacity
 from raftd.scheduler.state.model import WHOLE_GPU, Attempt, Task
 from raftd.scheduler.state.model import Node as Executor
 from raftd.scheduler.state.placeholders import task_title
@@ -59,7 +59,7 @@ class ClusterView(MemberService):
         counts = queries.counts(state)
         needs = {wanted.needs for wanted in state.indexes.queue}
         needs |= {state.tasks[one].spec.needs for node in state.nodes.values() for one in node.occupants}
-        lacking = shortage(state, self._member.cluster_clock.now_ms())
+        lacking = blob_health(state, self._member.cluster_clock.now_ms())
         return pb.StatusResponse(
             cluster_id=f"{state.cluster_id:016x}",
             leader=self._member.members.name_of(status.leader),
@@ -76,16 +76,16 @@ class ClusterView(MemberService):
             failed=counts.failed,
             cancelled=counts.cancelled,
             next_pending=self._list(queries.next_pending(state, recent_count)),
-            recent=self._list(queries.recently_ended(state, recent_count)),
+            recent=self._list(queries.recently_finished(state, recent_count)),
             failures=self._list(queries.recently_failed(state, recent_count)),
             jobs=self._jobs(state, recent_count),
-            job_count=sum(1 for _ in with_bars(state)),
+            job_count=sum(1 for _ in active_jobs(state)),
             paused=paused_count(state),
             schedules=self._list(task for task, _ in islice(state.schedules(), recent_count)),
             scheduled=len(state.indexes.schedules),
             needs_memory=any(one and one.memory_mib for one in needs),
             needs_gpus=any(one and one.milli_gpus for one in needs),
-            blobs_with_too_few_copies=lacking.too_few_count,
+            blobs_with_too_few_copies=lacking.degraded_count,
             lost_blobs=lacking.lost_count,
         )
 
@@ -215,14 +215,14 @@ class ClusterView(MemberService):
             row.role = "voter" if member.voter else "learner"
         if node is not None:
             row.role = REMOVED if self._member.state.is_removed(node) else node.role.name.lower()
-            row.health = node.health_word
+            row.health = node.health_status
             row.eligibility = node.eligibility.name.lower()
             row.address = node.address
             row.incarnation = node.incarnation
             row.slots = node.slots
             row.slots_free = node.slots_free
             if row.role != REMOVED:  # another node may have its share of the machine by now
-                (row.memory_mib, gpus), room = offered(node), room_of(self._member.state, node)
+                (row.memory_mib, gpus), room = total_capacity(node), free_capacity(self._member.state, node)
                 row.memory_free_mib = max(room.memory_mib, 0)
                 row.gpus, row.gpus_free = len(gpus), room.milli_gpus / WHOLE_GPU
             row.kinds.extend(node.kinds)

@@ -38,15 +38,15 @@ from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, remaining_s, to_rejection
 from raftd.rpc.principal import current_principal, revalidate_principal
-from raftd.scheduler.reads.job_progress import spec_of
+from raftd.scheduler.reads.job_progress import sample_spec
 from raftd.scheduler.rules.limits import expanded_bytes, validate_array, validate_spec
 from raftd.scheduler.rules.request_ids import created_ms
 from raftd.scheduler.rules.submission import accepts_all, validate_request
 from raftd.scheduler.rules.submit_batching import merge, split_replies, submission_count
 from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, input_sources
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.capacity import other_pythons
-from raftd.scheduler.state.indexes import class_of
+from raftd.scheduler.state.capacity import python_mismatch
+from raftd.scheduler.state.indexes import classify
 from raftd.scheduler.state.model import (
     INLINE_PAYLOAD_BYTES,
     MAX_TIME_MS,
@@ -245,7 +245,7 @@ class SubmissionHandler(MemberService):
                     searched_chars += self._check_values(command.spec, command.array, searched_chars)
                     await self._check_arguments(command.spec, command.array)
                 if submission.refuse_other_python:
-                    self._check_python(class_of(command.spec).python)
+                    self._check_python(classify(command.spec).python)
                 if command.spec.cron:
                     command = replace(command, schedule=await self._new_schedule(command.spec))
             except RaftdError as error:
@@ -258,7 +258,7 @@ class SubmissionHandler(MemberService):
     def _check_python(self, version: str) -> None:
         """Raise `InvalidArguments` if the nodes that run functions have only other versions of Python."""
         state = self._member.state
-        if others := version and other_pythons(
+        if others := version and python_mismatch(
             state, version, lambda node: "python" in node.kinds and node.slots > 0
         ):
             raise InvalidArguments(
@@ -532,7 +532,7 @@ def _read_count(state: State, request: Request) -> int:
             return 0
     elif isinstance(request, commands.Retry):
         if (job := state.jobs.get(request.job_id or 0)) is not None:
-            count, specs = job.total + len(job.reused), [spec_of(state, job)]
+            count, specs = job.total + len(job.reused), [sample_spec(state, job)]
         elif (task := state.tasks.get(request.task_id)) is not None:
             specs = [task.spec]
     inputs = [text for spec in specs for text in spec.inputs]

@@ -55,7 +55,7 @@ async def wait(client: AsyncClient, state: State, name: str) -> int:
 
     def unfinished() -> set[int]:
         graphs = {job.id for _, job in state.jobs.items_from(1) if job.name == name}
-        tasks = [one for one in state.tasks.from_key(1) if not one.state.terminal and not one.spec.cron]
+        tasks = [one for one in state.tasks.values_from(1) if not one.state.terminal and not one.spec.cron]
         return {one.id for one in tasks if one.spec.name == name or one.job_id in graphs}
 
     before = unfinished()
