@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from raftd.backup import archive
-from raftd.backup.create import Backups
-from raftd.blobs.ref import ref_of
+from raftd.backup.create import BackupCreator
+from raftd.blobs.ref import compute_ref
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import RecordBlob
@@ -34,7 +34,7 @@ class Source:
         self.network = FakeNetwork(path / "source", NODES)
         self.late: list[RecordBlob] = []
         blobs = self.network.blobs("n1", FakeDirectory(NODES, self.world))
-        self.backups = Backups(
+        self.backups = BackupCreator(
             lambda: self.world.state,
             self._refresh,
             blobs.open_group,
@@ -49,7 +49,7 @@ class Source:
 
     async def store(self, data: bytes, holders: Iterable[str]) -> str:
         """Store a blob on these nodes, and return its digest."""
-        ref = ref_of(data)
+        ref = compute_ref(data)
         for name in holders:
             await hold(self.network.nodes[name], data)
         self.world.do(RecordBlob(ref, tuple(holders)))
@@ -57,7 +57,7 @@ class Source:
 
     async def write(self, path: Path, *, allow_missing: bool = False, without_results: bool = False) -> None:
         """Write a backup to a file."""
-        made = self.backups.make(allow_missing=allow_missing, without_results=without_results)
+        made = self.backups.create(allow_missing=allow_missing, without_results=without_results)
         pieces = [piece async for piece in made]
         await asyncio.to_thread(path.write_bytes, b"".join(pieces))
 

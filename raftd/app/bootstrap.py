@@ -26,7 +26,7 @@ from raftd.security.join_file import JoinFile, reread
 from raftd.storage.directory import (
     DataDirectory,
     WorkerDirectory,
-    check_new,
+    ensure_empty_directory,
     has_store,
     init_directory,
     init_worker,
@@ -84,7 +84,7 @@ def open_member(
 
         try:
             runner.run(confirm_copy(config, directory))
-            directory.begin()
+            directory.record_start()
         except BaseException:
             directory.close()
             raise
@@ -117,7 +117,7 @@ def _found(config: NodeConfig, joined: JoinFile, runner: asyncio.Runner) -> None
     # If the directory or the backup cannot be used, report this now, and not when all members are up. The others wait
     # for this member, so no member begins before all of them have the right backup.
     _founders(joined.members)
-    check_new(str(config.data_dir))
+    ensure_empty_directory(str(config.data_dir))
     backup = _checked_backup(config, joined) if joined.backup else None
     runner.run(confirm_first_start(config, joined))
     log.info("all members are up: creating the data directory %s of %s", config.data_dir, config.name)
@@ -133,7 +133,7 @@ def _checked_backup(config: NodeConfig, joined: JoinFile) -> RestoreSource:
 
     backup = RestoreSource.parse(joined.backup, config.join_file.parent)
     log.info("reading the backup %s", backup.path)
-    next(backup.parts())  # this refuses a missing file, and another backup
+    next(backup.members())  # this refuses a missing file, and another backup
     check_restorable(backup.path, accept_loss=backup.accept_loss)
     return backup
 
@@ -159,10 +159,10 @@ def create_bootstrap_dir(
         entry = Entry(GENESIS_TERM, 1, EntryType.CONFIGURATION, encode_genesis(genesis))
         init_directory(path, identity, HardState(GENESIS_TERM, 0, 1), (entry,), segment_bytes=segment_bytes)
         return
-    from raftd.backup.restore import fill_from_backup  # slow to import, and few starts need it
+    from raftd.backup.restore import restore_backup  # slow to import, and few starts need it
 
     def fill() -> None:
-        fill_from_backup(RealFileSystem(), data_dir, backup, genesis, GENESIS_TERM)
+        restore_backup(RealFileSystem(), data_dir, backup, genesis, GENESIS_TERM)
 
     # The snapshot replaces the genesis entry, so the log is empty.
     init_directory(path, identity, HardState(0, 0, 0), (), segment_bytes=segment_bytes, fill=fill)

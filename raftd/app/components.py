@@ -13,9 +13,9 @@ from raftd.app.credentials import client_variables, member_node, worker_node
 from raftd.base.capacity import gpu_variable
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.filesystem import RealFileSystem
-from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
+from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs
-from raftd.blobs.packs import Packs
+from raftd.blobs.packs import PackStore
 from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
 from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatcher
 from raftd.executor.executor import SHUTDOWN_MARGIN_MS, Executor
@@ -26,7 +26,7 @@ from raftd.raft.types import LostEntries
 from raftd.rpc.server import RpcServer
 from raftd.scheduler.state.members import Member
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory, WorkerDirectory
-from raftd.storage.errors import StorageFailed, WrongState
+from raftd.storage.errors import StateDiverged, StorageFailed
 from raftd.tasks import registry
 from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import RemoteNode
@@ -72,8 +72,10 @@ class NodeComponents:
         self.faults = FaultTable(identity.name, config.cuts_file)
         self.caller = PeerClient(self.local, self.faults)
         blobs = config.data_dir / BLOBS_DIRECTORY
-        files = DiskBlobs(blobs, spare_bytes=0 if identity.worker else SPARE_BYTES)  # a worker has no log
-        self.blobs = LocalBlobs(files, Packs(RealFileSystem(), str(blobs / "packs")))
+        files = DiskBlobs(
+            blobs, headroom_bytes=0 if identity.worker else HEADROOM_BYTES
+        )  # a worker has no log
+        self.blobs = LocalBlobs(files, PackStore(RealFileSystem(), str(blobs / "packs")))
 
     def executor(self, role: str, leaders: LeaderWatcher, blobs: BlobStore) -> Executor:
         """Make the executor, which runs attempts for the current leader."""
@@ -199,7 +201,7 @@ class NodeComponents:
 
     def halt(self, error: BaseException) -> None:
         """End this node. If its data directory is a copy, or its log or state is wrong, refuse later starts."""
-        if isinstance(error, OldCopy | StoreTwice | LostEntries | WrongState):
+        if isinstance(error, OldCopy | StoreTwice | LostEntries | StateDiverged):
             try:
                 self.directory.condemn(error.message, error.code)
             except StorageError as failure:

@@ -32,7 +32,7 @@ from raftd.slot.syscalls import boottime_ms
 from raftd.storage.identity import Identity
 from raftd.storage.key_files import (
     TRUSTED_FILE,
-    read_own,
+    read_certificate,
     read_trusted,
     write_certificate,
     write_trusted,
@@ -73,7 +73,7 @@ def worker_node(config: NodeConfig, identity: Identity, start: int) -> LocalNode
         identity.cluster_id,
         identity.store_id,
         identity.name,
-        TlsConfig(read_trusted(path), read_own(path)),
+        TlsConfig(read_trusted(path), read_certificate(path)),
         address=config.address,
         start=start,
     )
@@ -110,7 +110,7 @@ async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = 
         Unavailable: no member has answered for ``wait_ms``.
         RaftdError: a member refuses the invitation or the store.
     """
-    own, trusted = read_own(data_dir), invitation.signing_certificates.encode()
+    own, trusted = read_certificate(data_dir), invitation.signing_certificates.encode()
     # Never go back to the keys of an old file: a removed member may have them.
     if b"BEGIN CERTIFICATE" in own and not is_newer(trusted, read_trusted(data_dir)):
         trusted = read_trusted(data_dir)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftd.app.components import Fatal, NodeComponents
 from raftd.app.credentials import read_member_file, renewal_loop
-from raftd.backup.create import Backups
+from raftd.backup.create import BackupCreator
 from raftd.base.config import NodeConfig, parse_member
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.leader.blob_repair import BlobRepairer
@@ -158,7 +158,7 @@ class MemberServer:
             membership=MembershipManager(member, self._departures),
             consistency=ConsistencyChecker(member),
             snapshots=SnapshotManager(self._directory.snapshots, sender, member.applier, member.node, config),
-            backups=Backups(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
+            backups=BackupCreator(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
             raft_events=self._raft_events,
             change_feed=ChangeFeed(),
             awaited=TaskNotifier(member.applier),

@@ -16,7 +16,7 @@ from raftd.base.config import NodeConfig
 from raftd.errors import Remedy
 from raftd.node.snapshots import load_initial_state, registered_incarnations, replay_committed
 from raftd.storage.directory import DataDirectory
-from raftd.storage.errors import START_MOVED, UnconfirmedCopy
+from raftd.storage.errors import MOVED_HINT, UnconfirmedCopy
 from raftd.storage.start_history import Start
 from raftd.transport.channels import RemoteNode
 
@@ -71,7 +71,7 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
         raise UnconfirmedCopy(
             f"the data directory of {identity.name} is a copy, and some members have not confirmed that it is "
             f"complete: {silent}",
-            try_=f"start all other members, then {START_MOVED} again. If one of them is lost for good, replace that "
+            try_=f"start all other members, then {MOVED_HINT} again. If one of them is lost for good, replace that "
             "one first: raftctl node replace NODE. If too few members can start for that: raftd recover",
             remedy=Remedy.MOVE,
         ) from None
@@ -79,7 +79,7 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
 
 def _check(directory: DataDirectory, remote: RemoteNode, known: Start) -> None:
     """Raise ``UnconfirmedCopy`` if a member knows a later start than the copy does."""
-    if directory.starts.lacks(known):
+    if directory.starts.predates(known):
         raise UnconfirmedCopy(
             f"{directory.path} is an old copy of the data directory of {directory.identity.name}: the copy was made "
             f"after start {directory.incarnation} of this store, and lacks a start that {remote.name} knows. So votes "

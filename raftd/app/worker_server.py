@@ -27,7 +27,7 @@ from raftd.services.context import ServingNode
 from raftd.services.worker import WorkerService
 from raftd.slot.syscalls import boottime_ms
 from raftd.storage.directory import WorkerDirectory
-from raftd.storage.key_files import read_own, read_trusted
+from raftd.storage.key_files import read_certificate, read_trusted
 from raftd.transport.admission import LogOnce
 from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.transport.member_client import watch_members
@@ -73,7 +73,7 @@ class WorkerServer:
         """The token of the invitation in its certificate. The file may get another one."""
         self._has_later_keys = asyncio.Event()
         self.members = LeaderDiscovery(
-            partial(watch_members, parts.caller), self._addresses, directory.nodes(), directory.remember
+            partial(watch_members, parts.caller), self._addresses, directory.nodes(), directory.save_nodes
         )
         peers = GrpcPeerBlobs(parts.caller, self.members.remote)
         asked = RemoteDirectory(self.members, peers)
@@ -207,7 +207,7 @@ class WorkerServer:
                 joined = self._joined
                 await accept_invitation(path, joined)
                 self._token = joined.token
-                self._parts.local.tls.renew(read_own(path), read_trusted(path))
+                self._parts.local.tls.renew(read_certificate(path), read_trusted(path))
             except RaftdError as error:
                 failures.once(
                     logging.WARNING, f"cannot get a certificate of the new signing key: {error.message}"

@@ -3,5 +3,5 @@
 ``recover`` also makes one from what is left after a majority of the disks is lost. Snapshots, which a running cluster
 needs for itself, do not belong here but in ``raftd.node`` and ``raftd.storage``.
 
-Read ``archive`` first, then ``make`` and ``restore``.
+Read ``archive`` first, then ``create`` and ``restore``.
 """

@@ -152,7 +152,7 @@ class ArchiveMember:
         self._reader = reader
         self._left_bytes = size_bytes
 
-    def pieces(self) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[bytes]:
         """Yield the data that was not read yet, in small pieces. Raises ``StorageError``."""
         while self._left_bytes:
             piece = self._reader.read(min(self._left_bytes, PIECE_BYTES))
@@ -163,7 +163,7 @@ class ArchiveMember:
         """Return all data. Raises ``StorageError``."""
         if self.size_bytes > MAX_DATA_BYTES:
             raise damaged(self._reader.path, f"its member {self.folder!r} has {self.size_bytes} bytes")
-        return b"".join(self.pieces())
+        return b"".join(self.chunks())
 
 
 class _Reader:
@@ -172,7 +172,7 @@ class _Reader:
         self._file = file
         self._hash = hashlib.sha256()
 
-    def parts(self) -> Iterator[ArchiveMember]:
+    def members(self) -> Iterator[ArchiveMember]:
         while True:
             checksum = self._hash.hexdigest()
             part = self._next()
@@ -183,7 +183,7 @@ class _Reader:
                     raise damaged(self.path, "its checksum is wrong")
                 return
             yield part
-            for _ in part.pieces():  # skip what the caller did not read, but include it in the checksum
+            for _ in part.chunks():  # skip what the caller did not read, but include it in the checksum
                 pass
             self.read(len(padding(part.size_bytes)))
 
@@ -216,7 +216,7 @@ def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
         OSError: the file cannot be read.
     """
     with open_input(path) as file:
-        parts = _Reader(path, file).parts()
+        parts = _Reader(path, file).members()
         about = next(parts, None)
         if about is None or about.folder != ABOUT:
             raise damaged(path, f"it does not begin with {ABOUT}")
@@ -249,11 +249,11 @@ def check_backup(path: Path) -> Checked:
         if part.folder == BLOBS:
             blob_count += 1
         elif part.folder == MISSING:
-            missing_count = sum(piece.count(b"\n") for piece in part.pieces())
+            missing_count = sum(piece.count(b"\n") for piece in part.chunks())
         elif part.folder == ONE_MACHINE:
             one_machine = True
     size_bytes = path.stat().st_size
-    return Checked(about, size_bytes, blob_count, missing_count, one_machine, checksum_of(path))
+    return Checked(about, size_bytes, blob_count, missing_count, one_machine, read_checksum(path))
 
 
 def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
@@ -277,7 +277,7 @@ def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
 def create_backup(path: Path) -> Iterator[BinaryIO]:
     """Open a new file that gets this name at the end of the ``with`` block. After an error it is deleted.
 
-    Only its owner can read the file, because it may contain passwords. Call ``complete`` at the end.
+    Only its owner can read the file, because it may contain passwords. Call ``finish_backup`` at the end.
 
     Raises ``OSError``.
     """
@@ -287,13 +287,13 @@ def create_backup(path: Path) -> Iterator[BinaryIO]:
         yield file
 
 
-def complete(file: BinaryIO) -> Checked:
+def finish_backup(file: BinaryIO) -> Checked:
     """Check what was written to a new backup. Raises the errors of ``read_backup``."""
     file.flush()
     return check_backup(Path(file.name))
 
 
-def checksum_of(path: Path) -> str:
+def read_checksum(path: Path) -> str:
     """Return the checksum at the end of a backup, without checking it. Raises ``OSError``."""
     length = len(encode_end("0" * 64))
     with open_input(path) as file:
@@ -346,7 +346,7 @@ class RestoreSource:
     def __str__(self) -> str:
         return f"{self.epoch}:{self.checksum}{_ACCEPT_LOSS if self.accept_loss else ''}:{self.path}"
 
-    def parts(self) -> Iterator[ArchiveMember]:
+    def members(self) -> Iterator[ArchiveMember]:
         """Yield the members of the backup, as ``read_backup`` does.
 
         Raises:
@@ -358,7 +358,7 @@ class RestoreSource:
             "has lost its data: raftctl node replace NODE"
         )
         try:
-            if checksum_of(self.path) != self.checksum:
+            if read_checksum(self.path) != self.checksum:
                 raise StorageError(
                     f"{self.path} is not the backup from which this cluster is made", try_=again
                 )

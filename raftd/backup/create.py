@@ -20,7 +20,7 @@ from msgspec.structs import replace as replace_record
 import raftd
 from raftd.backup import archive
 from raftd.backup.archive import About
-from raftd.blobs.local import Frames, in_groups
+from raftd.blobs.local import Frames, split_groups
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import BlobNotFound
 from raftd.scheduler.reads import queries
@@ -38,7 +38,7 @@ OpenGroup: TypeAlias = Callable[[Sequence[BlobRecord]], Awaitable[Sequence[Frame
 """Opens those blobs of a group that can be read (``raftd.blobs.cluster.Blobs.open_group``)."""
 
 
-class Backups:
+class BackupCreator:
     """Makes backups on one member.
 
     Args:
@@ -59,7 +59,7 @@ class Backups:
         self._open_group = open_group
         self._one_machine = one_machine
 
-    async def make(
+    async def create(
         self, *, allow_missing: bool = False, without_results: bool = False
     ) -> AsyncGenerator[bytes, None]:
         """Yield a backup that contains everything that was acknowledged before this call.
@@ -125,7 +125,7 @@ class Backups:
         """Yield all blobs. Add the digests of those that no node can send to ``missing``."""
         # The small ones come first. The inputs of tasks that end meanwhile are among them, and the nodes keep these
         # only for another minute (``raftd.node.blob_gc``).
-        for group in in_groups(_records(frozen)):
+        for group in split_groups(_records(frozen)):
             opened = await self._open_group(group)
             found = {frames.ref for frames in opened}
             missing += [record.ref.digest for record in group if record.ref not in found]

@@ -15,12 +15,12 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-from raftd.backup.salvage_log import START, EntryId, LogRemains
+from raftd.backup.salvage_log import START, EntryId, SalvagedLog
 from raftd.raft.types import Entry
 
 
 @dataclass(frozen=True, slots=True)
-class ChosenLog:
+class MergedLog:
     """What to apply to get the latest state.
 
     Attributes:
@@ -46,7 +46,7 @@ class ChosenLog:
         return {self.base, *(EntryId(entry.term, entry.index) for entry in self.entries)}
 
 
-def choose_log(logs: Sequence[LogRemains], snapshots: Collection[EntryId]) -> ChosenLog:
+def merge_logs(logs: Sequence[SalvagedLog], snapshots: Collection[EntryId]) -> MergedLog:
     """Return the log that would win an election, of those that can contain all committed entries.
 
     Args:
@@ -57,16 +57,16 @@ def choose_log(logs: Sequence[LogRemains], snapshots: Collection[EntryId]) -> Ch
     last = max([*known.committed.values(), *(log.last for log in logs if known.is_possible(log.last))])
     base, entries = known.path_to(last)
     if base in known.begins:
-        return ChosenLog(base, entries, 0, last.index)
+        return MergedLog(base, entries, 0, last.index)
     # The entries after the damage cannot be applied. What is left of the logs are earlier states of them, so the same
     # rule finds the one with all committed entries. Leave out entries that were replaced in all logs. Their term can be
     # higher than that of the entries that have replaced them, and that can be committed (figure 8 of the paper).
     ends = known.begins | set(filter(known.is_possible, _present(logs)))
     best = max(one for one in known.complete() if one.index < base.index and one in ends)
-    return ChosenLog(*known.path_to(best), base.index, last.index)
+    return MergedLog(*known.path_to(best), base.index, last.index)
 
 
-def _present(logs: Sequence[LogRemains]) -> set[EntryId]:
+def _present(logs: Sequence[SalvagedLog]) -> set[EntryId]:
     """Return the intact entries that were not replaced in at least one of the logs."""
     return {
         one
@@ -79,7 +79,7 @@ def _present(logs: Sequence[LogRemains]) -> set[EntryId]:
 class _Known:
     """All intact entries of all logs, and their order."""
 
-    def __init__(self, logs: Sequence[LogRemains], snapshots: Collection[EntryId]) -> None:
+    def __init__(self, logs: Sequence[SalvagedLog], snapshots: Collection[EntryId]) -> None:
         self.begins = {START, *snapshots}
         self._entries: dict[EntryId, Entry] = {}
         self._before: dict[EntryId, EntryId] = {}
@@ -96,7 +96,7 @@ class _Known:
         self._limits = [*self._last_committed.items()]
         """Terms and indexes: no committed entry up to this index has a higher term."""
         # If the entry at the commit index of a log is damaged, its term is at most that of the last entry.
-        self._limits += [(log.last.term, log.commit_index) for log in logs if not log.has_lost_end]
+        self._limits += [(log.last.term, log.commit_index) for log in logs if not log.is_truncated]
         self._cuts: dict[int, int] = {}
         """For each term, the lowest index of an entry that is impossible, or follows an impossible one."""
         for one in sorted(self._entries, key=lambda one: one.index):

@@ -16,15 +16,15 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-from raftd.backup.archive import Checked, check_replaceable, complete, create_backup
-from raftd.backup.create import Backups
-from raftd.backup.log_merge import ChosenLog, choose_log
+from raftd.backup.archive import Checked, check_replaceable, create_backup, finish_backup
+from raftd.backup.create import BackupCreator
+from raftd.backup.log_merge import MergedLog, merge_logs
 from raftd.backup.salvage_log import START
 from raftd.backup.salvage_store import StoreRemains, read_store
 from raftd.base.filesystem import SalvageFileSystem
-from raftd.blobs.download import open_left
+from raftd.blobs.download import open_offline
 from raftd.blobs.local import Frames
-from raftd.blobs.packs import Packs
+from raftd.blobs.packs import PackStore
 from raftd.codec.entries import decode_batch
 from raftd.codec.entry_summary import NO_OP, summarize_entry
 from raftd.codec.snapshot import decode_snapshot
@@ -244,10 +244,10 @@ def _check_identities(identities: Mapping[str, Identity]) -> None:
         known[identity.store_id] = path
 
 
-def _choose(stores: list[StoreRemains], accept_loss: bool) -> ChosenLog:
+def _choose(stores: list[StoreRemains], accept_loss: bool) -> MergedLog:
     """Return what to apply. Use snapshots of a node whose state was wrong only if nothing else is left."""
     logs = [store.log for store in stores]
-    chosen = choose_log(
+    chosen = merge_logs(
         logs, [one for store in stores if not store.has_wrong_state for one in store.snapshots]
     )
     wrong = [store for store in stores if store.has_wrong_state and store.snapshots]
@@ -258,16 +258,16 @@ def _choose(stores: list[StoreRemains], accept_loss: bool) -> ChosenLog:
             f"only {wrong[0].identity.name} has a snapshot, and this node has ended because its state was wrong",
             try_="find another copy of a data directory; or add --accept-loss to use this snapshot",
         )
-    return choose_log(logs, [one for store in stores for one in store.snapshots])
+    return merge_logs(logs, [one for store in stores for one in store.snapshots])
 
 
 def _other_logs(
-    fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, commit_index: int
+    fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: MergedLog, commit_index: int
 ) -> dict[str, queries.TaskCounts]:
     """Return ``Recovery.other_logs``."""
     found = {}
     for store in stores:
-        alone = choose_log([store.log], store.snapshots)
+        alone = merge_logs([store.log], store.snapshots)
         shared = max((one.index for one in alone.ids() & chosen.ids()), default=alone.last.index)
         # Entries that differ from committed ones are wrong, unless this log has committed them, too. That can happen
         # after an old copy of a directory has voted.
@@ -280,7 +280,11 @@ def _unusable(stores: Sequence[StoreRemains], committed: InitialState) -> dict[s
     """Return the members that cannot start from these directories, and why."""
     found = {store.identity.name: store.why_unusable for store in stores if store.why_unusable}
     for store, other in permutations(stores, 2):
-        if store.starts and other.starts and store.starts.lacks(other.starts.latest(store.identity.store_id)):
+        if (
+            store.starts
+            and other.starts
+            and store.starts.predates(other.starts.latest(store.identity.store_id))
+        ):
             found[store.identity.name] = (
                 f"it is an old copy: it lacks a start that {other.identity.name} knows"
             )
@@ -305,7 +309,7 @@ def _check_majority(
         )
 
 
-def _check_loss(stores: Sequence[StoreRemains], chosen: ChosenLog, failure: EntryFailed | None) -> None:
+def _check_loss(stores: Sequence[StoreRemains], chosen: MergedLog, failure: EntryFailed | None) -> None:
     """Stop if something is lost that these disks had."""
     if failure is not None:
         raise StorageError(
@@ -320,7 +324,7 @@ def _check_loss(stores: Sequence[StoreRemains], chosen: ChosenLog, failure: Entr
             try_=try_,
         )
     for store in stores:
-        if store.log.has_lost_end:
+        if store.log.is_truncated:
             raise StorageError(
                 f"the end of the log of {store.identity.name} is damaged or missing. Entries after "
                 f"{store.log.last.index:,} may be lost if no other of these logs has them. Everything up to "
@@ -330,7 +334,7 @@ def _check_loss(stores: Sequence[StoreRemains], chosen: ChosenLog, failure: Entr
 
 
 def _apply(
-    fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, index: int
+    fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: MergedLog, index: int
 ) -> tuple[InitialState, EntryFailed | None]:
     """Return the state after the entry with this index. If an entry fails, return the state before it, and why."""
     try:
@@ -340,7 +344,7 @@ def _apply(
         return replay_committed(_base(fs, stores, chosen), chosen.entries, failure.index - 1), failure
 
 
-def _base(fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog) -> InitialState:
+def _base(fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: MergedLog) -> InitialState:
     """Return the state and the members before the chosen entries."""
     state, configuration = State(), Configuration(())
     trusted_first = sorted(stores, key=lambda store: store.has_wrong_state)
@@ -381,10 +385,10 @@ class _Blobs:
 
     def __init__(self, fs: SalvageFileSystem, directories: Sequence[Path]) -> None:
         self._directories = [directory / BLOBS_DIRECTORY for directory in directories]
-        self._packs: list[Packs] = []
+        self._packs: list[PackStore] = []
         for directory in self._directories:
             with suppress(StorageError):  # the tasks are more important than blobs that cannot be read
-                self._packs.append(Packs(fs, f"{directory}/packs", read_only=True))
+                self._packs.append(PackStore(fs, f"{directory}/packs", read_only=True))
         self.missing: set[int] = set()
 
     async def open_group(self, group: Sequence[BlobRecord]) -> list[Frames]:
@@ -397,7 +401,7 @@ class _Blobs:
                 return Frames(ref, data)
         # A copy that a node has fetched for its own use is a file, even if it is small.
         for directory in self._directories:
-            if (download := open_left(directory, ref.digest)) is not None:
+            if (download := open_offline(directory, ref.digest)) is not None:
                 return Frames(ref, download=download)
         self.missing.add(blob_key(ref.digest))
         return None
@@ -405,8 +409,8 @@ class _Blobs:
 
 async def _write(state: State, blobs: _Blobs, into: Path | None) -> Checked | None:
     """Write the backup and return what is in it; or only read everything for it, to find what is missing."""
-    backups = Backups(lambda: state, _nothing, blobs.open_group, one_machine=False)
-    async with aclosing(backups.make(allow_missing=True)) as pieces:
+    backups = BackupCreator(lambda: state, _nothing, blobs.open_group, one_machine=False)
+    async with aclosing(backups.create(allow_missing=True)) as pieces:
         if into is None:
             async for _ in pieces:
                 pass
@@ -416,7 +420,7 @@ async def _write(state: State, blobs: _Blobs, into: Path | None) -> Checked | No
             with create_backup(into) as file:
                 async for piece in pieces:
                     file.write(piece)
-                return complete(file)
+                return finish_backup(file)
         except OSError as error:
             raise StorageError(
                 f"{into} cannot be written: {error.strerror}", try_="name another file with --into"

@@ -23,8 +23,8 @@ from raftd.base.digests import Hash
 from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import GROUP_BYTES
-from raftd.blobs.packs import Packs
-from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, SMALL_BYTES, check_content, check_size, ref_of
+from raftd.blobs.packs import PackStore
+from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, SMALL_BLOB_BYTES, check_content, check_size, compute_ref
 from raftd.codec.snapshot import decode_frozen, decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration
@@ -39,7 +39,7 @@ _Blobs = Iterable[tuple[str, int, Iterable[bytes]]]
 """The digest, the size and the pieces of each blob."""
 
 
-def fill_from_backup(
+def restore_backup(
     fs: FileSystem, data_dir: Path, source: RestoreSource, genesis: Genesis, term: int
 ) -> None:
     """Write the blobs and the first snapshot of a founding member. All of it is durable on return.
@@ -100,15 +100,15 @@ def _first_state(
     source: RestoreSource, genesis: Genesis, store: Callable[[_Blobs], set[str]]
 ) -> tuple[FrozenState, int]:
     """Return the new cluster's initial state and the number of lost tasks. ``store`` returns the blobs' digests."""
-    parts = source.parts()
+    parts = source.members()
     about = archive.decode_about(source.path, next(parts))
     frozen: FrozenState | None = None
     stored: set[str] = set()
     for folder, members in groupby(parts, lambda part: part.folder):
         if folder == archive.STATE:
-            frozen = decode_frozen(chain.from_iterable(part.pieces() for part in members))
+            frozen = decode_frozen(chain.from_iterable(part.chunks() for part in members))
         elif folder == archive.BLOBS:
-            blobs = ((part.name, part.size_bytes, part.pieces()) for part in members)
+            blobs = ((part.name, part.size_bytes, part.chunks()) for part in members)
             stored |= store(blobs)
     if frozen is None:
         raise StorageError("the tasks are missing")
@@ -135,13 +135,13 @@ def _check_blobs(blobs: _Blobs) -> set[str]:
 def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
     """Store blobs on this node. Return their digests."""
     directory = data_dir / BLOBS_DIRECTORY
-    disk, packs = DiskBlobs(directory), Packs(fs, str(directory / "packs"))
+    disk, packs = DiskBlobs(directory), PackStore(fs, str(directory / "packs"))
     stored: set[str] = set()
     group: dict[str, bytes] = {}
     group_bytes = 0
     for digest, size_bytes, pieces in blobs:
         stored.add(digest)
-        if size_bytes > SMALL_BYTES:
+        if size_bytes > SMALL_BLOB_BYTES:
             upload = disk.begin(digest=digest, size_bytes=size_bytes)
             try:
                 for piece in pieces:
@@ -151,7 +151,7 @@ def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
                 upload.abort()
             continue
         data = b"".join(pieces)
-        check_content(ref_of(data), digest, size_bytes)
+        check_content(compute_ref(data), digest, size_bytes)
         group[digest] = data
         group_bytes += len(data)
         if group_bytes >= GROUP_BYTES:

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from raftd.base.filesystem import FileSystem
 from raftd.raft.types import Entry, LostEntries
-from raftd.storage.errors import DamagedLog
-from raftd.storage.replay import Recovered, walk_log
+from raftd.storage.errors import CorruptStore
+from raftd.storage.replay import RecoveredLog, scan_log
 from raftd.storage.segment import (
     SECTOR_BYTES,
-    Damage,
+    Corruption,
     RecordKind,
     SegmentHeader,
     WalRecord,
@@ -56,7 +56,7 @@ class Found(NamedTuple):
 
 
 @dataclass(slots=True)
-class LogRemains:
+class SalvagedLog:
     """What is left of one log.
 
     Attributes:
@@ -68,7 +68,7 @@ class LogRemains:
         commit_index: the highest commit index in the log.
         intact: the log as a node would read it when it starts; None if the log is damaged.
         damage: what the damage is; empty if there is none.
-        has_lost_end: whether there may have been further entries after ``last``.
+        is_truncated: whether there may have been further entries after ``last``.
     """
 
     last: EntryId = START
@@ -77,31 +77,33 @@ class LogRemains:
     replaced: set[EntryId] = field(default_factory=set)
     committed: dict[int, EntryId] = field(default_factory=dict)
     commit_index: int = 0
-    intact: Recovered | None = None
-    damage: str = ""
-    has_lost_end: bool = False
+    intact: RecoveredLog | None = None
+    corruption: str = ""
+    is_truncated: bool = False
 
 
-def read_remains(
+def salvage_log(
     fs: FileSystem, directory: str, *, cluster_id: int, store_id: int, mark_path: str
-) -> LogRemains:
+) -> SalvagedLog:
     """Read the log in a directory, as far as it is intact. The arguments are those of ``wal.open_log``."""
     try:
         mark = read_mark(fs, mark_path)
     except OSError:
         mark = None
     try:
-        walk = walk_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
+        walk = scan_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
         check_end(directory, walk, mark)
-    except (DamagedLog, LostEntries, OSError) as error:
+    except (CorruptStore, LostEntries, OSError) as error:
         reader = _Reader(fs, directory, (cluster_id, store_id))
         reader.read_all(mark)
-        reader.remains.damage = error.message if isinstance(error, DamagedLog | LostEntries) else str(error)
+        reader.remains.corruption = (
+            error.message if isinstance(error, CorruptStore | LostEntries) else str(error)
+        )
         return reader.remains
     return _intact(walk.recovered)
 
 
-def _intact(log: Recovered) -> LogRemains:
+def _intact(log: RecoveredLog) -> SalvagedLog:
     before = EntryId(log.base_term, log.base_index)
     entries = []
     for entry in log.entries:
@@ -110,7 +112,7 @@ def _intact(log: Recovered) -> LogRemains:
     commit_index = log.hard_state.commit
     term = log.term(commit_index)
     committed = {} if term is None else {commit_index: EntryId(term, commit_index)}
-    return LogRemains(before, entries, committed=committed, commit_index=commit_index, intact=log)
+    return SalvagedLog(before, entries, committed=committed, commit_index=commit_index, intact=log)
 
 
 class _Reader:
@@ -124,7 +126,7 @@ class _Reader:
         """The intact entries that were not replaced, in order."""
         self._terms = {0: 0}
         """The terms of the entries in the log, by index, as far as they are known. Those after the last are old."""
-        self.remains = LogRemains()
+        self.remains = SalvagedLog()
 
     def read_all(self, mark: LogEnd | None) -> None:
         """Read all segments. ``mark`` is where the log ended when the node last acknowledged something."""
@@ -165,11 +167,14 @@ class _Reader:
         while place is not None:
             offset, number, chain = place
             found, is_corrected = scan_record(raw, offset, number=number, chain=chain), False
-            if isinstance(found, Damage) and (corrected := correct_record(raw, offset, chain)) is not None:
+            if (
+                isinstance(found, Corruption)
+                and (corrected := correct_record(raw, offset, chain)) is not None
+            ):
                 again = scan_record(corrected, offset, number=number, chain=chain)
-                if not isinstance(again, Damage):
+                if not isinstance(again, Corruption):
                     raw, found, is_corrected = corrected, again, True
-            if isinstance(found, Damage):
+            if isinstance(found, Corruption):
                 self._lose()
                 place = find_record(raw, offset + SECTOR_BYTES)
             elif not isinstance(found, WalRecord):
@@ -208,12 +213,12 @@ class _Reader:
     def _ends_with(self, last: EntryId) -> None:
         """Note which entry is the last one now."""
         self._terms[last.index] = last.term
-        self.remains.last, self.remains.has_lost_end = last, False
+        self.remains.last, self.remains.is_truncated = last, False
 
     def _lose(self) -> None:
         """Note that something is missing here. It may have replaced any of the entries before it."""
         self._terms = {0: 0}
-        self.remains.has_lost_end = True
+        self.remains.is_truncated = True
 
 
 def list_names(fs: FileSystem, directory: str) -> list[str]:

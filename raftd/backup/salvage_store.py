@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftd.backup.salvage_log import EntryId, LogRemains, list_names, read_remains
+from raftd.backup.salvage_log import EntryId, SalvagedLog, list_names, salvage_log
 from raftd.base.filesystem import FileSystem
 from raftd.errors import StorageError
 from raftd.raft.types import Snapshot
 from raftd.storage.directory import LOG_DIRECTORY, LOG_END_FILE, SNAPSHOT_DIRECTORY, must_install
-from raftd.storage.errors import Condemned, WrongState
+from raftd.storage.errors import Condemned, StateDiverged
 from raftd.storage.identity import Identity, check_condemned, is_copy, read_incarnation
 from raftd.storage.snapshot_files import SUFFIX, open_snapshot
-from raftd.storage.start_history import Starts
+from raftd.storage.start_history import StartHistory
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,12 +30,12 @@ class StoreRemains:
 
     path: str
     identity: Identity
-    log: LogRemains
+    log: SalvagedLog
     snapshots: dict[EntryId, str]
     why_unusable: str
     has_wrong_state: bool
     is_moved: bool
-    starts: Starts | None
+    starts: StartHistory | None
 
 
 def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
@@ -56,23 +56,23 @@ def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
             snapshots[EntryId(newest.term, newest.index)] = file
         except StorageError as error:
             damage = error.message  # only damage of the last snapshot matters, because it is the newest one
-    log = read_remains(
+    log = salvage_log(
         fs,
         f"{path}/{LOG_DIRECTORY}",
         cluster_id=identity.cluster_id,
         store_id=identity.store_id,
         mark_path=f"{path}/{LOG_END_FILE}",
     )
-    damage = damage or log.damage
+    damage = damage or log.corruption
     has_wrong_state, is_moved, starts = False, False, None
     try:
         check_condemned(fs, path)
         last = read_incarnation(fs, path, identity.store_id)
-        starts = Starts(fs, path, last.number)
+        starts = StartHistory(fs, path, last.number)
         is_moved = is_copy(fs, path, identity, last, moved=True)
         if log.intact is not None:
             must_install(path, log.intact, newest, received=received)
     except (StorageError, OSError) as error:
         damage = damage or (error.message if isinstance(error, StorageError) else str(error))
-        has_wrong_state = isinstance(error, Condemned) and error.reason_code == WrongState.code
+        has_wrong_state = isinstance(error, Condemned) and error.reason_code == StateDiverged.code
     return StoreRemains(path, identity, log, snapshots, damage, has_wrong_state, is_moved, starts)

@@ -42,8 +42,17 @@ from msgspec.structs import replace
 
 from raftd.base.frame_size import MAX_FRAME_BYTES
 from raftd.base.stall_detection import MonitoredTask, record_progress, with_stall_timeout
-from raftd.blobs.disk import FREE_SPACE
-from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Frames, LocalBlobs, Piece, in_groups, is_small
+from raftd.blobs.disk import DISK_FULL_HINT
+from raftd.blobs.local import (
+    GROUP_BYTES,
+    GROUP_COUNT,
+    Blob,
+    Chunk,
+    Frames,
+    LocalBlobs,
+    is_small,
+    split_groups,
+)
 from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
 from raftd.blobs.ref import BlobUnreadable, ContentMismatch, NotEnoughReplicas
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable, RaftdError, Unavailable
@@ -55,7 +64,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-LIMITS = TransferTimeouts()
+DEFAULT_TIMEOUTS = TransferTimeouts()
 
 AVOIDED_S = 10.0
 """If a transfer to a node has stalled, prefer other nodes for this long."""
@@ -67,10 +76,10 @@ BATCHES_AT_ONCE = 2
 class PeerBlobs(Protocol):
     """The blobs on other nodes, by node name. All methods raise ``RaftdError``, and note their progress."""
 
-    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Chunk]) -> None:
         """Send a group to a node. Wait until that node has verified, pinned and synced it."""
 
-    def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
+    def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         """Yield those blobs of a group that a node has. Yield empty pieces while it verifies a file."""
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
@@ -102,13 +111,13 @@ class BlobDirectory(Protocol):
         """Return whether a node can probably be reached. Such nodes are tried first."""
 
 
-Enter: TypeAlias = Callable[[BlobRef, Sequence[str], int], Awaitable[None]]
+RecordHolders: TypeAlias = Callable[[BlobRef, Sequence[str], int], Awaitable[None]]
 """Records in the log which nodes have a blob, or that the running attempt of the task with this id will store it.
 
 After a ``RaftdError`` it is not known whether this has happened. It is safe to try again.
 """
 
-Drop: TypeAlias = Callable[[Sequence[str]], Awaitable[None]]
+DropReplicas: TypeAlias = Callable[[Sequence[str]], Awaitable[None]]
 """Records in the log that this member does not have the blobs with these digests. Raises ``RaftdError``."""
 
 
@@ -151,9 +160,9 @@ class ClusterBlobs:
         local: LocalBlobs,
         peers: PeerBlobs,
         directory: BlobDirectory,
-        enter: Enter,
-        drop: Drop | None,
-        limits: TransferTimeouts = LIMITS,
+        enter: RecordHolders,
+        drop: DropReplicas | None,
+        limits: TransferTimeouts = DEFAULT_TIMEOUTS,
     ) -> None:
         self.local = local
         self.directory = directory
@@ -174,7 +183,7 @@ class ClusterBlobs:
 
     async def store(self, many: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
         """Store blobs. Return their references, in the same order, and the holders. Raises like ``replicate``."""
-        blobs = [await self.local.take(data) for data in many]
+        blobs = [await self.local.ingest(data) for data in many]
         return [blob.ref for blob in blobs], await self.replicate(blobs)
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
@@ -183,7 +192,7 @@ class ClusterBlobs:
         Raises:
             RaftdError: too few voters could be reached, or there is no leader. It is safe to try again.
         """
-        return await self._publish(await self.local.take(data), task_id)
+        return await self._publish(await self.local.ingest(data), task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         """Store a file in the same way. Also raises ``OSError`` if it cannot be read, or is not a regular file."""
@@ -261,7 +270,7 @@ class ClusterBlobs:
         push = partial(self._push, blobs, sent_bytes)
         return await self._on_voters([blob.ref for blob in blobs], push, sent_bytes, stall_s)
 
-    async def store_known(self, ref: BlobRef) -> tuple[str, ...]:
+    async def replicate_existing(self, ref: BlobRef) -> tuple[str, ...]:
         """Let a majority of the voters hold a blob that the cluster seems to have, so that a client need not send it.
 
         Return the holders; none if the client must send it.
@@ -299,7 +308,9 @@ class ClusterBlobs:
         if has_majority(holders, voters):
             return tuple(sorted(holders))
         if transfers.full and not has_majority(set(voters) - transfers.full, voters):
-            raise DiskFull(f"too many disks are full: {', '.join(sorted(transfers.full))}", try_=FREE_SPACE)
+            raise DiskFull(
+                f"too many disks are full: {', '.join(sorted(transfers.full))}", try_=DISK_FULL_HINT
+            )
         counted = tuple(sorted(holders.intersection(voters)))
         raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), counted, transfers.failures)
 
@@ -318,12 +329,12 @@ class ClusterBlobs:
         )
 
     async def _push(self, blobs: Sequence[Blob], sent_bytes: Counter[str], name: str) -> None:
-        async def counted(pieces: AsyncIterator[Piece]) -> AsyncGenerator[Piece, None]:
+        async def counted(pieces: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
             async for piece in pieces:
                 yield piece
                 sent_bytes[name] += sum(map(len, piece.values()))
 
-        for group in in_groups(blobs):
+        for group in split_groups(blobs):
             if name == self._name:
                 await self.local.pin(group)
             else:
@@ -395,7 +406,7 @@ class ClusterBlobs:
         except TimeoutError:
             raise PeerUnreachable(f"{name} made no progress for {limit_s:g} s") from None
 
-    async def silent_members(self) -> dict[str, str]:
+    async def unreachable_members(self) -> dict[str, str]:
         """Ask all other members. Return the error for each that does not answer, by name."""
         silent = {}
 
@@ -415,7 +426,7 @@ class ClusterBlobs:
         """Return the bytes of small blobs, by digest. Leave out what cannot be read now."""
         blobs = await self.local.load(digests)
         missing = set(digests).difference(blob.ref.digest for blob in blobs)
-        for group in in_groups(filter(None, map(self.directory.record, sorted(missing)))):
+        for group in split_groups(filter(None, map(self.directory.record, sorted(missing)))):
             blobs += (await self._pull(group))[0]
         return {ref.digest: data for ref, data in blobs if data is not None}
 
@@ -471,7 +482,7 @@ class ClusterBlobs:
     async def _pull_from(self, name: str, group: Sequence[BlobRecord], limit_s: float) -> list[Blob]:
         """Raises ``PeerUnreachable`` if the other node stops sending, and ``BlobNotFound``."""
 
-        async def pulled() -> AsyncGenerator[Piece, None]:
+        async def pulled() -> AsyncGenerator[Chunk, None]:
             try:
                 async with aclosing(self._peers.pull(name, [one.ref.digest for one in group])) as pieces:
                     async for piece in pieces:

@@ -43,14 +43,14 @@ from raftd.base.stall_detection import record_progress
 from raftd.blobs.download import Download
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
-    SMALL_BYTES,
+    SMALL_BLOB_BYTES,
     BlobCorrupt,
     BlobUnreadable,
     ContentMismatch,
     check_content,
     check_digest,
     check_size,
-    frames_of,
+    split_frames,
 )
 from raftd.errors import BlobNotFound, DiskFull, RaftdError, StorageError, Unavailable
 from raftd.scheduler.state.model import BlobRef
@@ -58,7 +58,7 @@ from raftd.scheduler.state.model import BlobRef
 log = logging.getLogger(__name__)
 
 DEFAULT_CACHE_BYTES = 1024**3
-SPARE_BYTES = 64 * 1024 * 1024
+HEADROOM_BYTES = 64 * 1024 * 1024
 """Blobs leave this much space on the disk free for the log. Without space for its log, a node cannot work."""
 SYNCED_BYTES = 16 * 1024 * 1024
 """An upload is synced in steps of this size. One fsync of gigabytes would show no progress for minutes."""
@@ -103,7 +103,7 @@ def sync_directory(path: Path) -> None:
         os.close(fd)
 
 
-FREE_SPACE = (
+DISK_FULL_HINT = (
     "free space on the node's disk; for blobs and results: raftctl blob remove NAME, or raftctl task purge ID"
 )
 
@@ -116,7 +116,7 @@ def storage_error(doing: str, error: OSError) -> StorageError | Unavailable:
             try_="wait until connections or files have been closed, and repeat this",
         )
     return StorageError(
-        f"{doing} failed: {error.strerror or error}", try_=FREE_SPACE if _is_full(error) else ""
+        f"{doing} failed: {error.strerror or error}", try_=DISK_FULL_HINT if _is_full(error) else ""
     )
 
 
@@ -126,7 +126,7 @@ def write_error(doing: str, error: OSError) -> StorageError | Unavailable:
     It is ``DiskFull`` if the disk is full, so that the caller can use another node.
     """
     if _is_full(error):
-        return DiskFull(f"{doing} failed: {error.strerror}", try_=FREE_SPACE)
+        return DiskFull(f"{doing} failed: {error.strerror}", try_=DISK_FULL_HINT)
     return storage_error(doing, error)
 
 
@@ -238,7 +238,7 @@ class DiskBlobs:
         max_blob_bytes: the largest blob that this node accepts.
         sync: writes a file descriptor's bytes to the medium.
         clock_ms: returns monotonic milliseconds, to know which copies were used recently.
-        spare_bytes: how much of the disk must stay free.
+        headroom_bytes: how much of the disk must stay free.
         free_bytes: returns the free space of the disk.
         open_file: opens a blob file for unbuffered reading.
     """
@@ -251,14 +251,14 @@ class DiskBlobs:
         max_blob_bytes: int = DEFAULT_MAX_BLOB_BYTES,
         sync: Callable[[int], None] = sync_fd,
         clock_ms: Callable[[], int] = _monotonic_ms,
-        spare_bytes: int = SPARE_BYTES,
+        headroom_bytes: int = HEADROOM_BYTES,
         free_bytes: Callable[[Path], int] = lambda path: shutil.disk_usage(path).free,
         open_file: Callable[[Path], BinaryIO] = FileIO,
     ) -> None:
         self._open_file = open_file
         self._free_bytes = free_bytes
-        self._spare_bytes = spare_bytes
-        self.damage_count = 0
+        self._spare_bytes = headroom_bytes
+        self.bad_replica_count = 0
         """How many corrupt, unreadable or missing files were found."""
         self.max_blob_bytes = max_blob_bytes
         self._sync = sync
@@ -322,7 +322,7 @@ class DiskBlobs:
         """Raise ``DiskFull`` unless a blob of this size may write further bytes. First delete what is not needed."""
         # A small file is the cached input of a task, such as its environment. Tasks should still start when large blobs
         # have filled the disk, so it may use half of the reserve.
-        is_small = size_bytes is not None and size_bytes <= SMALL_BYTES
+        is_small = size_bytes is not None and size_bytes <= SMALL_BLOB_BYTES
         needed_bytes = more_bytes + self._spare_bytes // (2 if is_small else 1)
         try:
             if (missing_bytes := needed_bytes - self._free_bytes(self._temp)) <= 0:
@@ -333,7 +333,7 @@ class DiskBlobs:
                 self._evict(self.cached_bytes - missing_bytes)
             if needed_bytes > self._free_bytes(self._temp):
                 raise DiskFull(
-                    f"there is no space for a blob of {size_bytes or more_bytes} bytes", try_=FREE_SPACE
+                    f"there is no space for a blob of {size_bytes or more_bytes} bytes", try_=DISK_FULL_HINT
                 )
         except OSError as error:
             raise storage_error("making room for a blob", error) from error
@@ -344,7 +344,7 @@ class DiskBlobs:
         """Store bytes durably. The arguments are those of ``begin``. Raises like ``Upload``."""
         upload = self.begin(digest=digest, size_bytes=len(data) if size_bytes is None else size_bytes)
         try:
-            for frame in frames_of(data):
+            for frame in split_frames(data):
                 upload.write(frame)
             return upload.commit(pinned=pinned)
         finally:
@@ -394,7 +394,7 @@ class DiskBlobs:
             self._held[digest] = replace(held, is_unreadable=error is not None)
             if error is not None and not held.is_unreadable:
                 log.warning("cannot read blob %s; keeping it to retry later: %s", digest[:12], error)
-                self.damage_count += 1
+                self.bad_replica_count += 1
 
     def read(self, digest: str) -> Iterator[bytes]:
         """Yield the frames (pieces) of a blob. Raises like ``open``."""
@@ -465,7 +465,7 @@ class DiskBlobs:
         with self._lock:
             self._evict(self._cache_limit_bytes)
 
-    def forget(self, blobs: Iterable[tuple[str, int]]) -> None:
+    def delete_unchanged(self, blobs: Iterable[tuple[str, int]]) -> None:
         """Delete blobs, except those that were stored or read since ``idle`` returned them."""
         for digest, used_ms in blobs:
             with self._lock:
@@ -631,7 +631,7 @@ class DiskBlobs:
                 if place.exists() and place.stat().st_ino != inode:
                     return
                 self._note(digest, None)
-                self.damage_count += 1
+                self.bad_replica_count += 1
                 with suppress(FileNotFoundError):
                     os.replace(place, self._quarantine / digest)
                 (self._cache / digest).unlink(missing_ok=True)

@@ -109,7 +109,7 @@ class Download:
         self.close()
 
 
-def open_left(path: Path, digest: str) -> Download | None:
+def open_offline(path: Path, digest: str) -> Download | None:
     """Open a blob in the ``blobs`` directory of a node that is stopped, without changing anything there.
 
     Return None if there is no intact copy.

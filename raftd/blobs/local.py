@@ -30,8 +30,15 @@ from raftd.base.frame_size import AdaptiveFrameSize
 from raftd.base.stall_detection import record_progress
 from raftd.blobs.disk import BlobStat, DiskBlobs, Upload
 from raftd.blobs.download import Download
-from raftd.blobs.packs import Packs, Place
-from raftd.blobs.ref import FRAME_BYTES, SMALL_BYTES, ContentMismatch, check_content, check_digest, ref_of
+from raftd.blobs.packs import PackEntry, PackStore
+from raftd.blobs.ref import (
+    FRAME_BYTES,
+    SMALL_BLOB_BYTES,
+    ContentMismatch,
+    check_content,
+    check_digest,
+    compute_ref,
+)
 from raftd.errors import BlobNotFound
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 
@@ -40,15 +47,15 @@ GROUP_COUNT = 500
 """A group of small blobs is complete when it has reached one of these limits."""
 
 VERIFIED_BYTES = 32 * 1024 * 1024
-"""How many bytes of files ``verify_next`` reads. With a call every 30 seconds, this is 90 GB a day."""
+"""How many bytes of files ``scrub_next`` reads. With a call every 30 seconds, this is 90 GB a day."""
 
 PACE_COUNT = 256
 """For how many receivers a node remembers the pace."""
 
-Piece: TypeAlias = Mapping[BlobRef, bytes]
+Chunk: TypeAlias = Mapping[BlobRef, bytes]
 """One message between two nodes: some small blobs, or the next frame of a large blob."""
 
-Copy: TypeAlias = tuple[str, Place | int]
+ReplicaVersion: TypeAlias = tuple[str, PackEntry | int]
 """The digest of a blob on this node, and a value that changes when the blob is stored again."""
 
 
@@ -64,10 +71,10 @@ Item = TypeVar("Item", Blob, BlobRecord)
 
 def is_small(ref: BlobRef) -> bool:
     """Return whether a blob can be in a group with others."""
-    return ref.size_bytes <= SMALL_BYTES
+    return ref.size_bytes <= SMALL_BLOB_BYTES
 
 
-def in_groups(items: Iterable[Item]) -> Iterator[list[Item]]:
+def split_groups(items: Iterable[Item]) -> Iterator[list[Item]]:
     """Split blobs into groups. The small ones come first."""
     group: list[Item] = []
     large: list[Item] = []
@@ -126,23 +133,23 @@ class LocalBlobs:
     A *pinned* copy is a replica that the cluster relies on. Other copies are always files, and may be evicted.
     """
 
-    def __init__(self, disk: DiskBlobs, packs: Packs) -> None:
+    def __init__(self, disk: DiskBlobs, packs: PackStore) -> None:
         self.disk = disk
         self.packs = packs
         self._verified = ""
-        """The digest of the file that ``verify_next`` has read last."""
+        """The digest of the file that ``scrub_next`` has read last."""
         self._in_use: Counter[str] = Counter()
-        self.pace_to: Callable[[str], AdaptiveFrameSize] = lru_cache(PACE_COUNT)(
+        self.frame_size_for: Callable[[str], AdaptiveFrameSize] = lru_cache(PACE_COUNT)(
             lambda _: AdaptiveFrameSize()
         )
         """Returns the pace for a receiver, by its name or address."""
 
     # --- receiving: a large blob is on the disk afterwards, but a small one only after ``write`` ------------------
 
-    async def take(self, data: bytes) -> Blob:
+    async def ingest(self, data: bytes) -> Blob:
         """Receive a blob that is in memory."""
-        if len(data) <= SMALL_BYTES:
-            return Blob(ref_of(data), data)
+        if len(data) <= SMALL_BLOB_BYTES:
+            return Blob(compute_ref(data), data)
         return Blob(await asyncio.to_thread(self.disk.put, data), None)
 
     async def receive(
@@ -155,9 +162,9 @@ class LocalBlobs:
         if digest is not None:
             check_digest(digest)
         start = b""
-        if size_bytes is None or size_bytes <= SMALL_BYTES:
+        if size_bytes is None or size_bytes <= SMALL_BLOB_BYTES:
             start = await _start_of(frames)
-            if len(start) <= SMALL_BYTES:
+            if len(start) <= SMALL_BLOB_BYTES:
                 return _checked(start, digest, size_bytes)
         upload = await self._begin(digest, size_bytes)
         try:
@@ -182,7 +189,7 @@ class LocalBlobs:
             beginning.add_done_callback(_throw_away)
             raise
 
-    async def receive_group(self, pieces: AsyncIterator[Piece], *, pinned: bool = True) -> list[Blob]:
+    async def receive_group(self, pieces: AsyncIterator[Chunk], *, pinned: bool = True) -> list[Blob]:
         """Receive and check what ``send`` yields on another node."""
         blobs: list[Blob] = []
         size_bytes = 0
@@ -285,9 +292,9 @@ class LocalBlobs:
             return Frames(blob.ref, blob.data)
         return Frames(blob.ref, download=await asyncio.to_thread(self.disk.open, blob.ref.digest))
 
-    async def send(self, group: Sequence[Blob], receiver: str) -> AsyncGenerator[Piece, None]:
+    async def send(self, group: Sequence[Blob], receiver: str) -> AsyncGenerator[Chunk, None]:
         """Yield a group for another node, in pieces that suit the connection. Raises like ``open``."""
-        pace, now_s = self.pace_to(receiver), asyncio.get_running_loop().time
+        pace, now_s = self.frame_size_for(receiver), asyncio.get_running_loop().time
         small = {ref: data for ref, data in group if data is not None}
         while small:
             piece, size_bytes, most_bytes = {}, 0, pace.frame_bytes(now_s())
@@ -346,9 +353,9 @@ class LocalBlobs:
             return False
         return True
 
-    async def verify_next(self) -> None:
+    async def scrub_next(self) -> None:
         """Read the next pack, and the next few pinned files. Damaged blobs count as missing afterwards."""
-        await asyncio.to_thread(self.packs.verify_next)
+        await asyncio.to_thread(self.packs.scrub_next)
         files = [one.ref for one in self.disk.list() if one.pinned]
         read_bytes = 0
         for ref in [ref for ref in files if ref.digest > self._verified] or files:
@@ -359,22 +366,26 @@ class LocalBlobs:
                 return
 
     @property
-    def damage_count(self) -> int:
+    def bad_replica_count(self) -> int:
         """How many corrupt, unreadable or missing copies were found since the start."""
-        return self.disk.damage_count + self.packs.damage_count
+        return self.disk.bad_replica_count + self.packs.bad_replica_count
 
-    async def delete(self, copies: Sequence[Copy]) -> None:
+    async def delete(self, copies: Sequence[ReplicaVersion]) -> None:
         """Delete copies, except those that were stored again since they were listed. Free their space."""
         await asyncio.to_thread(self._delete, [copy for copy in copies if copy[0] not in self._in_use])
 
-    def _delete(self, copies: Sequence[Copy]) -> None:
-        self.disk.forget([(digest, used_ms) for digest, used_ms in copies if isinstance(used_ms, int)])
-        self.packs.forget([(digest, place) for digest, place in copies if isinstance(place, Place)])
+    def _delete(self, copies: Sequence[ReplicaVersion]) -> None:
+        self.disk.delete_unchanged(
+            [(digest, used_ms) for digest, used_ms in copies if isinstance(used_ms, int)]
+        )
+        self.packs.delete_unchanged(
+            [(digest, place) for digest, place in copies if isinstance(place, PackEntry)]
+        )
         self.packs.reclaim()
 
 
 def _checked(data: bytes, digest: str | None, size_bytes: int | None) -> Blob:
-    ref = ref_of(data)
+    ref = compute_ref(data)
     check_content(ref, digest, size_bytes)
     return Blob(ref, data)
 
@@ -385,12 +396,12 @@ async def _start_of(frames: AsyncIterator[bytes]) -> bytes:
     async for frame in frames:
         record_progress()
         data += frame
-        if len(data) > SMALL_BYTES:
+        if len(data) > SMALL_BLOB_BYTES:
             break
     return bytes(data)
 
 
-async def _continued(first: bytes, pieces: AsyncIterator[Piece]) -> AsyncIterator[bytes]:
+async def _continued(first: bytes, pieces: AsyncIterator[Chunk]) -> AsyncIterator[bytes]:
     """Yield the frames of a large blob. It is alone in its group, so all further pieces belong to it."""
     yield first
     async for piece in pieces:

@@ -14,7 +14,7 @@ needed, the needed blobs are copied to the current pack, and the file is removed
 back, but the cluster knows which blobs it needs, so they are deleted again.
 
 A read error deletes nothing (see ``disk``): an unreadable blob keeps its pack from being removed, and a pack that
-cannot be loaded at startup is retried by ``verify_next``.
+cannot be loaded at startup is retried by ``scrub_next``.
 
 These functions block; see ``local`` for coroutines. docs/internals/decisions/storage.md gives the reasons.
 """
@@ -34,8 +34,8 @@ from msgspec.structs import replace
 
 from raftd.base.digests import digest_of
 from raftd.base.filesystem import File, FileSystem
-from raftd.blobs.disk import FREE_SPACE, SPARE_BYTES, storage_error, write_error
-from raftd.blobs.ref import SMALL_BYTES
+from raftd.blobs.disk import DISK_FULL_HINT, HEADROOM_BYTES, storage_error, write_error
+from raftd.blobs.ref import SMALL_BLOB_BYTES
 from raftd.errors import DiskFull, StorageError
 
 log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ _INDEX_ENTRY = struct.Struct("<32sQI")  # digest, offset and size of a blob
 _NAME = re.compile(r"(\d{10})\.(pack|index)")
 
 
-class Place(Struct, frozen=True, gc=False):
+class PackEntry(Struct, frozen=True, gc=False):
     """Where a blob is: the number of the pack, the position of the bytes in it, and their number."""
 
     pack: int
@@ -88,7 +88,7 @@ class _Pack:
         return not self.needed_bytes or 2 * self.needed_bytes < self.written_bytes
 
 
-class Packs:
+class PackStore:
     """The small blobs of one data directory. Any thread may use it.
 
     Args:
@@ -110,7 +110,7 @@ class Packs:
         self._read_only = read_only
         self._lock = threading.RLock()
         """Held while blobs are written. Reading needs no lock."""
-        self._places: dict[bytes, Place] = {}
+        self._places: dict[bytes, PackEntry] = {}
         self._packs: dict[int, _Pack] = {}
         self._unloaded: list[int] = []
         """The packs that could not be read since startup. Their contents are unknown."""
@@ -119,28 +119,28 @@ class Packs:
         self._offset = 0
         self._number = 0
         self._verified = 0
-        self.damage_count = 0
+        self.bad_replica_count = 0
         """How many corrupt, unreadable or missing blobs were found."""
         try:
             self._load()
         except OSError as error:
             raise storage_error(f"opening the small blobs in {directory}", error) from error
 
-    def place(self, digest: str) -> Place | None:
+    def entry(self, digest: str) -> PackEntry | None:
         """Return where a blob is, or None if it is not here. Does not block."""
         return self._places.get(bytes.fromhex(digest))
 
     def size_bytes(self, digest: str) -> int | None:
         """Return the size of a blob, or None if it is missing or unreadable. Does not block."""
-        place = self.place(digest)
+        place = self.entry(digest)
         return None if place is None or place.is_unreadable else place.size_bytes
 
     def is_unreadable(self, digest: str) -> bool:
         """Return whether the last read of a blob failed, or it may be in an unloaded pack. Does not block."""
-        place = self.place(digest)
+        place = self.entry(digest)
         return bool(self._unloaded) if place is None else place.is_unreadable
 
-    def places(self) -> list[tuple[str, Place]]:
+    def entries(self) -> list[tuple[str, PackEntry]]:
         """Return the digests of all blobs, and where they are. Does not block."""
         return [(digest.hex(), place) for digest, place in self._places.copy().items()]
 
@@ -150,13 +150,13 @@ class Packs:
 
     # --- storing and reading ------------------------------------------------------------------------------------
 
-    def put(self, blobs: Mapping[str, bytes], spare_bytes: int = SPARE_BYTES) -> None:
+    def put(self, blobs: Mapping[str, bytes], headroom_bytes: int = HEADROOM_BYTES) -> None:
         """Store blobs, given by digest. The caller has checked that the digests are right.
 
         All of them are durable when this returns.
 
         Args:
-            spare_bytes: how much of the disk must stay free.
+            headroom_bytes: how much of the disk must stay free.
 
         Raises:
             DiskFull: the disk has no space. Some of the blobs may be stored.
@@ -164,7 +164,7 @@ class Packs:
         """
         if blobs:
             with self._lock:
-                self._append(blobs, spare_bytes)
+                self._append(blobs, headroom_bytes)
 
     def read(self, digests: Iterable[str]) -> dict[str, bytes]:
         """Return the bytes of those blobs that are here and intact, by digest.
@@ -172,7 +172,7 @@ class Packs:
         A corrupt blob counts as missing from now on, and an unreadable one until a read succeeds.
         """
         found: dict[str, bytes] = {}
-        wanted: dict[int, list[tuple[bytes, Place]]] = {}
+        wanted: dict[int, list[tuple[bytes, PackEntry]]] = {}
         for digest in digests:
             key = bytes.fromhex(digest)
             if (place := self._places.get(key)) is not None:
@@ -181,7 +181,7 @@ class Packs:
             found.update(self._read_from(number, places))
         return found
 
-    def _read_from(self, number: int, places: Sequence[tuple[bytes, Place]]) -> dict[str, bytes]:
+    def _read_from(self, number: int, places: Sequence[tuple[bytes, PackEntry]]) -> dict[str, bytes]:
         found = {}
         with ExitStack() as stack:
             file = None
@@ -211,19 +211,19 @@ class Packs:
             self._places[key] = replace(place, is_unreadable=error is not None)
             if error is not None:
                 log.warning("cannot read blob %s; keeping it to retry later: %s", key.hex()[:12], error)
-                self.damage_count += 1
+                self.bad_replica_count += 1
 
-    def _lose(self, key: bytes, place: Place) -> bool:
+    def _lose(self, key: bytes, place: PackEntry) -> bool:
         """Delete a corrupt blob. Return False if it has moved in the meantime, so that it can be read again."""
         with self._lock:
             if self._places.get(key) is not place:
                 return False
-            self.forget([(key.hex(), place)])
-            self.damage_count += 1
+            self.delete_unchanged([(key.hex(), place)])
+            self.bad_replica_count += 1
         log.warning("blob %s in %s is corrupt", key.hex()[:12], self._path(place.pack))
         return True
 
-    def verify_next(self) -> None:
+    def scrub_next(self) -> None:
         """Retry the unloaded packs, and ``read`` all blobs of the next pack. Only one thread may do this at a time."""
         self._load_packs()
         numbers = sorted({place.pack for place in self._places.copy().values()})
@@ -235,14 +235,14 @@ class Packs:
     # --- deleting -----------------------------------------------------------------------------------------------
 
     def renew(self, digest: str) -> bool:
-        """Let a blob count as stored again, so that ``forget`` keeps it. Return whether it is here and readable."""
+        """Let a blob count as stored again, so that ``delete_unchanged`` keeps it. Return whether it is here and readable."""
         with self._lock:
-            if (place := self.place(digest)) is not None:
+            if (place := self.entry(digest)) is not None:
                 self._places[bytes.fromhex(digest)] = replace(place, renewed_count=place.renewed_count + 1)
         return place is not None and not place.is_unreadable
 
-    def forget(self, blobs: Iterable[tuple[str, Place]]) -> None:
-        """Delete blobs, except those that were stored again since ``places`` returned these places."""
+    def delete_unchanged(self, blobs: Iterable[tuple[str, PackEntry]]) -> None:
+        """Delete blobs, except those that were stored again since ``entries`` returned these places."""
         with self._lock:
             for digest, place in blobs:
                 key = bytes.fromhex(digest)
@@ -271,7 +271,7 @@ class Packs:
         """Yield the digests of the blobs in a pack, in parts of about ``COPIED_BYTES``."""
         part: list[str] = []
         size_bytes = 0
-        for digest, place in self.places():
+        for digest, place in self.entries():
             if place.pack != number:
                 continue
             part.append(digest)
@@ -283,7 +283,7 @@ class Packs:
 
     # --- writing ------------------------------------------------------------------------------------------------
 
-    def _append(self, blobs: Mapping[str, bytes], spare_bytes: int) -> None:
+    def _append(self, blobs: Mapping[str, bytes], headroom_bytes: int) -> None:
         """Write blobs to the current pack, and sync it."""
         data = bytearray()
         offsets = []
@@ -292,8 +292,8 @@ class Packs:
             offsets.append(len(data))
             data += blob
         data += bytes(-len(data) % SECTOR_BYTES)
-        if self._fs.available_bytes(self._directory) < len(data) + spare_bytes:
-            raise DiskFull(f"there is no space for {len(blobs)} small blobs", try_=FREE_SPACE)
+        if self._fs.available_bytes(self._directory) < len(data) + headroom_bytes:
+            raise DiskFull(f"there is no space for {len(blobs)} small blobs", try_=DISK_FULL_HINT)
         try:
             is_new = self._file is None
             file = self._file or self._create_pack()
@@ -307,7 +307,7 @@ class Packs:
             self.close()
             raise write_error(f"storing {len(blobs)} small blobs", error) from error
         for (digest, blob), offset in zip(blobs.items(), offsets, strict=True):
-            self._add(bytes.fromhex(digest), Place(self._number, self._offset + offset, len(blob)))
+            self._add(bytes.fromhex(digest), PackEntry(self._number, self._offset + offset, len(blob)))
             self._packs[self._number].written_bytes += _HEADER_BYTES + len(blob)
         self._offset += len(data)
         if self._offset >= self._pack_bytes:
@@ -327,7 +327,7 @@ class Packs:
             self._file.close()
             self._file = None
 
-    def _add(self, digest: bytes, place: Place) -> None:
+    def _add(self, digest: bytes, place: PackEntry) -> None:
         size_bytes = _HEADER_BYTES + place.size_bytes
         before = self._places.get(digest)
         if before is not None:
@@ -424,7 +424,7 @@ def _encode_header(digest: bytes, size_bytes: int) -> bytes:
     return header + crc32(header).to_bytes(4, "little")
 
 
-def _decode_index(number: int, data: bytes) -> tuple[int, dict[bytes, Place]]:
+def _decode_index(number: int, data: bytes) -> tuple[int, dict[bytes, PackEntry]]:
     """Return how many bytes were written to the pack, and its blobs.
 
     Raises:
@@ -436,11 +436,11 @@ def _decode_index(number: int, data: bytes) -> tuple[int, dict[bytes, Place]]:
     _, written_bytes = _INDEX_HEADER.unpack_from(data)
     entries = _INDEX_ENTRY.iter_unpack(memoryview(data)[_INDEX_HEADER.size :])
     return written_bytes, {
-        digest: Place(number, offset, size_bytes) for digest, offset, size_bytes in entries
+        digest: PackEntry(number, offset, size_bytes) for digest, offset, size_bytes in entries
     }
 
 
-def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, Place]]:
+def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, PackEntry]]:
     """Yield all blobs in a pack whose bytes match their digests.
 
     After a damaged header or blob, search for the next header. What is found there need not be a header that
@@ -456,11 +456,11 @@ def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, Place]]:
         end = start + size_bytes
         if (
             is_header
-            and size_bytes <= SMALL_BYTES
+            and size_bytes <= SMALL_BLOB_BYTES
             and end <= len(raw)
             and digest_of(view[start:end]) == digest.hex()
         ):
-            yield digest, Place(number, start, size_bytes)
+            yield digest, PackEntry(number, start, size_bytes)
             at = raw.find(_MAGIC, end)
         else:
             at = raw.find(_MAGIC, at + 1)

@@ -14,7 +14,7 @@ from raftd.scheduler.state.model import BlobRef
 
 FRAME_BYTES = 256 * 1024
 """The size of the pieces in which a node reads a blob, unless ``raftd.base.frame_size`` chooses another one."""
-SMALL_BYTES = 256 * 1024
+SMALL_BLOB_BYTES = 256 * 1024
 """The maximum size of a small blob. Small blobs are in ``packs``, and larger ones have a file of their own."""
 DEFAULT_MAX_BLOB_BYTES = 4 * 1024**3
 MAX_NAME_BYTES = 255
@@ -127,12 +127,12 @@ def check_blob_name(name: str) -> str:
     return name
 
 
-def ref_of(data: bytes) -> BlobRef:
+def compute_ref(data: bytes) -> BlobRef:
     """Return the reference to these bytes."""
     return BlobRef(digest_of(data), len(data))
 
 
-def frames_of(data: bytes) -> Iterator[bytes]:
+def split_frames(data: bytes) -> Iterator[bytes]:
     """Split the bytes into frames. Yield nothing if there are no bytes."""
     for start in range(0, len(data), FRAME_BYTES):
         yield data[start : start + FRAME_BYTES]

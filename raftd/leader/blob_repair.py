@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from raftd.base.backoff import ExponentialBackoff, until_next_multiple_s
-from raftd.blobs.local import in_groups, is_small
+from raftd.blobs.local import is_small, split_groups
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
 from raftd.node.member_context import MemberContext
@@ -211,4 +211,4 @@ def _groups_by_holders(records: Iterable[BlobRecord]) -> list[list[BlobRecord]]:
     by_holders = defaultdict(list)
     for record in records:
         by_holders[record.holders].append(record)
-    return [group for same in by_holders.values() for group in in_groups(same)]
+    return [group for same in by_holders.values() for group in split_groups(same)]

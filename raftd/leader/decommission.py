@@ -214,7 +214,7 @@ class _Check:
             ]
             voters += [other for other in remaining_voters(member.state) if other != name]
             has_blobs = await anext(select(member.state, self._is_meant), None) is not None
-            silent = await member.blobs.silent_members() if has_blobs or is_member else {}
+            silent = await member.blobs.unreachable_members() if has_blobs or is_member else {}
             wanted = 1 if name in silent else quorum_size(voters)
             repair = RepairPass(
                 member, [one for one in voters if one not in silent], wanted, self._unverified

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
 from raftd.base.backoff import until_next_multiple_s
-from raftd.blobs.local import Copy, LocalBlobs, in_groups
+from raftd.blobs.local import LocalBlobs, ReplicaVersion, split_groups
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
 from raftd.node.member_context import MemberContext
@@ -77,9 +77,9 @@ class BlobGarbageCollector:
         self._unrecorded_ms = unrecorded_ms
         self._idle_ms = idle_ms
         self._damage_count: int | None = 0
-        """``LocalBlobs.damage_count`` at the last search for missing copies; None if the next one is due."""
+        """``LocalBlobs.bad_replica_count`` at the last search for missing copies; None if the next one is due."""
         self._deleting = asyncio.Lock()
-        self._unneeded: set[Copy] = set()
+        self._unneeded: set[ReplicaVersion] = set()
         """The small copies that were not needed at the last check."""
         self._unneeded_at_s = 0.0
 
@@ -107,7 +107,7 @@ class BlobGarbageCollector:
         Raises:
             RaftdError: no leader answered in time, or the disk failed.
         """
-        await self._local.verify_next()
+        await self._local.scrub_next()
         self._damage_count = None
         if self._member.node.is_leader:
             await self._forget_unused()
@@ -130,23 +130,23 @@ class BlobGarbageCollector:
         if count:
             log.info("deleting %d blobs that no task or name refers to", count)
 
-    async def _delete(self, old: Sequence[Copy]) -> None:
+    async def _delete(self, old: Sequence[ReplicaVersion]) -> None:
         """Delete copies, except those that are needed or stored again in the meantime."""
         if old:
             await self._write_barrier()
         async with self._deleting:  # two threads must not remove the same pack
             await self._local.delete(await self._unneeded_of(old))
 
-    async def _old_copies(self) -> list[Copy]:
+    async def _old_copies(self) -> list[ReplicaVersion]:
         """Return the small copies that were neither needed nor stored again since the last check."""
         loop = asyncio.get_running_loop()
         if self._unneeded and loop.time() - self._unneeded_at_s < self._grace_s:
             return []
-        unneeded = await self._unneeded_of(self._local.packs.places())
+        unneeded = await self._unneeded_of(self._local.packs.entries())
         before, self._unneeded, self._unneeded_at_s = self._unneeded, set(unneeded), loop.time()
         return [copy for copy in unneeded if copy in before]
 
-    async def _unneeded_of(self, copies: Iterable[Copy]) -> list[Copy]:
+    async def _unneeded_of(self, copies: Iterable[ReplicaVersion]) -> list[ReplicaVersion]:
         unneeded = []
         for number, copy in enumerate(copies):
             if not self._is_needed(copy[0]):
@@ -168,16 +168,16 @@ class BlobGarbageCollector:
 
     async def restore_missing(self) -> None:
         """Fetch blobs that this node should have and does not have. If that fails, take it off their holders."""
-        if self._damage_count == self._local.damage_count:
+        if self._damage_count == self._local.bad_replica_count:
             return
-        self._damage_count = self._local.damage_count
+        self._damage_count = self._local.bad_replica_count
 
         def is_missing(record: BlobRecord) -> bool:
             return self._member.local.name in record.holders and self._local.stat(record.ref.digest) is None
 
         async for missing in select(self._member.state, is_missing):
             log.warning("%d blobs are damaged or missing on this node; copying them again", len(missing))
-            for group in in_groups(missing):
+            for group in split_groups(missing):
                 await self._member.blobs.hold(group)
 
 
@@ -191,7 +191,7 @@ class WorkerGarbageCollector:
     def __init__(self, local: LocalBlobs, running: Callable[[], frozenset[FencingToken]]) -> None:
         self._local = local
         self._running = running
-        self._idle: list[Copy] = []
+        self._idle: list[ReplicaVersion] = []
         self._readers: frozenset[FencingToken] = frozenset()
         """The attempts that may have the paths of the idle files."""
 

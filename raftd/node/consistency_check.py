@@ -25,7 +25,7 @@ from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, NodeId
 from raftd.scheduler.state.commands import CompareStates
 from raftd.scheduler.state.replies import ComparisonDue, Effect
-from raftd.storage.errors import WrongState
+from raftd.storage.errors import StateDiverged
 
 log = logging.getLogger(__name__)
 
@@ -163,4 +163,4 @@ class ConsistencyChecker:
         ]
         if majority and majority != [own.digest]:
             self._has_ended = True
-            asyncio.get_running_loop().call_later(EXIT_S, self._member.node.halt, WrongState(own.index))
+            asyncio.get_running_loop().call_later(EXIT_S, self._member.node.halt, StateDiverged(own.index))

@@ -28,7 +28,7 @@ from raftd.raft.types import Configuration, Entry, EntryType, NodeId, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.replicated import State
 from raftd.storage.directory import DataDirectory
-from raftd.storage.errors import DamagedLog
+from raftd.storage.errors import CorruptStore
 from raftd.storage.snapshot_files import SnapshotReader, SnapshotWriter
 
 log = logging.getLogger(__name__)
@@ -272,7 +272,7 @@ class SnapshotManager:
                 self._resend_pauses.pop(receiver, None)
             finally:
                 await _run_to_end(self._blocking, reader.close)
-        except DamagedLog as error:
+        except CorruptStore as error:
             # The snapshot has changed on disk. Other files may be damaged, too, so the node must not continue.
             self._core.halt(error)
         except RaftdError as error:

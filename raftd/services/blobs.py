@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 
 from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES
 from raftd.base.stall_detection import with_keepalives
-from raftd.blobs.local import GROUP_COUNT, Piece, in_groups, is_small
+from raftd.blobs.local import GROUP_COUNT, Chunk, is_small, split_groups
 from raftd.blobs.ref import check_blob_name, check_digest
 from raftd.codec.api import task_name
 from raftd.errors import (
@@ -108,7 +108,7 @@ class BlobsService(MemberService, BlobsServicer):
         blobs, requests = self._member.blobs, aiter(request_iterator)
         first = _with_header(await anext(requests, None))
         ref = BlobRef(first.header.digest, first.header.size_bytes)
-        holders = await blobs.store_known(ref) if ref.digest and not first.data else ()
+        holders = await blobs.replicate_existing(ref) if ref.digest and not first.data else ()
         if not holders:
             if not first.data:
                 await self._check_upload(ref)
@@ -148,7 +148,7 @@ class BlobsService(MemberService, BlobsServicer):
                 yield answer
 
     async def _put_copies(
-        self, first: Piece, others: AsyncIterator[pb.Copies] | None
+        self, first: Chunk, others: AsyncIterator[pb.Copies] | None
     ) -> AsyncGenerator[pb.PutCopiesResponse, None]:
         local = self._member.blobs.local
         if others is not None:
@@ -233,7 +233,7 @@ class BlobsService(MemberService, BlobsServicer):
                 async for response in responses:
                     yield response
             return
-        pace, now_s = self._member.blobs.local.pace_to(context.peer()), asyncio.get_running_loop().time
+        pace, now_s = self._member.blobs.local.frame_size_for(context.peer()), asyncio.get_running_loop().time
 
         def frame_bytes() -> int:
             return min(
@@ -431,7 +431,9 @@ class BlobsService(MemberService, BlobsServicer):
         """Verify or fetch a group of blobs; see blobs.proto."""
         _check_group(request.blobs)
         failures: dict[str, str] = {}
-        for group in in_groups(BlobRecord(decode_ref(one.blob), tuple(one.holders)) for one in request.blobs):
+        for group in split_groups(
+            BlobRecord(decode_ref(one.blob), tuple(one.holders)) for one in request.blobs
+        ):
             failures |= await self._member.blobs.hold(group)
         yield pb.HoldResponse(failures=failures)
 
@@ -481,7 +483,7 @@ def _with_header(first: pb.PutRequest | None) -> pb.PutRequest:
     return first
 
 
-async def _pieces(first: Piece, others: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Piece]:
+async def _pieces(first: Chunk, others: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Chunk]:
     """Yield what another node sends."""
     yield first
     if others is not None:

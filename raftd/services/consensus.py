@@ -108,7 +108,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         if _lacks(header, self._latest_start(sender.node, sender.store_id)):
             return False
         try:
-            self._starts.note(sender.store_id, Start(header.incarnation, header.start))
+            self._starts.record(sender.store_id, Start(header.incarnation, header.start))
         except StorageFailed as error:
             # If this node answered without a record, and then restarted, it would not know of this start.
             why = f"{self._member.local.name} cannot record the start of {_describe(sender)}: {error.message}"

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from raftd.backup.create import Backups
+from raftd.backup.create import BackupCreator
 from raftd.errors import from_code
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MembershipManager
@@ -54,7 +54,7 @@ class ServingMember(MemberContext, ServingNode):
     membership: MembershipManager
     consistency: ConsistencyChecker
     snapshots: SnapshotManager
-    backups: Backups
+    backups: BackupCreator
     raft_events: RaftEventLog
     change_feed: ChangeFeed
     awaited: TaskNotifier

@@ -44,7 +44,7 @@ from raftd.scheduler.state.members import Member
 from raftd.storage.errors import (
     AlreadyInitialised,
     Condemned,
-    DamagedLog,
+    CorruptStore,
     DataDirectoryLocked,
     NoFileLocks,
     NotInitialised,
@@ -69,9 +69,9 @@ from raftd.storage.identity import (
     write_incarnation,
 )
 from raftd.storage.key_files import CERTIFICATE_FILE
-from raftd.storage.replay import Recovered
+from raftd.storage.replay import RecoveredLog
 from raftd.storage.snapshot_files import SnapshotStore, open_snapshots
-from raftd.storage.start_history import Starts
+from raftd.storage.start_history import StartHistory
 from raftd.storage.wal import DEFAULT_SEGMENT_BYTES, Wal, create_log, open_log
 from raftd.storage.writer_thread import LogStore
 
@@ -263,14 +263,14 @@ class DataDirectory(OpenDirectory):
         identity: Identity,
         incarnation: int,
         log: Wal,
-        recovered: Recovered,
+        recovered: RecoveredLog,
         snapshots: SnapshotStore,
     ) -> None:
         super().__init__(fs, path, lock, identity, incarnation)
         self.recovered = recovered
         self.log = log
         self.snapshots = snapshots
-        self.starts = Starts(fs, path, incarnation)
+        self.starts = StartHistory(fs, path, incarnation)
         self.is_unconfirmed = False
 
     @classmethod
@@ -298,10 +298,10 @@ class DataDirectory(OpenDirectory):
             kept_bytes: the total size of these entries; if they are larger, fewer are kept.
             moved: accept a copy of the original directory. The node must have been stopped normally before the copy was
                 made, and the original must never be used again. The caller must then ask the other members whether the
-                original was started later, and call ``begin`` (see ``is_unconfirmed``).
+                original was started later, and call ``record_start`` (see ``is_unconfirmed``).
 
         Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
-        ``CopiedDirectory``, ``UnknownFormat``, ``DamagedLog``, ``LostEntries``, ``StorageFailed``.
+        ``CopiedDirectory``, ``UnknownFormat``, ``CorruptStore``, ``LostEntries``, ``StorageFailed``.
         """
         fs = fs or RealFileSystem()
         path = path.rstrip("/") or "/"
@@ -334,16 +334,16 @@ class DataDirectory(OpenDirectory):
                     # If this process ends now, the directory is still a copy that must be confirmed.
                     opened.is_unconfirmed = True
                 else:
-                    opened.begin()
+                    opened.record_start()
                 unless_opened.pop_all()
         return opened
 
-    def begin(self) -> None:
+    def record_start(self) -> None:
         """Record a new start, durably. Before that, the node must not vote or acknowledge anything.
 
         ``open`` does this, unless the directory is a copy (``is_unconfirmed``). Raises ``StorageFailed``.
         """
-        self.starts.begin(self.start)
+        self.starts.record_start(self.start)
         # This also syncs the directory. So the names of all files in it are durable, even if an earlier process did not
         # sync them.
         self.next_incarnation()
@@ -357,7 +357,7 @@ class DataDirectory(OpenDirectory):
             self.log.compact(view.compaction_index(snapshot.index, kept_entries, kept_bytes))
 
 
-def _reconcile(path: str, log: Wal, recovered: Recovered, snapshots: SnapshotStore) -> Recovered:
+def _reconcile(path: str, log: Wal, recovered: RecoveredLog, snapshots: SnapshotStore) -> RecoveredLog:
     """Check that the log fits the newest snapshot. If a crash interrupted the replacement of the log, finish it.
 
     A snapshot that this node took contains only entries that were already in its log. A snapshot that another node sent
@@ -377,14 +377,14 @@ def _reconcile(path: str, log: Wal, recovered: Recovered, snapshots: SnapshotSto
     except StorageFull as full:
         # At startup there is no retry on a full disk: the process ends and must be started again.
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from full
-    return Recovered(hard_state, [], recovered.torn_tail, snapshot.index, snapshot.term)
+    return RecoveredLog(hard_state, [], recovered.torn_tail, snapshot.index, snapshot.term)
 
 
-def must_install(path: str, recovered: Recovered, snapshot: Snapshot | None, *, received: bool) -> bool:
-    """Return whether the newest snapshot must still replace the log. Raises ``DamagedLog`` if they do not fit."""
+def must_install(path: str, recovered: RecoveredLog, snapshot: Snapshot | None, *, received: bool) -> bool:
+    """Return whether the newest snapshot must still replace the log. Raises ``CorruptStore`` if they do not fit."""
     if snapshot is None or snapshot.index < recovered.base_index:
         if recovered.base_index:
-            raise DamagedLog(
+            raise CorruptStore(
                 path,
                 0,
                 f"the log begins after entry {recovered.base_index}, and no snapshot covers that entry",
@@ -393,14 +393,14 @@ def must_install(path: str, recovered: Recovered, snapshot: Snapshot | None, *, 
     if recovered.term(snapshot.index) == snapshot.term:
         return False
     if not received:
-        raise DamagedLog(
+        raise CorruptStore(
             path,
             0,
             f"the snapshot ends with entry {snapshot.index} of term {snapshot.term}, but the log does not contain that "
             f"entry; the last entry of the log is {recovered.last_index}",
         )
     if snapshot.index <= recovered.hard_state.commit:
-        raise DamagedLog(
+        raise CorruptStore(
             path,
             0,
             f"entry {snapshot.index} is committed, but in the snapshot it has another term, {snapshot.term}",
@@ -481,7 +481,7 @@ def has_store(path: str) -> bool:
         raise StorageFailed(f"opening {path}", error) from error
 
 
-def check_new(path: str) -> None:
+def ensure_empty_directory(path: str) -> None:
     """Create a directory for a new store if it does not exist. The store is created later.
 
     Raises ``AlreadyInitialised``, ``StorageFailed``.
@@ -524,7 +524,7 @@ class WorkerDirectory(OpenDirectory):
             moved: as for ``DataDirectory.open``.
 
         Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
-        ``CopiedDirectory``, ``UnknownFormat``, ``DamagedLog``, ``StorageFailed``.
+        ``CopiedDirectory``, ``UnknownFormat``, ``CorruptStore``, ``StorageFailed``.
         """
         fs = RealFileSystem()
         with _opening_store(fs, path) as (lock, identity):
@@ -560,7 +560,7 @@ class WorkerDirectory(OpenDirectory):
                 try_="remove that file; the join file names members, too",
             ) from error
 
-    def remember(self, nodes: Sequence[Member]) -> None:
+    def save_nodes(self, nodes: Sequence[Member]) -> None:
         """Replace the list of known members. Blocks on the disk. Raises ``StorageFailed``."""
         rows = [
             {

@@ -13,9 +13,9 @@ storage.
     ├── Condemned               this store must never start again, for example because two copies of it have run
     ├── CopiedDirectory         this is a copy of the directory that the store was last started in
     ├── LostStore               the directory is empty, but a store of this node was started before
-    ├── DamagedLog              the disk returns other bytes than were written; carries file and offset
+    ├── CorruptStore              the disk returns other bytes than were written; carries file and offset
     ├── LostEntries             the end of the log is missing (``raftd.raft.types``: the consensus core detects it too)
-    ├── WrongState              the replicated state of this node differs from that of a majority
+    ├── StateDiverged              the replicated state of this node differs from that of a majority
     ├── EntryFailed             applying an entry of the log has raised an exception; carries its index
     ├── StorageFull             no room for a segment or a snapshot; the log is unchanged, so the call can be repeated
     ├── SnapshotGone            the requested snapshot was replaced by a newer one
@@ -28,7 +28,7 @@ import errno
 
 from raftd.errors import REPLACE_STORE, Remedy, StorageError
 
-START_MOVED = "start it with --moved"
+MOVED_HINT = "start it with --moved"
 
 
 class NotInitialised(StorageError):
@@ -115,7 +115,7 @@ class CopiedDirectory(StorageError):
             super().__init__(
                 f"{path} is a copy of the data directory of {found}",
                 try_="start the node in the original directory. If that is gone, and the node has not run since "
-                f"this copy was made: {START_MOVED}. Otherwise replace the node: raftctl node replace NODE",
+                f"this copy was made: {MOVED_HINT}. Otherwise replace the node: raftctl node replace NODE",
             )
         else:
             super().__init__(
@@ -150,7 +150,7 @@ class UnconfirmedCopy(StorageError):
         self.remedy = remedy
 
 
-class DamagedLog(StorageError):
+class CorruptStore(StorageError):
     """The disk returns other bytes than were written.
 
     An interrupted write cannot be the cause (docs/internals/raft.md#disk-faults).
@@ -168,10 +168,10 @@ class DamagedLog(StorageError):
         super().__init__(f"damage in {file} at offset {offset}: {found}", try_=REPLACE_STORE)
         self.file = file
         self.offset = offset
-        self.found = found
+        self.detail = found
 
 
-class WrongState(StorageError):
+class StateDiverged(StorageError):
     """The replicated state of this node differs from that of a majority of the voters (``raftd.node.consistency_check``)."""
 
     code = "wrong_state"
@@ -236,7 +236,7 @@ class StorageFailed(StorageError):
     code = "storage_failed"
 
     def __init__(self, doing: str, cause: OSError) -> None:
-        self.full = is_full(cause)
+        self.full = is_disk_full(cause)
         try_ = (
             "free space on this disk, then start the node again"
             if self.full
@@ -246,6 +246,6 @@ class StorageFailed(StorageError):
         self.errno = cause.errno or 0
 
 
-def is_full(error: OSError) -> bool:
+def is_disk_full(error: OSError) -> bool:
     """Return whether an error means that the disk, or a quota on it, has no room."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)

@@ -20,7 +20,7 @@ from raftd.base.bounded_read import MAX_BYTES, decode
 from raftd.base.filesystem import FileSystem, Inode
 from raftd.base.formats import BASE_FORMAT, check_format
 from raftd.errors import WrongIdentity
-from raftd.storage.errors import Condemned, CopiedDirectory, DamagedLog
+from raftd.storage.errors import Condemned, CopiedDirectory, CorruptStore
 
 IDENTITY_FILE = "identity.json"
 INCARNATION_FILE = "incarnation.json"
@@ -67,7 +67,7 @@ def write_identity(fs: FileSystem, directory: str, identity: Identity) -> None:
 
 
 def read_identity(fs: FileSystem, directory: str) -> Identity:
-    """Return the identity. Raises ``DamagedLog``, ``UnknownFormat``; ``OSError``."""
+    """Return the identity. Raises ``CorruptStore``, ``UnknownFormat``; ``OSError``."""
     path = f"{directory}/{IDENTITY_FILE}"
     fields = unseal(path, read_file(fs, path))
     try:
@@ -78,7 +78,7 @@ def read_identity(fs: FileSystem, directory: str) -> Identity:
             bool(fields.get("worker", False)),
         )
     except (KeyError, TypeError, ValueError) as error:
-        raise DamagedLog(path, 0, f"invalid identity fields: {error}") from error
+        raise CorruptStore(path, 0, f"invalid identity fields: {error}") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
     """Return the last incarnation written.
 
     Raises:
-        DamagedLog: the file is missing or damaged.
+        CorruptStore: the file is missing or damaged.
         OSError: the file cannot be read.
     """
     path = f"{directory}/{INCARNATION_FILE}"
@@ -131,16 +131,16 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
             "the file is missing. Somebody deleted it, or raftd did: if the cluster has refused a node for good, and "
             "the disk is too full to record that, raftd deletes this file so that the node does not start again"
         )
-        raise DamagedLog(path, 0, found) from error
+        raise CorruptStore(path, 0, found) from error
     incarnation = fields.get("incarnation")
     if fields.get("store_id") != f"{store_id:016x}" or not isinstance(incarnation, int) or incarnation < 0:
-        raise DamagedLog(path, 0, "the file belongs to another store")
+        raise CorruptStore(path, 0, "the file belongs to another store")
     inodes = fields.get("inodes")
     try:
         known = None if inodes is None else tuple(Inode(*map(int, one)) for one in inodes)
         own = Inode(*map(int, fields["own_inode"])) if "own_inode" in fields else None
     except (TypeError, ValueError) as error:
-        raise DamagedLog(path, 0, f"invalid inodes: {error}") from error
+        raise CorruptStore(path, 0, f"invalid inodes: {error}") from error
     return Incarnation(incarnation, known, fields.get("stopped") is True, own)
 
 
@@ -199,7 +199,7 @@ def write_condemned(fs: FileSystem, directory: str, reason: str, code: str) -> N
 
 
 def check_condemned(fs: FileSystem, directory: str) -> None:
-    """Refuse a directory that must not be used again. Raises ``Condemned``, ``DamagedLog``; ``OSError``."""
+    """Refuse a directory that must not be used again. Raises ``Condemned``, ``CorruptStore``; ``OSError``."""
     path = f"{directory}/{CONDEMNED_FILE}"
     if fs.exists(path):
         found = unseal(path, read_file(fs, path))
@@ -272,18 +272,18 @@ def seal(fields: dict[str, Any]) -> bytes:
 
 
 def unseal(path: str, data: bytes) -> dict[str, Any]:
-    """Return the fields that ``seal`` has written to this file. Raises ``DamagedLog``, ``UnknownFormat``."""
+    """Return the fields that ``seal`` has written to this file. Raises ``CorruptStore``, ``UnknownFormat``."""
     try:
         fields = decode(data, dict[str, Any])
         checksum = fields.pop("checksum")
     except (ValueError, KeyError) as error:
-        raise DamagedLog(path, 0, f"it is not valid: {error}") from error
+        raise CorruptStore(path, 0, f"it is not valid: {error}") from error
     if checksum != _checksum(fields):
-        raise DamagedLog(path, 0, "wrong checksum")
+        raise CorruptStore(path, 0, "wrong checksum")
     try:
         check_format(path, int(fields["format"]), str(fields.get("version", "")))
     except (KeyError, TypeError, ValueError) as error:
-        raise DamagedLog(path, 0, f"invalid format: {error}") from error
+        raise CorruptStore(path, 0, f"invalid format: {error}") from error
     return fields
 
 

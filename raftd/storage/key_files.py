@@ -52,7 +52,7 @@ def _write(fs: FileSystem, directory: str, name: str, data: bytes) -> None:
         raise StorageFailed(f"writing {directory}/{name}", error) from error
 
 
-def read_own(directory: str) -> bytes:
+def read_certificate(directory: str) -> bytes:
     """Return the private key and the certificate of a node, in one PEM text. A worker first has only a key.
 
     Raises:

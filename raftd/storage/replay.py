@@ -28,15 +28,15 @@ from dataclasses import dataclass, field
 
 from raftd.base.filesystem import FileSystem
 from raftd.raft.types import Entry, HardState
-from raftd.storage.errors import DamagedLog
+from raftd.storage.errors import CorruptStore
 from raftd.storage.segment import (
     SECTOR_BYTES,
     Base,
-    Damage,
+    Corruption,
     EndOfLog,
     RecordKind,
     SegmentHeader,
-    Torn,
+    TornWrite,
     WalRecord,
     decode_header,
     encode_seal,
@@ -62,7 +62,7 @@ class TornTail:
 
 
 @dataclass(frozen=True, slots=True)
-class Recovered:
+class RecoveredLog:
     """The content of the log after a start.
 
     Attributes:
@@ -128,7 +128,7 @@ class Walk:
         replaced: how many of the first segments are obsolete because a snapshot replaced them.
     """
 
-    recovered: Recovered
+    recovered: RecoveredLog
     tail: Tail
     before: Tail | None
     segments: list[tuple[str, int]]
@@ -213,8 +213,8 @@ class Replay:
         return self.hard_state
 
 
-def walk_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) -> Walk:
-    """Read the whole log. Raises ``DamagedLog``; ``OSError`` if the disk cannot be read."""
+def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) -> Walk:
+    """Read the whole log. Raises ``CorruptStore``; ``OSError`` if the disk cannot be read."""
     first, paths = _segment_paths(fs, directory)
     replay = Replay()
     before: Tail | None = None
@@ -232,7 +232,7 @@ def walk_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
             replay.base = (header.first_index - 1, header.previous_term)
             sealed_chain = header.previous_chain
         if header.first_index != replay.next_index():
-            raise DamagedLog(
+            raise CorruptStore(
                 path, 0, f"a segment that begins at index {header.first_index}, not {replay.next_index()}"
             )
         if sealed_chain is None:
@@ -242,21 +242,21 @@ def walk_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
         elif last and tail is not None and is_zero_from(raw, SECTOR_BYTES):
             before = tail
         if header.previous_chain != sealed_chain:
-            raise DamagedLog(path, 0, "a segment that does not continue the previous one")
+            raise CorruptStore(path, 0, "a segment that does not continue the previous one")
         segments.append((path, header.first_index))
         tail, sealed_chain, torn = _read_segment(path, raw, header, chain, replay, last)
         if replay.replaced:
             replaced, replay.replaced = len(segments) - 1, False
     assert tail is not None
     if sealed_chain is not None:
-        raise DamagedLog(
+        raise CorruptStore(
             tail.file, tail.offset, "the log is incomplete: the segment after this one is missing"
         )
     try:
         hard_state = replay.finish()
     except ValueError as error:
-        raise DamagedLog(tail.file, tail.offset, str(error)) from error
-    recovered = Recovered(hard_state, replay.entries, torn, *replay.base)
+        raise CorruptStore(tail.file, tail.offset, str(error)) from error
+    recovered = RecoveredLog(hard_state, replay.entries, torn, *replay.base)
     return Walk(recovered, tail, before, segments, replaced)
 
 
@@ -264,11 +264,11 @@ def _segment_paths(fs: FileSystem, directory: str) -> tuple[int, list[str]]:
     """Return the number of the first existing segment, and the paths of all segments in order."""
     names = sorted(name for name in fs.listdir(directory) if parse_segment_name(name))
     if not names:
-        raise DamagedLog(directory, 0, "no segment in the log directory of an initialised store")
+        raise CorruptStore(directory, 0, "no segment in the log directory of an initialised store")
     numbers = [parsed[0] for name in names if (parsed := parse_segment_name(name)) is not None]
     for sequence, (name, number) in enumerate(zip(names, numbers, strict=True), numbers[0]):
         if number != sequence:
-            raise DamagedLog(
+            raise CorruptStore(
                 f"{directory}/{name}",
                 0,
                 f"a segment is missing or duplicated: this should be number {sequence}",
@@ -282,9 +282,9 @@ def _check_header(
     try:
         header, chain = decode_header(raw)
     except ValueError as error:
-        raise DamagedLog(path, 0, str(error)) from error
+        raise CorruptStore(path, 0, str(error)) from error
     if (header.cluster_id, header.store_id) != (cluster_id, store_id):
-        raise DamagedLog(
+        raise CorruptStore(
             path,
             0,
             f"a segment of cluster {header.cluster_id:016x} and store {header.store_id:016x} in the log of cluster "
@@ -292,9 +292,9 @@ def _check_header(
         )
     named = parse_segment_name(path.rpartition("/")[2])
     if named != (header.sequence, header.first_index) or header.sequence != sequence:
-        raise DamagedLog(path, 0, f"segment {header.sequence} under another segment's name")
+        raise CorruptStore(path, 0, f"segment {header.sequence} under another segment's name")
     if header.size_bytes != len(raw):
-        raise DamagedLog(
+        raise CorruptStore(
             path,
             min(len(raw), header.size_bytes),
             f"the file has {len(raw)} bytes, but was created with {header.size_bytes}",
@@ -309,7 +309,7 @@ def _interrupted_roll(unsealed: Tail, path: str, raw: bytes, last: bool) -> Tail
     crash, ``path`` must be the last segment and have no record.
     """
     if not last or not is_zero_from(raw, SECTOR_BYTES):
-        raise DamagedLog(
+        raise CorruptStore(
             unsealed.file, unsealed.offset, f"the segment ends without its seal, but {path} follows it"
         )
     return unsealed
@@ -327,22 +327,22 @@ def _read_segment(
             try:
                 replay.apply(found)
             except ValueError as error:
-                raise DamagedLog(path, offset, str(error)) from error
+                raise CorruptStore(path, offset, str(error)) from error
             start, offset, number, chain = offset, found.end, number + 1, found.chain
             continue
         tail = Tail(path, header, offset, number, chain, raw[start:offset])
         if isinstance(found, WalRecord):
             if not is_zero_from(raw, found.end):
-                raise DamagedLog(path, found.end, "data after the seal of a segment")
+                raise CorruptStore(path, found.end, "data after the seal of a segment")
             return tail, found.chain, None
         if isinstance(found, EndOfLog):
             return tail, None, None
-        if isinstance(found, Torn) and last:
+        if isinstance(found, TornWrite) and last:
             return tail, None, TornTail(path, offset, found.end)
-        where = found.offset if isinstance(found, Damage) else offset
+        where = found.offset if isinstance(found, Corruption) else offset
         what = (
-            found.found
-            if isinstance(found, Damage)
+            found.detail
+            if isinstance(found, Corruption)
             else "an unfinished record in a segment that is not the last"
         )
-        raise DamagedLog(path, where, what)
+        raise CorruptStore(path, where, what)

@@ -110,18 +110,18 @@ class EndOfLog:
 
 
 @dataclass(frozen=True, slots=True)
-class Torn:
+class TornWrite:
     """An unfinished write of the last record. The record's last sector with data ends at ``end``."""
 
     end: int
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
+class Corruption:
     """Bytes at ``offset`` that this program cannot have written, even if a crash interrupted it."""
 
     offset: int
-    found: str
+    detail: str
 
 
 def encode_items(
@@ -220,7 +220,9 @@ def _write_tags(out: bytearray, count: int, first_sector: int, chain: int) -> No
         out[PAYLOAD_BYTES + 4 + byte :: SECTOR_BYTES] = chain_bytes[byte : byte + 1] * count
 
 
-def scan_record(raw: bytes, offset: int, *, number: int, chain: int) -> WalRecord | EndOfLog | Torn | Damage:
+def scan_record(
+    raw: bytes, offset: int, *, number: int, chain: int
+) -> WalRecord | EndOfLog | TornWrite | Corruption:
     """Read the record at an offset of a segment. If there is none, return why.
 
     Args:
@@ -235,17 +237,17 @@ def scan_record(raw: bytes, offset: int, *, number: int, chain: int) -> WalRecor
     if raw[offset : offset + SECTOR_BYTES] == _ZERO_SECTOR:
         return _classify_without_header(raw, offset, chain)
     if raw[offset + PAYLOAD_BYTES : offset + SECTOR_BYTES] != tag:
-        return Damage(offset, "a sector that does not belong here")
+        return Corruption(offset, "a sector that does not belong here")
     record_crc, header_crc, length, count, found_number, kind, version = _HEADER.unpack_from(raw, offset)
     if header_crc != crc32(_HEADER_CHECKED.pack(length, count, found_number, kind, version), chain):
-        return Damage(offset, "a record header with a wrong checksum")
+        return Corruption(offset, "a record header with a wrong checksum")
     end = offset + sectors_for(length) * SECTOR_BYTES
     if end > len(raw) or found_number != number:
-        return Damage(offset, "a record header with a wrong number or length")
+        return Corruption(offset, "a record header with a wrong number or length")
     if record_crc != crc32(memoryview(raw)[offset + 4 : end], chain):
         return _classify_bad_checksum(raw, offset, end, chain)
     if version != RECORD_VERSION or kind not in (RecordKind.ITEMS, RecordKind.SEAL):
-        return Damage(
+        return Corruption(
             offset, f"a record of kind {kind} and version {version}, which this build does not know"
         )
     pieces = [raw[start : start + PAYLOAD_BYTES] for start in range(offset, end, SECTOR_BYTES)]
@@ -253,7 +255,7 @@ def scan_record(raw: bytes, offset: int, *, number: int, chain: int) -> WalRecor
     try:
         hard_state, entries, base = decode_items(body, count)
     except ValueError as error:
-        return Damage(offset, f"a record with invalid items: {error}")
+        return Corruption(offset, f"a record with invalid items: {error}")
     return WalRecord(RecordKind(kind), hard_state, entries, base, end, record_crc)
 
 
@@ -314,7 +316,7 @@ def _tag(offset: int, chain: int) -> bytes:
     return (TAG_MARK | offset // SECTOR_BYTES).to_bytes(4, "little") + chain.to_bytes(4, "little")
 
 
-def _classify_without_header(raw: bytes, offset: int, chain: int) -> EndOfLog | Torn | Damage:
+def _classify_without_header(raw: bytes, offset: int, chain: int) -> EndOfLog | TornWrite | Corruption:
     """Return what a sector of zeros means: the end of the log, a torn record, or damage.
 
     A disk writes the sectors of one write in any order, so a crash can lose the first one. Then all later sectors must
@@ -326,29 +328,29 @@ def _classify_without_header(raw: bytes, offset: int, chain: int) -> EndOfLog | 
     return _classify_sectors(raw, offset, len(raw), chain, "a gap of zeros")
 
 
-def _classify_bad_checksum(raw: bytes, offset: int, end: int, chain: int) -> Torn | Damage:
+def _classify_bad_checksum(raw: bytes, offset: int, end: int, chain: int) -> TornWrite | Corruption:
     """Return whether a record with a wrong checksum is torn or damaged.
 
     It is torn if one of its sectors is zero and only zeros follow the record.
     """
     if not is_zero_from(raw, end):
-        return Damage(offset, "a record with a wrong checksum, and more data after it")
+        return Corruption(offset, "a record with a wrong checksum, and more data after it")
     return _classify_sectors(raw, offset, end, chain, "a record with a wrong checksum")
 
 
-def _classify_sectors(raw: bytes, offset: int, end: int, chain: int, what: str) -> Torn | Damage:
+def _classify_sectors(raw: bytes, offset: int, end: int, chain: int, what: str) -> TornWrite | Corruption:
     last_end, zero_seen = offset, False
     for start in range(offset, end, SECTOR_BYTES):
         if raw[start : start + SECTOR_BYTES] == _ZERO_SECTOR:
             zero_seen = True
             continue
         if raw[start + PAYLOAD_BYTES : start + SECTOR_BYTES] != _tag(start, chain):
-            return Damage(start, f"{what}, followed by a sector that belongs to another record")
+            return Corruption(start, f"{what}, followed by a sector that belongs to another record")
         last_end = start + SECTOR_BYTES
     # An interrupted write leaves at least one sector of zeros. So this record was written completely, and has changed.
     if not zero_seen:
-        return Damage(offset, "a complete record with a wrong checksum")
-    return Torn(last_end)
+        return Corruption(offset, "a complete record with a wrong checksum")
+    return TornWrite(last_end)
 
 
 # --- segments --------------------------------------------------------------------------------------------------------

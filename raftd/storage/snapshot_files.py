@@ -22,7 +22,7 @@ from zlib import crc32
 
 from raftd.base.filesystem import File, FileSystem, ReadableFile
 from raftd.raft.types import Configuration, Snapshot
-from raftd.storage.errors import DamagedLog, SnapshotGone, StorageFailed, StorageFull, is_full
+from raftd.storage.errors import CorruptStore, SnapshotGone, StorageFailed, StorageFull, is_disk_full
 
 MAGIC = b"RAFTSNAP"
 FORMAT_VERSION = 1
@@ -94,8 +94,8 @@ class SnapshotWriter:
         self.finished = True
 
     def open(self) -> SnapshotReader:
-        """Open the finished snapshot for reading. Raises ``StorageFailed`` and ``DamagedLog``."""
-        path = self.path if self._published is None else self._store.path_of(self._published)
+        """Open the finished snapshot for reading. Raises ``StorageFailed`` and ``CorruptStore``."""
+        path = self.path if self._published is None else self._store.path_for(self._published)
         return open_snapshot(self._fs, path, self._store.cluster_id)
 
     def publish(self) -> Snapshot:
@@ -129,7 +129,7 @@ class SnapshotWriter:
 
     def failed(self, doing: str, error: OSError) -> StorageFailed | StorageFull:
         """Return the error to raise for a disk failure. The file is not in use yet, so a full disk is not fatal."""
-        if is_full(error):
+        if is_disk_full(error):
             return StorageFull(self.path.rpartition("/")[0], f"the snapshot of entry {self._place.index}")
         return StorageFailed(f"{doing} the snapshot {self.path}", error)
 
@@ -156,24 +156,24 @@ class SnapshotReader:
         fixed = self._get(_HEADER.size, 0, "a header")
         magic, version, cluster, index, term, received, *counts = _HEADER.unpack(fixed)
         if magic != MAGIC or version != FORMAT_VERSION:
-            raise DamagedLog(path, 0, f"a snapshot of format {version}, which this build does not know")
+            raise CorruptStore(path, 0, f"a snapshot of format {version}, which this build does not know")
         if sum(counts) > _MAX_STORES:
-            raise DamagedLog(path, 0, "a header with too many store ids")
+            raise CorruptStore(path, 0, "a header with too many store ids")
         stores = self._get(8 * sum(counts), _HEADER.size, "a header")
         self._offset = _HEADER.size + len(stores)
         (crc,) = _CRC.unpack(self._get(_CRC.size, self._offset, "a header"))
         self._offset += _CRC.size
         self._chain = crc32(fixed + stores)
         if crc != self._chain:
-            raise DamagedLog(path, 0, "a snapshot header with a wrong checksum")
+            raise CorruptStore(path, 0, "a snapshot header with a wrong checksum")
         if cluster != cluster_id:
-            raise DamagedLog(path, 0, f"a snapshot of cluster {cluster:016x}, not {cluster_id:016x}")
+            raise CorruptStore(path, 0, f"a snapshot of cluster {cluster:016x}, not {cluster_id:016x}")
         ids = struct.unpack(f"<{sum(counts)}Q", stores)
         voters, learners = ids[: counts[0]], ids[counts[0] : counts[0] + counts[1]]
         try:
             configuration = Configuration(voters, learners, ids[counts[0] + counts[1] :])
         except ValueError as error:
-            raise DamagedLog(path, 0, f"an invalid configuration: {error}") from error
+            raise CorruptStore(path, 0, f"an invalid configuration: {error}") from error
         self.snapshot = Snapshot(index, term, configuration)
         self.received = bool(received)
 
@@ -181,7 +181,7 @@ class SnapshotReader:
         """Return the next bytes, at most ``max_bytes``; empty at the end.
 
         Raises:
-            DamagedLog: a checksum is wrong, or the file is not complete.
+            CorruptStore: a checksum is wrong, or the file is not complete.
             StorageFailed: the disk failed.
         """
         if not self._held and not self._ended:
@@ -207,11 +207,11 @@ class SnapshotReader:
             self._end(start, crc)
             return b""
         if length > MAX_BLOCK_BYTES:
-            raise DamagedLog(self._path, start, f"a block with an invalid length of {length} bytes")
+            raise CorruptStore(self._path, start, f"a block with an invalid length of {length} bytes")
         block = self._get(length, start + _BLOCK.size, "a block")
         self._chain = crc32(block, self._chain)
         if crc != self._chain:
-            raise DamagedLog(self._path, start, "a block with a wrong checksum")
+            raise CorruptStore(self._path, start, "a block with a wrong checksum")
         self._offset = start + _BLOCK.size + length
         self._size_bytes += length
         return block
@@ -219,9 +219,9 @@ class SnapshotReader:
     def _end(self, start: int, crc: int) -> None:
         _, _, size = _END.unpack(self._get(_END.size, start, "an end"))
         if crc != crc32(size.to_bytes(8, "little"), self._chain) or size != self._size_bytes:
-            raise DamagedLog(self._path, start, "an end with a wrong checksum")
+            raise CorruptStore(self._path, start, "an end with a wrong checksum")
         if self._file.pread(1, start + _END.size):
-            raise DamagedLog(self._path, start + _END.size, "data after the end of a snapshot")
+            raise CorruptStore(self._path, start + _END.size, "data after the end of a snapshot")
         self._ended = True
 
     def _get(self, length: int, offset: int, what: str) -> bytes:
@@ -230,7 +230,7 @@ class SnapshotReader:
         except OSError as error:
             raise StorageFailed(f"reading the snapshot {self._path}", error) from error
         if len(data) < length:
-            raise DamagedLog(self._path, offset, f"the file ends within {what}")
+            raise CorruptStore(self._path, offset, f"the file ends within {what}")
         return data
 
 
@@ -264,7 +264,7 @@ class SnapshotStore:
         """
         return self._newest_received
 
-    def path_of(self, snapshot: Snapshot) -> str:
+    def path_for(self, snapshot: Snapshot) -> str:
         """Return the path of a snapshot's file."""
         return f"{self._directory}/{snapshot.index:016x}-{snapshot.term:016x}{SUFFIX}"
 
@@ -301,15 +301,15 @@ class SnapshotStore:
                     f"a snapshot up to entry {snapshot.index}, but there is one up to {newest.index}"
                 )
             try:
-                self.fs.rename(writer.path, self.path_of(snapshot))
+                self.fs.rename(writer.path, self.path_for(snapshot))
             except OSError as error:
                 raise writer.failed("naming", error) from error
             try:
                 writer.published(snapshot)
                 self.fs.fsync_dir(self._directory)
                 self._newest, self._newest_received = snapshot, writer.received
-                if newest is not None and self.path_of(newest) != self.path_of(snapshot):
-                    self.fs.unlink(self.path_of(newest))
+                if newest is not None and self.path_for(newest) != self.path_for(snapshot):
+                    self.fs.unlink(self.path_for(newest))
             except OSError as error:
                 raise StorageFailed(f"publishing a snapshot in {self._directory}", error) from error
             return snapshot
@@ -319,17 +319,17 @@ class SnapshotStore:
 
         Raises:
             SnapshotGone: there is a newer one.
-            StorageFailed, DamagedLog: it cannot be read.
+            StorageFailed, CorruptStore: it cannot be read.
         """
         with self._lock:
             if snapshot != self._newest:
                 raise SnapshotGone(f"the snapshot up to entry {snapshot.index} was replaced by a newer one")
-            return open_snapshot(self.fs, self.path_of(snapshot), self.cluster_id)
+            return open_snapshot(self.fs, self.path_for(snapshot), self.cluster_id)
 
     def load(self) -> None:
         """Read the directory: verify the newest snapshot, and remove unfinished files and older snapshots.
 
-        Raises ``DamagedLog``; ``OSError`` if the disk fails.
+        Raises ``CorruptStore``; ``OSError`` if the disk fails.
         """
         names = self.fs.listdir(self._directory)
         published = sorted(name for name in names if name.endswith(SUFFIX))
@@ -349,8 +349,8 @@ class SnapshotStore:
             snapshot = reader.verify()
         finally:
             reader.close()
-        if self.path_of(snapshot) != path:
-            raise DamagedLog(
+        if self.path_for(snapshot) != path:
+            raise CorruptStore(
                 path, 0, f"the snapshot up to entry {snapshot.index} has the name of another one"
             )
         self._newest, self._newest_received = snapshot, reader.received
@@ -359,7 +359,7 @@ class SnapshotStore:
 def open_snapshots(fs: FileSystem, directory: str, cluster_id: int) -> SnapshotStore:
     """Open the snapshots in a directory; create the directory if necessary.
 
-    Raises ``DamagedLog``; ``OSError`` if the disk fails.
+    Raises ``CorruptStore``; ``OSError`` if the disk fails.
     """
     if not fs.exists(directory):
         fs.mkdir(directory)
@@ -370,7 +370,7 @@ def open_snapshots(fs: FileSystem, directory: str, cluster_id: int) -> SnapshotS
 
 
 def open_snapshot(fs: FileSystem, path: str, cluster_id: int) -> SnapshotReader:
-    """Open a snapshot of this cluster. Raises ``StorageFailed``, ``DamagedLog``."""
+    """Open a snapshot of this cluster. Raises ``StorageFailed``, ``CorruptStore``."""
     try:
         file = fs.open_read(path)
     except OSError as error:

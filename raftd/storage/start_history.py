@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from raftd.base.filesystem import FileSystem
-from raftd.storage.errors import DamagedLog, StorageFailed
+from raftd.storage.errors import CorruptStore, StorageFailed
 from raftd.storage.identity import read_file, replace_file, seal, unseal
 
 STARTS_FILE = "starts.json"
@@ -31,7 +31,7 @@ class Start(NamedTuple):
     number: int = 0
 
 
-class Starts:
+class StartHistory:
     """The starts that a data directory knows. Use it from one thread.
 
     Args:
@@ -40,7 +40,7 @@ class Starts:
         incarnation: the incarnation that was last written in this directory.
 
     Raises:
-        DamagedLog: a file is damaged.
+        CorruptStore: a file is damaged.
         OSError: a file cannot be read.
 
     Attributes:
@@ -58,12 +58,12 @@ class Starts:
         own = self._read(OWN_STARTS_FILE, "starts")
         self.own = {number: first for number, first in own.items() if first <= incarnation}
 
-    def begin(self, number: int) -> None:
+    def record_start(self, number: int) -> None:
         """Record a start of this store durably, before its incarnation is written. Raises ``StorageFailed``."""
         self.own[number] = self._incarnation + 1
         self._write(OWN_STARTS_FILE, starts=self.own)
 
-    def lacks(self, known: Start) -> bool:
+    def predates(self, known: Start) -> bool:
         """Return whether this directory, which has not begun a new start, is older than a start of its store."""
         return known.incarnation > self._incarnation or (known.number != 0 and known.number not in self.own)
 
@@ -71,7 +71,7 @@ class Starts:
         """Return the latest known start of another store."""
         return Start(self._incarnations.get(store_id, 0), self._numbers.get(store_id, 0))
 
-    def note(self, store_id: int, start: Start) -> None:
+    def record(self, store_id: int, start: Start) -> None:
         """Remember the latest start of another store durably. This waits for the disk only if the start is new.
 
         Raises:
@@ -90,7 +90,7 @@ class Starts:
         try:
             return {int(key, 16): int(value) for key, value in fields.get(table, {}).items()}
         except (ValueError, TypeError, AttributeError) as error:
-            raise DamagedLog(path, 0, f"invalid {table}: {error}") from error
+            raise CorruptStore(path, 0, f"invalid {table}: {error}") from error
 
     def _write(self, name: str, **tables: Mapping[int, int]) -> None:
         fields = {table: {f"{key:016x}": rows[key] for key in rows} for table, rows in tables.items()}

@@ -34,8 +34,8 @@ from zlib import crc32
 
 from raftd.base.filesystem import File, FileSystem
 from raftd.raft.types import Entry, HardState, LostEntries, Snapshot
-from raftd.storage.errors import StorageFailed, StorageFull, is_full
-from raftd.storage.replay import Recovered, Walk, walk_log
+from raftd.storage.errors import StorageFailed, StorageFull, is_disk_full
+from raftd.storage.replay import RecoveredLog, Walk, scan_log
 from raftd.storage.segment import (
     SECTOR_BYTES,
     TEMP_NAME,
@@ -226,7 +226,7 @@ class Wal:
         self.bytes_written = 0
 
     @property
-    def has_held(self) -> bool:
+    def needs_flush(self) -> bool:
         """Whether a new commit index is not written yet; ``flush`` or the next record writes it."""
         return self._held is not None
 
@@ -349,7 +349,7 @@ class Wal:
         """Remove the first ``count`` segments, which a snapshot has replaced. Raises ``StorageFailed``."""
         self._remove_segments(count)
 
-    def make_room(self) -> None:
+    def preallocate(self) -> None:
         """Preallocate the whole next segment. Raises ``StorageFull`` and ``StorageFailed``."""
         self._check_alive()
         try:
@@ -496,7 +496,7 @@ class Wal:
 
         That segment is not part of the log yet, so a full disk is not fatal: the segment can be prepared again.
         """
-        if not is_full(error):
+        if not is_disk_full(error):
             return self._fail(doing, error)
         try:
             self._maker.discard()
@@ -517,7 +517,7 @@ def open_log(
     store_id: int,
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
     mark_path: str | None = None,
-) -> tuple[Wal, Recovered]:
+) -> tuple[Wal, RecoveredLog]:
     """Read the log, repair what a crash left incomplete, and open the log for appending.
 
     Args:
@@ -528,7 +528,7 @@ def open_log(
         segment_bytes: the size of new segments.
         mark_path: the file of the ``EndMark``; None for a log without one.
 
-    Raises ``DamagedLog``, ``LostEntries`` and ``StorageFailed``.
+    Raises ``CorruptStore``, ``LostEntries`` and ``StorageFailed``.
     """
     if segment_bytes < MIN_SEGMENT_BYTES or segment_bytes % SECTOR_BYTES:
         raise ValueError(
@@ -538,7 +538,7 @@ def open_log(
         if TEMP_NAME in fs.listdir(directory):
             fs.unlink(f"{directory}/{TEMP_NAME}")
         fs.fsync_dir(directory)
-        walk = walk_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
+        walk = scan_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
         check_end(directory, walk, read_mark(fs, mark_path))
         file = _repair_tail(fs, walk)
         mark = EndMark(fs, mark_path)

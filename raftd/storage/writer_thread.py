@@ -39,7 +39,7 @@ class DurableLog(Protocol):
     """The log that the thread writes to: ``wal.Wal``, or an in-memory log in tests. The methods are described there."""
 
     @property
-    def has_held(self) -> bool:
+    def needs_flush(self) -> bool:
         """Whether a new commit index is not written yet; ``flush`` writes it."""
 
     @property
@@ -64,7 +64,7 @@ class DurableLog(Protocol):
     def compact(self, index: int) -> None:
         """Remove entries up to an index. Some of them may stay."""
 
-    def make_room(self) -> None:
+    def preallocate(self) -> None:
         """Preallocate the whole next segment, or raise ``StorageFull``."""
 
     def flush(self) -> None:
@@ -296,7 +296,7 @@ class StorageThread:
         except StorageFull:
             self._set_full(True)
             return self._wait()
-        if self._log.has_held:
+        if self._log.needs_flush:
             try:
                 return self._queue.get(timeout=IDLE_FLUSH_S)
             except Empty:
@@ -307,7 +307,7 @@ class StorageThread:
     def _check_for_room(self) -> None:
         self._next_check_s = self._clock() + self._full_retry_s
         try:
-            self._log.make_room()
+            self._log.preallocate()
         except StorageFull:
             return
         self._set_full(False)

@@ -27,7 +27,7 @@ from raftd.scheduler.state.model import AttemptOutcome, FencingToken, StopReason
 from raftd.security import join_file
 from raftd.security.tls import TlsConfig
 from raftd.slot.syscalls import boottime_ms
-from raftd.storage.key_files import read_own, read_trusted
+from raftd.storage.key_files import read_certificate, read_trusted
 from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import LocalNode
 from raftd.transport.leader_discovery import LeaderDiscovery
@@ -107,7 +107,9 @@ async def new_caller(joined: join_file.JoinFile, directory: Path) -> PeerClient:
     cluster_id, path = int(joined.cluster_id, 16), str(directory)
     store_id = create_worker_dir(directory, directory.name, cluster_id)
     await accept_invitation(path, joined)
-    local = LocalNode(cluster_id, store_id, directory.name, TlsConfig(read_trusted(path), read_own(path)))
+    local = LocalNode(
+        cluster_id, store_id, directory.name, TlsConfig(read_trusted(path), read_certificate(path))
+    )
     return PeerClient(local, FaultTable(local.name, None))
 
 

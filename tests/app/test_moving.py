@@ -79,7 +79,7 @@ async def test_a_copy_that_lacks_a_start_is_refused(machines: Machines, known: S
 async def test_a_member_that_waits_answers_with_the_starts_on_its_disk(machines: Machines) -> None:
     """n3 does not run, so n1 still waits when n2 asks it."""
     first, second = move(machines, 1), move(machines, 2)
-    first.starts.note(2, Start(1, 77))
+    first.starts.record(2, Start(1, 77))
     waiting = asyncio.create_task(confirm_copy(machines.config(1), first))
     with pytest.raises(UnconfirmedCopy, match="lacks a start that n1 knows"):
         await confirm_copy(machines.config(2), second)

@@ -19,7 +19,7 @@ from raftd.backup.archive import (
     encode_member,
 )
 from raftd.base.formats import BASE_FORMAT, FORMAT
-from raftd.blobs.ref import ref_of
+from raftd.blobs.ref import compute_ref
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from tests.read_errors import fail_stat
@@ -35,7 +35,7 @@ def content(*members: bytes) -> bytes:
     return data + encode_end(hashlib.sha256(data).hexdigest())
 
 
-BLOB = f"blobs/{ref_of(b'result').digest}"
+BLOB = f"blobs/{compute_ref(b'result').digest}"
 STATE = encode_member("state/00000000", b"".join(encode_snapshot(SchedulerWorld().state.freeze())))
 WHOLE = content(
     encode_about(ABOUT),

@@ -8,7 +8,7 @@ import pytest
 
 from raftd.backup import archive
 from raftd.backup.archive import check_backup, read_backup
-from raftd.blobs.ref import SMALL_BYTES, ref_of
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import BlobNotFound, DiskFull
 from raftd.scheduler.rules.submission import validate_request
@@ -20,11 +20,11 @@ from tests.backups import Source
 from tests.blobs.fakes import hold
 from tests.scheduler.world import job_resubmission, resubmission, submission
 
-SMALL, LARGE = b"small", b"large" * SMALL_BYTES
+SMALL, LARGE = b"small", b"large" * SMALL_BLOB_BYTES
 
 
 def state_in(path: Path) -> State:
-    pieces = [piece for part in read_backup(path) if part.folder == archive.STATE for piece in part.pieces()]
+    pieces = [piece for part in read_backup(path) if part.folder == archive.STATE for piece in part.chunks()]
     return decode_snapshot(pieces)
 
 
@@ -36,7 +36,7 @@ async def test_it_contains_what_was_committed_before_and_no_tokens(tmp_path: Pat
     source, path = Source(tmp_path), tmp_path / "a.backup"
     task_id = source.world.submit()
     source.world.state.invitations = (Invitation("anna", "operator", b"a secret digest"),)
-    late = ref_of(b"late")
+    late = compute_ref(b"late")
     await hold(source.network.nodes["n1"], b"late")
     source.late.append(RecordBlob(late, ("n1",)))
     await source.write(path)
@@ -49,7 +49,7 @@ async def test_it_contains_what_was_committed_before_and_no_tokens(tmp_path: Pat
 async def test_blobs_come_from_the_nodes_that_had_them_when_it_began(tmp_path: Path) -> None:
     source, path = Source(tmp_path), tmp_path / "a.backup"
     digests = [await source.store(data, ("n2", "n3")) for data in (SMALL, LARGE)]
-    pieces = source.backups.make()
+    pieces = source.backups.create()
     # The state in the backup is older than this change.
     written = await anext(pieces)
     source.world.do(ForgetBlobs(tuple(digests), at_once=True))
@@ -75,7 +75,7 @@ async def test_it_fails_if_no_node_can_send_a_blob_unless_that_is_allowed(
 async def test_it_does_not_fail_if_the_cluster_deletes_a_blob_meanwhile(tmp_path: Path) -> None:
     source, path = Source(tmp_path), tmp_path / "a.backup"
     digests = [await source.store(data, ("n2",)) for data in (LARGE, LARGE + b"!")]
-    pieces = source.backups.make()
+    pieces = source.backups.create()
     written = await anext(pieces)  # this is the state, and the beginning of one of the blobs
     [deleted] = [one for one in digests if f"{archive.BLOBS}/{one}".encode() not in written]
     source.world.do(ForgetBlobs((deleted,), at_once=True))
@@ -100,7 +100,7 @@ async def test_without_results_it_still_has_what_other_tasks_and_names_need(tmp_
     async def returning(task_id: int, data: bytes) -> str:
         digest = await source.store(data, ("n1",))
         world.occupy(task_id)
-        world.end(task_id, output_files=(("out", ref_of(data)),))
+        world.end(task_id, output_files=(("out", compute_ref(data)),))
         return digest
 
     left_out = await returning(world.submit(), LARGE)

@@ -18,8 +18,8 @@ from raftd.backup.archive import check_backup
 from raftd.backup.recover import Recovery, recover
 from raftd.base.filesystem import RealFileSystem, RealReadableFile, SalvageFileSystem
 from raftd.blobs.disk import DiskBlobs
-from raftd.blobs.packs import Packs
-from raftd.blobs.ref import SMALL_BYTES, ref_of
+from raftd.blobs.packs import PackStore
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
 from raftd.codec.entries import decode_batch, decode_genesis, encode_batch, encode_conf_change
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, Rejected, StorageError, WrongIdentity
@@ -35,7 +35,7 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import TaskSpec
 from raftd.storage.directory import DataDirectory
-from raftd.storage.errors import DataDirectoryLocked, WrongState
+from raftd.storage.errors import DataDirectoryLocked, StateDiverged
 from raftd.storage.identity import Identity
 from raftd.storage.start_history import Start
 from tests.scheduler.world import START_MS, registration, submission
@@ -43,7 +43,7 @@ from tests.scheduler.world import START_MS, registration, submission
 MEMBERS = tuple(f"n{number}={number}@127.0.0.1:{7000 + number}" for number in (1, 2, 3))
 SEGMENT_BYTES = 16 * 1024
 DATE_MS = 1_800_000_000_000
-SMALL, LARGE = b"small", b"large" * SMALL_BYTES
+SMALL, LARGE = b"small", b"large" * SMALL_BLOB_BYTES
 SUBMITTED = 8
 
 
@@ -53,10 +53,10 @@ class KilledCluster:
     def __init__(self, path: Path, cluster_id: str = "c1", members: tuple[str, ...] = MEMBERS) -> None:
         self.path = path
         self.stores = [path / name / "data" for name in ("n1", "n2", "n3")[: len(members)]]
-        payloads = [TaskSpec("python", payload_ref=ref_of(data)) for data in (SMALL, LARGE)]
+        payloads = [TaskSpec("python", payload_ref=compute_ref(data)) for data in (SMALL, LARGE)]
         specs = [*payloads, *(TaskSpec("noop", args=(f"<{number}>",)) for number in range(SUBMITTED - 2))]
         commands: list[Command] = [registration("n1", kinds=("noop", "python"))]
-        commands += [RecordBlob(ref_of(data), ("n1", "n2")) for data in (SMALL, LARGE)]
+        commands += [RecordBlob(compute_ref(data), ("n1", "n2")) for data in (SMALL, LARGE)]
         commands += [submission(f"request-{number}", spec) for number, spec in enumerate(specs)]
         self.entries = [
             Entry(
@@ -73,8 +73,8 @@ class KilledCluster:
             directory.log.close()
             directory.close()
         for store in self.stores[:2]:
-            packs = Packs(RealFileSystem(), str(self._blobs(store) / "packs"))
-            packs.put({ref_of(SMALL).digest: SMALL})
+            packs = PackStore(RealFileSystem(), str(self._blobs(store) / "packs"))
+            packs.put({compute_ref(SMALL).digest: SMALL})
             packs.close()
             DiskBlobs(self._blobs(store)).put(LARGE)
 
@@ -187,7 +187,7 @@ def test_a_dry_run_finds_the_same_and_writes_nothing(cluster: KilledCluster) -> 
 
 
 def test_files_come_from_all_directories_and_damaged_copies_are_not_used(cluster: KilledCluster) -> None:
-    large = cluster.stores[0] / "blobs" / "pinned" / ref_of(LARGE).digest
+    large = cluster.stores[0] / "blobs" / "pinned" / compute_ref(LARGE).digest
     large.write_bytes(b"x" + LARGE[1:])
     cluster.destroy(2, 3)  # so that there is no majority
     cluster.destroy(3, 3)
@@ -218,7 +218,7 @@ def test_moved_directories_can_start_only_if_all_members_can_answer(cluster: Kil
 
 def test_an_old_copy_does_not_count_for_the_majority(cluster: KilledCluster) -> None:
     with cluster.running(3) as directory:
-        directory.starts.note(2, Start(1, 77))
+        directory.starts.record(2, Start(1, 77))
     assert cluster.recover(2, 3).unusable.keys() == {"n2"}
 
 
@@ -319,7 +319,7 @@ def test_a_snapshot_of_a_node_with_a_wrong_state_is_used_only_if_nothing_else_is
     cluster.take_snapshot(1, 7, missing=1)
     directory = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)
     directory.log.close()
-    directory.condemn("any words", WrongState.code)
+    directory.condemn("any words", StateDiverged.code)
     directory.close()
     assert cluster.recover(1, 3).counts.pending == SUBMITTED
     with pytest.raises(StorageError, match=r"only n1 has a snapshot, and .* its state was wrong"):

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftd.app import bootstrap
-from raftd.backup.archive import RestoreSource, checksum_of
-from raftd.blobs.ref import SMALL_BYTES, ContentMismatch
+from raftd.backup.archive import RestoreSource, read_checksum
+from raftd.blobs.ref import SMALL_BLOB_BYTES, ContentMismatch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
 from raftd.node.snapshots import InitialState, load_initial_state
@@ -23,7 +23,7 @@ from tests.kills import in_new_process, kill_before_each_change
 SEGMENT_BYTES = 256 * 1024
 MEMBERS = ("n1=b1@127.0.0.1:7001", "n2=b2@127.0.0.1:7002")
 EPOCH = 1_800_000_000_000
-BLOBS = (b"small", b"large" * SMALL_BYTES)
+BLOBS = (b"small", b"large" * SMALL_BLOB_BYTES)
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def backup(tmp_path: Path) -> Path:
 def found(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") -> Path:
     """Create the store of a member from a backup, and return its directory."""
     data = backup.parent / "new" / name / "data"
-    source = RestoreSource(epoch, checksum or checksum_of(backup), backup)
+    source = RestoreSource(epoch, checksum or read_checksum(backup), backup)
     bootstrap.create_bootstrap_dir(data, name, "c2", MEMBERS, SEGMENT_BYTES, source)
     return data
 

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftd.backup.log_merge import ChosenLog, choose_log
-from raftd.backup.salvage_log import START, EntryId, LogRemains, read_remains
+from raftd.backup.log_merge import MergedLog, merge_logs
+from raftd.backup.salvage_log import START, EntryId, SalvagedLog, salvage_log
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.segment import SECTOR_BYTES
 from raftd.storage.wal import Wal
@@ -52,8 +52,8 @@ class Node:
         self.term, self.matching = term, {}
         self.write(big(len(self.log) + 1, term))
 
-    def remains(self) -> LogRemains:
-        return read_remains(
+    def remains(self) -> SalvagedLog:
+        return salvage_log(
             self.disk, "/log", cluster_id=CLUSTER, store_id=self.store_id, mark_path="/log-end"
         )
 
@@ -81,17 +81,17 @@ class Node:
         self.disk.overwrite(path, instead * SECTOR_BYTES, (end - 1) // SECTOR_BYTES * SECTOR_BYTES)
 
 
-def whole(log: Sequence[Entry], base: EntryId = START) -> ChosenLog:
+def whole(log: Sequence[Entry], base: EntryId = START) -> MergedLog:
     """Return the result if nothing is lost."""
-    return ChosenLog(base, tuple(log), 0, log[-1].index)
+    return MergedLog(base, tuple(log), 0, log[-1].index)
 
 
 def ids(log: Sequence[Entry]) -> list[tuple[int, int]]:
     return [(one.term, one.index) for one in log]
 
 
-def choose(*nodes: Node, snapshots: Sequence[EntryId] = ()) -> ChosenLog:
-    return choose_log([node.remains() for node in nodes], snapshots)
+def choose(*nodes: Node, snapshots: Sequence[EntryId] = ()) -> MergedLog:
+    return merge_logs([node.remains() for node in nodes], snapshots)
 
 
 @pytest.fixture
@@ -208,7 +208,7 @@ def test_damage_in_two_logs_loses_nothing_if_each_entry_is_whole_in_one(pair: tu
 def test_an_entry_that_is_whole_nowhere_ends_the_log(pair: tuple[Node, Node]) -> None:
     for node in pair:
         assert node.destroy(7)
-    assert choose(*pair) == ChosenLog(START, tuple(pair[0].log[:6]), 7, 11)
+    assert choose(*pair) == MergedLog(START, tuple(pair[0].log[:6]), 7, 11)
     # A snapshot after the damage needs none of the entries before it.
     assert choose(*pair, snapshots=[EntryId(2, 9)]) == whole(pair[0].log[9:], EntryId(2, 9))
 
@@ -216,8 +216,8 @@ def test_an_entry_that_is_whole_nowhere_ends_the_log(pair: tuple[Node, Node]) ->
 def test_a_damaged_end_is_noticed(pair: tuple[Node, Node]) -> None:
     assert pair[0].destroy(11)
     remains = pair[0].remains()
-    assert (remains.last, remains.has_lost_end) == (EntryId(2, 10), True)
-    assert not pair[1].remains().has_lost_end
+    assert (remains.last, remains.is_truncated) == (EntryId(2, 10), True)
+    assert not pair[1].remains().is_truncated
 
 
 def test_a_write_that_a_crash_interrupted_is_not_damage(pair: tuple[Node, Node]) -> None:
@@ -225,17 +225,17 @@ def test_a_write_that_a_crash_interrupted_is_not_damage(pair: tuple[Node, Node])
     node.wal.append(None, [big(12, 2)], sync=True)  # not acknowledged
     node.lose_last_sector()
     remains = node.remains()
-    assert (remains.last, remains.damage, remains.has_lost_end) == (EntryId(2, 11), "", False)
+    assert (remains.last, remains.corruption, remains.is_truncated) == (EntryId(2, 11), "", False)
 
 
 def test_an_acknowledged_entry_that_has_disappeared_is_noticed(pair: tuple[Node, Node]) -> None:
     pair[0].lose_last_sector()
-    assert pair[0].remains().has_lost_end
+    assert pair[0].remains().is_truncated
 
 
 def test_a_missing_segment_is_taken_from_another_log(pair: tuple[Node, Node]) -> None:
     pair[0].disk.remove(pair[0].segments()[1])
-    assert pair[0].remains().damage
+    assert pair[0].remains().corruption
     assert choose(*pair) == whole(pair[0].log)
     assert choose(pair[0]).lost_index
 
@@ -269,7 +269,7 @@ def test_a_log_can_begin_after_a_snapshot(pair: tuple[Node, Node]) -> None:
     node.wal.install(Snapshot(20, 3, Configuration((1,))), HardState(3, 0, 20), [entry(21, 3)])
     assert choose(*pair, snapshots=[EntryId(3, 20)]) == whole([entry(21, 3)], EntryId(3, 20))
     # Without an intact snapshot, only the old log of the other node is left.
-    assert choose(*pair) == ChosenLog(START, tuple(pair[1].log), 20, 21)
+    assert choose(*pair) == MergedLog(START, tuple(pair[1].log), 20, 21)
 
 
 def test_a_flipped_bit_anywhere_in_the_only_log_loses_nothing(pair: tuple[Node, Node]) -> None:
@@ -280,9 +280,9 @@ def test_a_flipped_bit_anywhere_in_the_only_log_loses_nothing(pair: tuple[Node, 
         bit = chance.randrange(8 * len(node.disk.read(path)))
         node.disk.flip_bit(path, bit)
         remains = node.remains()
-        assert remains.damage
-        assert not remains.has_lost_end
-        assert choose_log([remains], ()) == whole(node.log), (path, bit)
+        assert remains.corruption
+        assert not remains.is_truncated
+        assert merge_logs([remains], ()) == whole(node.log), (path, bit)
         node.disk.flip_bit(path, bit)
 
 
@@ -363,9 +363,9 @@ def test_a_further_disk_never_loses_an_entry_that_is_known_to_be_committed(seed:
         if chance.random() < 0.3:
             node.destroy(chance.randint(1, len(node.log)))
     remains = [node.remains() for node in nodes]
-    together = choose_log(remains, ()).entries
+    together = merge_logs(remains, ()).entries
     for left in remains:
-        alone = choose_log([left], ())
+        alone = merge_logs([left], ())
         known = alone.entries[: max(one.index for one in alone.ids() & {START, *left.committed.values()})]
         assert together[: len(known)] == known
 
@@ -385,8 +385,8 @@ def test_what_a_minority_has_is_found(seed: int) -> None:
         node = history.chance.choice(left)
         node.destroy(history.chance.randint(1, len(node.log)))
     remains = [node.remains() for node in left]
-    chosen = choose_log(remains, ())
-    if not chosen.lost_index and not any(log.has_lost_end for log in remains):
+    chosen = merge_logs(remains, ())
+    if not chosen.lost_index and not any(log.is_truncated for log in remains):
         assert chosen == whole(winner.log)
     # Whatever is damaged: some node had exactly these entries at some time.
     assert chosen.entries == history.logs.get(chosen.last, ())

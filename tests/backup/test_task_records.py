@@ -10,7 +10,7 @@ import pytest
 from hypothesis import assume, given, settings
 
 from raftd.app import bootstrap
-from raftd.backup.archive import RestoreSource, checksum_of
+from raftd.backup.archive import RestoreSource, read_checksum
 from raftd.backup.restore import check_restorable
 from raftd.backup.task_records import load_intact
 from raftd.errors import StorageError
@@ -57,7 +57,7 @@ def test_member_restores_a_corrupt_backup_only_if_its_join_file_accepts_the_loss
     path.write_bytes(backup_with_duplicate_task())
 
     def restore(*, accept_loss: bool) -> None:
-        source = RestoreSource.parse(str(RestoreSource(1, checksum_of(path), path, accept_loss)), tmp_path)
+        source = RestoreSource.parse(str(RestoreSource(1, read_checksum(path), path, accept_loss)), tmp_path)
         bootstrap.create_bootstrap_dir(
             tmp_path / "data", "n1", "c2", ("n1=b1@127.0.0.1:7001",), 1 << 18, source
         )

@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
-from raftd.blobs.local import LocalBlobs, Piece
-from raftd.blobs.packs import Packs
+from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
+from raftd.blobs.local import Chunk, LocalBlobs
+from raftd.blobs.packs import PackStore
 from raftd.blobs.quorum_write import TransferTimeouts
-from raftd.blobs.ref import ref_of
+from raftd.blobs.ref import compute_ref
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.scheduler.reads import blob_replication
 from raftd.scheduler.state.commands import Command, DropCopies, RecordBlob
@@ -62,7 +62,7 @@ class FakeFiles(RealFileSystem):
             return file.read()
 
     def available_bytes(self, path: str) -> int:
-        return SPARE_BYTES if self._is_full() else super().available_bytes(path)
+        return HEADROOM_BYTES if self._is_full() else super().available_bytes(path)
 
 
 def local_blobs(
@@ -73,12 +73,12 @@ def local_blobs(
 ) -> LocalBlobs:
     """Return a blob store in this directory. The options are those of ``DiskBlobs``."""
     disk = DiskBlobs(path, open_file=partial(FlakyFile, is_unreadable), **options)
-    return LocalBlobs(disk, Packs(FakeFiles(is_full, is_unreadable), f"{path}/packs"))
+    return LocalBlobs(disk, PackStore(FakeFiles(is_full, is_unreadable), f"{path}/packs"))
 
 
 async def hold(local: LocalBlobs, data: bytes) -> BlobRef:
     """Store a replica on one node."""
-    blob = await local.take(data)
+    blob = await local.ingest(data)
     await local.write([blob])
     return blob.ref
 
@@ -143,7 +143,7 @@ class FakeNetwork:
 
     def holders(self, data: bytes) -> set[str]:
         """Return the nodes that really have a replica, which the cache does not delete."""
-        digest = ref_of(data).digest
+        digest = compute_ref(data).digest
         return {name for name, node in self.nodes.items() if (stat := node.stat(digest)) and stat.pinned}
 
 
@@ -154,13 +154,13 @@ class FakePeers:
         self._network = network
         self._directory = directory
 
-    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Chunk]) -> None:
         self._network.pushes.append(node)
         await self._reach(node)
         other = self._network.nodes[node]
         await other.write(await other.receive_group(self._delayed(node, pieces)))
 
-    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
+    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         self._network.pulls.append(node)
         await self._network.pull_gate.wait()
         await self._reach(node)
@@ -178,7 +178,7 @@ class FakePeers:
         await self._reach(node)
         await self._network.nodes[node].renew(refs)
 
-    async def _delayed(self, node: str, pieces: AsyncIterator[Piece]) -> AsyncIterator[Piece]:
+    async def _delayed(self, node: str, pieces: AsyncIterator[Chunk]) -> AsyncIterator[Chunk]:
         async for piece in pieces:
             await self._network.before_piece(node)
             yield piece
@@ -286,7 +286,7 @@ class FakeSmallBlobs(ClusterBlobs):
             raise self.refusal
         refs = []
         for blob in many:
-            refs.append(ref_of(blob))
+            refs.append(compute_ref(blob))
             self.blobs[refs[-1].digest] = blob
         return refs, ("n1", "n2")
 

@@ -13,8 +13,16 @@ from typing import Any
 import pytest
 
 from raftd.blobs import disk
-from raftd.blobs.disk import EVICTION_GRACE_MS, FREE_SPACE, SPARE_BYTES, BlobStat, DiskBlobs, Upload, sync_fd
-from raftd.blobs.ref import FRAME_BYTES, BadDigest, BlobCorrupt, ContentMismatch, ref_of
+from raftd.blobs.disk import (
+    DISK_FULL_HINT,
+    EVICTION_GRACE_MS,
+    HEADROOM_BYTES,
+    BlobStat,
+    DiskBlobs,
+    Upload,
+    sync_fd,
+)
+from raftd.blobs.ref import FRAME_BYTES, BadDigest, BlobCorrupt, ContentMismatch, compute_ref
 from raftd.errors import (
     BlobNotFound,
     DiskFull,
@@ -50,7 +58,7 @@ def files(path: Path) -> set[str]:
 @pytest.mark.parametrize("data", [b"", b"x", BIG[:FRAME_BYTES], BIG])
 def test_a_stored_blob_survives_a_restart(tmp_path: Path, data: bytes) -> None:
     ref = store(tmp_path).put(data)
-    assert ref == ref_of(data)
+    assert ref == compute_ref(data)
     again = store(tmp_path)
     assert b"".join(again.read(ref.digest)) == data
     assert again.path(ref.digest).read_bytes() == data
@@ -62,7 +70,7 @@ def test_a_stored_blob_survives_a_restart(tmp_path: Path, data: bytes) -> None:
 
 def test_a_missing_blob_raises_blob_not_found(tmp_path: Path) -> None:
     blobs = store(tmp_path)
-    digest = ref_of(b"never").digest
+    digest = compute_ref(b"never").digest
     assert blobs.stat(digest) is None
     assert not blobs.delete(digest)
     for look in (blobs.path, blobs.pin, blobs.unpin, lambda one: list(blobs.read(one))):
@@ -80,7 +88,7 @@ def test_an_invalid_digest_is_never_used_as_a_path(tmp_path: Path, digest: str) 
 
 def test_an_upload_with_other_bytes_than_announced_is_refused_and_removed(tmp_path: Path) -> None:
     blobs = store(tmp_path)
-    ref = ref_of(b"right")
+    ref = compute_ref(b"right")
     for digest, size_bytes, data in (
         (ref.digest, 5, b"wrong"),
         (ref.digest, 6, b"right"),
@@ -117,7 +125,7 @@ def test_a_blob_over_the_size_limit_is_refused(tmp_path: Path) -> None:
 def test_uploads_leave_a_reserve_for_the_log_and_push_out_cached_copies(tmp_path: Path) -> None:
     def free_bytes(_: Path) -> int:
         return (
-            SPARE_BYTES
+            HEADROOM_BYTES
             + 1_000_000
             - sum((tmp_path / "blobs" / name).stat().st_size for name in files(tmp_path))
         )
@@ -228,7 +236,7 @@ def test_many_threads_can_store_the_same_bytes(tmp_path: Path) -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    assert refs == [ref_of(BIG)] * 8
+    assert refs == [compute_ref(BIG)] * 8
     assert files(tmp_path) - {f"cache/{refs[0].digest}"} == {f"pinned/{refs[0].digest}"}
     assert b"".join(blobs.read(refs[0].digest)) == BIG
 
@@ -307,8 +315,8 @@ def test_a_deleted_blob_is_removed_from_the_disk(tmp_path: Path) -> None:
     ("code", "kind", "hint"),
     [
         (errno.EIO, StorageError, ""),
-        (errno.ENOSPC, DiskFull, FREE_SPACE),
-        (errno.EDQUOT, DiskFull, FREE_SPACE),
+        (errno.ENOSPC, DiskFull, DISK_FULL_HINT),
+        (errno.EDQUOT, DiskFull, DISK_FULL_HINT),
         (errno.EMFILE, Unavailable, "wait until connections or files have been closed, and repeat this"),
     ],
 )

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.ref import FRAME_BYTES, BadDigest, ref_of
+from raftd.blobs.ref import FRAME_BYTES, BadDigest, compute_ref
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from tests.blobs.fakes import FakeDirectory, FakeNetwork, hold
@@ -26,8 +26,8 @@ async def held_by_others(
     network, directory = FakeNetwork(path, NAMES), FakeDirectory(NAMES)
     for name in ("n2", "n3", "n4"):
         await hold(network.nodes[name], DATA)
-    directory.note(ref_of(DATA), "n2", "n3", "n4")
-    return network, directory, network.blobs("n1", directory, stall_s=stall_s), ref_of(DATA)
+    directory.note(compute_ref(DATA), "n2", "n3", "n4")
+    return network, directory, network.blobs("n1", directory, stall_s=stall_s), compute_ref(DATA)
 
 
 async def test_a_fetched_blob_is_kept_as_a_cached_copy(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ async def test_with_a_full_disk_no_other_holder_is_tried(tmp_path: Path) -> None
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
 
 
-@pytest.mark.parametrize("old", [None, BlobRecord(ref_of(DATA), ("n5",))], ids=["unknown", "old holder"])
+@pytest.mark.parametrize("old", [None, BlobRecord(compute_ref(DATA), ("n5",))], ids=["unknown", "old holder"])
 async def test_the_leader_is_asked_before_a_blob_is_reported_as_missing(
     tmp_path: Path, old: BlobRecord | None
 ) -> None:
@@ -119,13 +119,13 @@ async def test_the_leader_is_asked_before_a_blob_is_reported_as_missing(
 async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path) -> None:
     _, directory, blobs, _ = await held_by_others(tmp_path)
     with pytest.raises(BlobNotFound, match="there is no blob"):
-        await blobs.fetch(ref_of(b"never").digest)
-    directory.note(ref_of(b"lost"), "n1")
+        await blobs.fetch(compute_ref(b"never").digest)
+    directory.note(compute_ref(b"lost"), "n1")
     with pytest.raises(BlobNotFound, match="no other node"):
-        await blobs.fetch(ref_of(b"lost").digest)
-    directory.note(ref_of(b"gone"), "n2")
+        await blobs.fetch(compute_ref(b"lost").digest)
+    directory.note(compute_ref(b"gone"), "n2")
     with pytest.raises(BlobNotFound, match="n2: it has no copy"):
-        await blobs.fetch(ref_of(b"gone").digest)
+        await blobs.fetch(compute_ref(b"gone").digest)
     with pytest.raises(BadDigest):
         await blobs.fetch("../etc/passwd")
 

@@ -14,8 +14,8 @@ import pytest
 
 from raftd.blobs.disk import DiskBlobs, Upload
 from raftd.blobs.local import LocalBlobs
-from raftd.blobs.packs import Packs
-from raftd.blobs.ref import FRAME_BYTES, ContentMismatch, frames_of, ref_of
+from raftd.blobs.packs import PackStore
+from raftd.blobs.ref import FRAME_BYTES, ContentMismatch, compute_ref, split_frames
 from raftd.errors import BlobNotFound
 from tests.blobs.fakes import FakeFiles, local_blobs, stream
 from tests.support import eventually
@@ -25,7 +25,7 @@ BIG = bytes(range(256)) * (FRAME_BYTES // 100)
 
 async def test_frames_can_be_stored_and_read(tmp_path: Path) -> None:
     local = local_blobs(tmp_path / "blobs")
-    blob = await local.receive(stream([BIG, b"", BIG]), ref_of(BIG + BIG).digest, 2 * len(BIG))
+    blob = await local.receive(stream([BIG, b"", BIG]), compute_ref(BIG + BIG).digest, 2 * len(BIG))
     ref = blob.ref
     assert blob.data is None, "a large blob is never in memory"
     async with aclosing(await local.open(blob)) as frames:
@@ -56,7 +56,7 @@ async def test_a_blob_of_one_frame_needs_one_call_in_a_thread(tmp_path: Path) ->
     asyncio.get_running_loop().set_default_executor(executor)
     local = local_blobs(tmp_path / "blobs")
     for data in (b"", b"tile", bytes(FRAME_BYTES)):
-        ref = ref_of(data)
+        ref = compute_ref(data)
         executor.calls = 0
         await local.write([await local.receive(stream([data[:2], data[2:]]), ref.digest, len(data))])
         assert executor.calls == 1
@@ -65,14 +65,14 @@ async def test_a_blob_of_one_frame_needs_one_call_in_a_thread(tmp_path: Path) ->
     for wrong in (b"til", b"tiles", BIG):
         with pytest.raises(ContentMismatch):
             await local.receive(stream([wrong]), None, 4)
-    assert len(local.packs.places()) == 3
+    assert len(local.packs.entries()) == 3
 
 
 @pytest.mark.parametrize("size_bytes", [0, FRAME_BYTES, FRAME_BYTES + 1, len(BIG)])
 async def test_the_size_of_a_blob_need_not_be_announced(tmp_path: Path, size_bytes: int) -> None:
     local, data = local_blobs(tmp_path / "blobs"), BIG[:size_bytes]
-    blob = await local.receive(stream(frames_of(data)), ref_of(data).digest, None)
-    assert blob == (ref_of(data), data if size_bytes <= FRAME_BYTES else None)
+    blob = await local.receive(stream(split_frames(data)), compute_ref(data).digest, None)
+    assert blob == (compute_ref(data), data if size_bytes <= FRAME_BYTES else None)
 
 
 async def test_a_broken_or_wrong_stream_leaves_no_files(tmp_path: Path) -> None:
@@ -84,7 +84,7 @@ async def test_a_broken_or_wrong_stream_leaves_no_files(tmp_path: Path) -> None:
     with pytest.raises(ConnectionResetError):
         await local.receive(broken(), None, None)
     with pytest.raises(ContentMismatch):
-        await local.receive(stream([BIG]), ref_of(b"right").digest, None)
+        await local.receive(stream([BIG]), compute_ref(b"right").digest, None)
     assert local.disk.list() == []
     assert not list((tmp_path / "blobs" / "temp").iterdir())
 
@@ -119,7 +119,7 @@ async def test_a_put_cancelled_while_the_upload_is_created_leaves_no_files(tmp_p
             return upload
 
     temp = tmp_path / "blobs" / "temp"
-    local = LocalBlobs(SlowDisk(tmp_path / "blobs"), Packs(FakeFiles(), f"{tmp_path}/blobs/packs"))
+    local = LocalBlobs(SlowDisk(tmp_path / "blobs"), PackStore(FakeFiles(), f"{tmp_path}/blobs/packs"))
     put = asyncio.create_task(local.receive(stream([BIG]), None, None))
     await eventually(lambda: list(temp.iterdir()), 30, "the temporary file")
     put.cancel()

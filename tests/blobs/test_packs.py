@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.disk import SPARE_BYTES
-from raftd.blobs.packs import SECTOR_BYTES, Packs
-from raftd.blobs.ref import ref_of
+from raftd.blobs.disk import HEADROOM_BYTES
+from raftd.blobs.packs import SECTOR_BYTES, PackStore
+from raftd.blobs.ref import compute_ref
 from raftd.errors import DiskFull, RaftdError, StorageError
 from tests.blobs.fakes import FakeFiles
 from tests.sim.disk import Choose, SimulatedCrash, SimulatedDisk
@@ -30,26 +30,26 @@ GROUPS = tuple(
 """What the workload stores, in this order. It fills several packs."""
 
 
-def opened(disk: SimulatedDisk) -> Packs:
-    return Packs(disk, "/packs", pack_bytes=PACK_BYTES)
+def opened(disk: SimulatedDisk) -> PackStore:
+    return PackStore(disk, "/packs", pack_bytes=PACK_BYTES)
 
 
-def put(packs: Packs, *blobs: bytes) -> None:
-    packs.put({ref_of(blob).digest: blob for blob in blobs})
+def put(packs: PackStore, *blobs: bytes) -> None:
+    packs.put({compute_ref(blob).digest: blob for blob in blobs})
 
 
 def digests(blobs: Iterable[bytes]) -> set[str]:
-    return {ref_of(blob).digest for blob in blobs}
+    return {compute_ref(blob).digest for blob in blobs}
 
 
-def assert_has(packs: Packs, blobs: Iterable[bytes]) -> None:
-    expected = {ref_of(blob).digest: blob for blob in blobs}
+def assert_has(packs: PackStore, blobs: Iterable[bytes]) -> None:
+    expected = {compute_ref(blob).digest: blob for blob in blobs}
     assert packs.read(expected) == expected
 
 
-def forget(packs: Packs, blobs: Iterable[bytes]) -> None:
+def forget(packs: PackStore, blobs: Iterable[bytes]) -> None:
     wanted = digests(blobs)
-    packs.forget([one for one in packs.places() if one[0] in wanted])
+    packs.delete_unchanged([one for one in packs.entries() if one[0] in wanted])
 
 
 def names(disk: SimulatedDisk) -> list[str]:
@@ -63,7 +63,7 @@ def used_bytes(disk: SimulatedDisk) -> int:
 # --- crashes ----------------------------------------------------------------------------------------------------------
 
 
-def run_workload(packs: Packs, acknowledged: list[bytes]) -> None:
+def run_workload(packs: PackStore, acknowledged: list[bytes]) -> None:
     """Store all groups. In between, delete some blobs and remove packs; note what must survive a crash."""
     for number, group in enumerate(GROUPS):
         put(packs, *group)
@@ -112,7 +112,7 @@ def test_no_acknowledged_blob_is_missing_after_a_crash_at_any_step(kept_names: s
             disk.power_off(choose, lambda count: count if kept_names == "all" else 0)
             packs = opened(disk)
             assert_has(packs, acknowledged)
-            found = [digest for digest, _ in packs.places()]
+            found = [digest for digest, _ in packs.entries()]
             assert len(packs.read(found)) == len(found), "a start finds only complete blobs"
 
 
@@ -121,7 +121,7 @@ def test_what_a_start_has_found_survives_a_power_failure() -> None:
     for step in range(crashed_disk(None)[2], crashed_disk(None)[0].step_count + 1):
         disk, acknowledged, _ = crashed_disk(step)
         disk.kill_process()
-        found = {digest for digest, _ in opened(disk).places()}
+        found = {digest for digest, _ in opened(disk).entries()}
         assert digests(acknowledged) <= found
         disk.power_off()
         packs = opened(disk)
@@ -160,7 +160,7 @@ def test_a_flipped_bit_costs_at_most_one_blob(with_indexes: bool) -> None:
                     disk.put(name, content)
             disk.flip_bit(path, bit)
             found = opened(disk).read(digests(stored))
-            assert all(ref_of(data).digest == digest for digest, data in found.items())
+            assert all(compute_ref(data).digest == digest for digest, data in found.items())
             assert len(found) >= len(stored) - 1, (path, bit)
             missing += len(stored) - len(found)
     assert missing, "some of the flipped bits must be in blobs"
@@ -170,9 +170,9 @@ def test_a_damaged_blob_counts_as_missing_and_can_be_stored_again() -> None:
     disk = SimulatedDisk()
     packs = opened(disk)
     put(packs, b"data", b"other")
-    ref, other = ref_of(b"data"), ref_of(b"other")
+    ref, other = compute_ref(b"data"), compute_ref(b"other")
     disk.flip_bit("/packs/0000000001.pack", 8 * disk.read("/packs/0000000001.pack").index(b"data"))
-    packs.verify_next()
+    packs.scrub_next()
     assert packs.size_bytes(ref.digest) is None
     assert packs.size_bytes(other.digest) == 5
     assert packs.read([ref.digest]) == {}
@@ -184,7 +184,7 @@ def test_blobs_whose_pack_was_deleted_are_missing() -> None:
     disk = SimulatedDisk()
     packs = opened(disk)
     put(packs, b"data")
-    ref = ref_of(b"data")
+    ref = compute_ref(b"data")
     disk.remove("/packs/0000000001.pack")
     assert packs.read([ref.digest]) == {}
     assert packs.size_bytes(ref.digest) is None
@@ -229,9 +229,9 @@ def test_a_blob_that_is_stored_again_is_not_deleted_with_its_old_copy() -> None:
     disk = SimulatedDisk()
     packs = opened(disk)
     put(packs, b"data")
-    places = packs.places()
+    places = packs.entries()
     put(packs, b"data")
-    packs.forget(places)
+    packs.delete_unchanged(places)
     assert_has(packs, [b"data"])
 
 
@@ -278,7 +278,7 @@ def test_after_a_failed_write_the_blobs_are_not_stored(what: str, code: int, kin
 def test_small_blobs_leave_space_for_the_log() -> None:
     disk = SimulatedDisk()
     packs = opened(disk)
-    disk.free_bytes = SPARE_BYTES + SECTOR_BYTES
+    disk.free_bytes = HEADROOM_BYTES + SECTOR_BYTES
     put(packs, b"fits")
     with pytest.raises(DiskFull, match="there is no space for 1 small blobs"):
         put(packs, b"does not fit")
@@ -293,7 +293,7 @@ def test_a_directory_that_cannot_be_read_is_an_error() -> None:
 
 def test_one_write_and_one_fsync_store_many_blobs() -> None:
     disk = SimulatedDisk()
-    packs = Packs(disk, "/packs")
+    packs = PackStore(disk, "/packs")
     put(packs, b"first")
     before = len(disk.trace)
     put(packs, *[b"%d" % number for number in range(100)])
@@ -302,14 +302,14 @@ def test_one_write_and_one_fsync_store_many_blobs() -> None:
 
 def test_a_full_disk_can_still_free_the_space_of_deleted_blobs(tmp_path: Path) -> None:
     is_full = False
-    packs = Packs(FakeFiles(lambda: is_full), str(tmp_path / "packs"))
+    packs = PackStore(FakeFiles(lambda: is_full), str(tmp_path / "packs"))
     kept, deleted = b"kept", bytes(10_000)
-    packs.put({ref_of(data).digest: data for data in (kept, deleted)})
+    packs.put({compute_ref(data).digest: data for data in (kept, deleted)})
     is_full = True
-    packs.forget([one for one in packs.places() if one[0] == ref_of(deleted).digest])
+    packs.delete_unchanged([one for one in packs.entries() if one[0] == compute_ref(deleted).digest])
     packs.reclaim()
     packs.close()
-    assert list(packs.read([ref_of(kept).digest]).values()) == [kept]
+    assert list(packs.read([compute_ref(kept).digest]).values()) == [kept]
     assert sum(path.stat().st_size for path in (tmp_path / "packs").iterdir()) < len(deleted)
 
 
@@ -328,11 +328,11 @@ def test_compaction_keeps_a_pack_until_all_of_its_blobs_are_copied() -> None:
 
 
 def test_an_unreadable_index_is_rebuilt_from_its_pack(tmp_path: Path) -> None:
-    put(Packs(FakeFiles(), str(tmp_path), pack_bytes=1), b"data")
+    put(PackStore(FakeFiles(), str(tmp_path), pack_bytes=1), b"data")
     index = tmp_path / "0000000001.index"
     index.unlink()
     index.symlink_to(index)
-    assert_has(Packs(FakeFiles(), str(tmp_path)), [b"data"])
+    assert_has(PackStore(FakeFiles(), str(tmp_path)), [b"data"])
 
 
 def test_compaction_survives_concurrent_renewals_of_corrupt_blobs() -> None:
@@ -344,8 +344,8 @@ def test_compaction_survives_concurrent_renewals_of_corrupt_blobs() -> None:
     disk.overwrite("/packs/0000000001.pack", bytes(20_000), 0)
     with frequent_thread_switches(), ThreadPoolExecutor(1) as threads:
         compaction = threads.submit(packs.reclaim)
-        for digest, _ in packs.places():
+        for digest, _ in packs.entries():
             for _ in range(100):
                 packs.renew(digest)
         compaction.result()
-    assert (names(disk), packs.damage_count) == ([], len(blobs))
+    assert (names(disk), packs.bad_replica_count) == ([], len(blobs))

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftd.blobs.disk import DiskBlobs
-from raftd.blobs.download import open_left
-from raftd.blobs.ref import SMALL_BYTES, ref_of
+from raftd.blobs.download import open_offline
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
 from raftd.errors import BlobNotFound, DiskFull, InvalidChange, StorageError
 from raftd.leader.blob_repair import RepairPass
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
@@ -18,7 +18,7 @@ from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, loca
 from tests.read_errors import fail_stat
 
 NAMES = ("n1", "n2", "n3")
-LARGE = b"tile" + bytes(SMALL_BYTES)
+LARGE = b"tile" + bytes(SMALL_BLOB_BYTES)
 
 any_size = pytest.mark.parametrize("data", [b"tile", LARGE], ids=["small", "large"])
 
@@ -28,7 +28,7 @@ class Cluster:
 
     def __init__(self, path: Path, data: bytes) -> None:
         self.data = data
-        self.digest = ref_of(data).digest
+        self.digest = compute_ref(data).digest
         self.network = FakeNetwork(path, NAMES)
         self.directory = FakeDirectory(NAMES)
 
@@ -44,7 +44,7 @@ class Cluster:
     async def store(self, *holders: str) -> None:
         for name in holders:
             await hold(self.network.nodes[name], self.data)
-        self.directory.note(ref_of(self.data), *holders)
+        self.directory.note(compute_ref(self.data), *holders)
 
     async def clean(self) -> None:
         """Scrub and collect garbage on all nodes, without any grace period."""
@@ -126,7 +126,7 @@ async def test_the_next_read_retries_an_unreadable_replica(tmp_path: Path, data:
     with pytest.raises(BlobNotFound):
         await blobs.fetch(cluster.digest)
     with pytest.raises(BlobNotFound):
-        await blobs.renew_on("n3", [ref_of(data)])
+        await blobs.renew_on("n3", [compute_ref(data)])
     cluster.network.unreadable.clear()
     assert (await blobs.fetch(cluster.digest)).read_bytes() == data
 
@@ -172,11 +172,11 @@ async def test_a_replica_that_cannot_be_opened_is_unreadable(tmp_path: Path, dat
     [file] = files(tmp_path)
     moved = file.rename(tmp_path / "moved")
     file.symlink_to(file)
-    await local.verify_next()
+    await local.scrub_next()
     await local.delete([])
     assert local.stat(digest) is None
     moved.replace(file)
-    await local.verify_next()
+    await local.scrub_next()
     assert local.stat(digest) is not None
 
 
@@ -191,11 +191,11 @@ def test_a_failed_stat_at_startup_deletes_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("is_unreadable", [False, True])
 def test_intact_files_that_0_4_0_quarantined_are_recovered(tmp_path: Path, is_unreadable: bool) -> None:
-    intact, corrupt = ref_of(LARGE).digest, ref_of(b"right").digest
+    intact, corrupt = compute_ref(LARGE).digest, compute_ref(b"right").digest
     (tmp_path / "quarantine").mkdir()
     (tmp_path / "quarantine" / intact).write_bytes(LARGE)
     (tmp_path / "quarantine" / corrupt).write_bytes(b"wrong")
-    assert open_left(tmp_path, intact) is not None
+    assert open_offline(tmp_path, intact) is not None
     local_blobs(tmp_path, is_unreadable=lambda: is_unreadable)
     assert len(files(tmp_path)) == (2 if is_unreadable else 1)
     assert DiskBlobs(tmp_path).path(intact) == tmp_path / "pinned" / intact

@@ -13,14 +13,14 @@ from raftd.blobs.ref import (
     check_blob_name,
     check_digest,
     check_size,
-    frames_of,
-    ref_of,
+    compute_ref,
+    split_frames,
 )
 from raftd.errors import InvalidArguments, PayloadTooLarge
 
 
 def test_a_digest_is_64_lower_case_hex_digits() -> None:
-    ref = ref_of(b"abc")
+    ref = compute_ref(b"abc")
     assert ref.digest.startswith("6437b3ac")
     assert ref.size_bytes == 3
     assert check_digest(ref.digest) == ref.digest
@@ -87,6 +87,6 @@ def test_sizes_are_checked_against_the_limit() -> None:
 @given(st.integers(0, 3 * FRAME_BYTES))
 def test_frames_contain_all_bytes(size: int) -> None:
     data = bytes(size)
-    frames = list(frames_of(data))
+    frames = list(split_frames(data))
     assert b"".join(frames) == data
     assert all(0 < len(frame) <= FRAME_BYTES for frame in frames)

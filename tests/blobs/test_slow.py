@@ -12,8 +12,8 @@ import pytest
 
 from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES, AdaptiveFrameSize
 from raftd.base.stall_detection import SharedProgress, record_progress, with_keepalives, with_stall_timeout
-from raftd.blobs.cluster import LIMITS
-from raftd.blobs.ref import NotEnoughReplicas, ref_of
+from raftd.blobs.cluster import DEFAULT_TIMEOUTS
+from raftd.blobs.ref import NotEnoughReplicas, compute_ref
 from raftd.errors import PeerUnreachable
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.scheduler.state.model import BlobRecord
@@ -22,7 +22,7 @@ from tests.sim.loop import SimulatedLoop, sleep
 
 VOTERS = ("n1", "n2", "n3")
 DATA = bytes(50 * MIN_FRAME_BYTES)
-REF = ref_of(DATA)
+REF = compute_ref(DATA)
 
 
 class Scene:
@@ -35,7 +35,7 @@ class Scene:
         self.network.before_piece = lambda name: sleep(4 * (name in self.slow))
         self.directory = FakeDirectory(VOTERS)
         self.blobs = {
-            name: self.network.blobs(name, self.directory, is_worker=name == "w1", **asdict(LIMITS))
+            name: self.network.blobs(name, self.directory, is_worker=name == "w1", **asdict(DEFAULT_TIMEOUTS))
             for name in self.network.nodes
         }
 

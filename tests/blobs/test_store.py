@@ -10,7 +10,7 @@ import pytest
 
 from raftd.base.filesystem import RealFile
 from raftd.blobs.local import GROUP_BYTES
-from raftd.blobs.ref import SMALL_BYTES, NotEnoughReplicas, ref_of
+from raftd.blobs.ref import SMALL_BLOB_BYTES, NotEnoughReplicas, compute_ref
 from raftd.errors import DiskFull
 from raftd.scheduler.state.commands import SetDeparting
 from tests.blobs.fakes import FakeDirectory, FakeNetwork
@@ -19,7 +19,9 @@ from tests.support import eventually
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 BLOBS = [b"%d" % number * 1000 for number in range(50)]
 
-any_size = pytest.mark.parametrize("data", [b"data", b"data" + bytes(SMALL_BYTES)], ids=["small", "large"])
+any_size = pytest.mark.parametrize(
+    "data", [b"data", b"data" + bytes(SMALL_BLOB_BYTES)], ids=["small", "large"]
+)
 
 
 class Scene:
@@ -36,7 +38,7 @@ class Scene:
     async def store(self, *blobs: bytes, by: str = "n1") -> tuple[str, ...]:
         """Store blobs through one node, and record their holders, as the log does."""
         refs, holders = await self.blobs[by].store(blobs)
-        assert refs == [ref_of(blob) for blob in blobs]
+        assert refs == [compute_ref(blob) for blob in blobs]
         for ref in refs:
             self.directory.note(ref, *holders)
         return holders
@@ -53,7 +55,7 @@ async def test_the_loss_of_any_minority_loses_no_stored_blob(tmp_path: Path, dat
         assert lost[0] in holders
         assert set(holders) == scene.network.holders(blob)
         scene.network.cut = set(lost)
-        assert (await scene.blobs["w1"].fetch(ref_of(blob).digest)).read_bytes() == blob
+        assert (await scene.blobs["w1"].fetch(compute_ref(blob).digest)).read_bytes() == blob
 
 
 @any_size
@@ -68,7 +70,7 @@ async def test_the_copy_on_a_worker_does_not_count_and_can_be_evicted(tmp_path: 
 
 async def test_small_and_large_blobs_can_be_stored_together(tmp_path: Path) -> None:
     scene = Scene(tmp_path)
-    blobs = (b"", bytes(SMALL_BYTES + 1), bytes(SMALL_BYTES), bytes(SMALL_BYTES + 2))
+    blobs = (b"", bytes(SMALL_BLOB_BYTES + 1), bytes(SMALL_BLOB_BYTES), bytes(SMALL_BLOB_BYTES + 2))
     holders = await scene.store(*blobs)
     assert all(scene.network.holders(blob) == set(holders) for blob in blobs)
 
@@ -97,7 +99,7 @@ async def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
     assert len(scene.network.pushes) == 2, "one call to each of two other nodes"
     assert len(synced) == 3, "one fsync on each holder"
     assert all(len(scene.network.holders(blob)) == 3 for blob in BLOBS)
-    found = await scene.blobs["w1"].read([ref_of(blob).digest for blob in BLOBS])
+    found = await scene.blobs["w1"].read([compute_ref(blob).digest for blob in BLOBS])
     assert sorted(found.values()) == sorted(BLOBS)
     assert len(scene.network.pulls) == 1
 
@@ -105,7 +107,7 @@ async def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
 async def test_large_blobs_do_not_delay_small_ones(tmp_path: Path) -> None:
     scene = Scene(tmp_path)
     scene.network.paused = set(NAMES[1:])
-    large = [asyncio.create_task(scene.store(bytes(SMALL_BYTES + more))) for more in (1, 2, 3)]
+    large = [asyncio.create_task(scene.store(bytes(SMALL_BLOB_BYTES + more))) for more in (1, 2, 3)]
     await eventually(lambda: len(scene.network.pushes) == 6, 20, "the transfers")
     scene.network.paused = set()
     assert len(await scene.store(b"small")) == 3
@@ -201,21 +203,21 @@ async def test_a_store_does_not_need_the_next_voters(tmp_path: Path, data: bytes
 async def test_an_upload_is_skipped_only_if_a_majority_has_verified_the_blob(
     tmp_path: Path, data: bytes
 ) -> None:
-    scene, ref = Scene(tmp_path), ref_of(data)
-    assert await scene.blobs["n1"].store_known(ref) == ()
+    scene, ref = Scene(tmp_path), compute_ref(data)
+    assert await scene.blobs["n1"].replicate_existing(ref) == ()
     holders = await scene.store(data)
     scene.network.damage(holders[0], data)
-    assert await scene.blobs["n1"].store_known(ref) == holders
+    assert await scene.blobs["n1"].replicate_existing(ref) == holders
     assert await scene.network.nodes[holders[0]].is_intact(ref.digest)
     for name in holders:
         scene.network.damage(name, data)
-    assert await scene.blobs["n1"].store_known(ref) == ()
+    assert await scene.blobs["n1"].replicate_existing(ref) == ()
 
 
 async def test_a_damaged_file_does_not_count(tmp_path: Path) -> None:
     scene = Scene(tmp_path)
     blobs = scene.blobs["n1"]
-    blob = await blobs.local.take(bytes(SMALL_BYTES + 1))
+    blob = await blobs.local.ingest(bytes(SMALL_BLOB_BYTES + 1))
     (await blobs.local.path(blob.ref.digest)).write_bytes(b"rot")
     with pytest.raises(NotEnoughReplicas) as raised:
         await blobs.replicate([blob])
@@ -228,9 +230,11 @@ async def test_a_node_that_sends_wrong_bytes_is_replaced_by_another_one(tmp_path
     reader = next(name for name in NAMES if name not in holders)
     for liar in holders:
         scene.network.lying = {liar}
-        assert await scene.blobs[reader].read([ref_of(b"data").digest]) == {ref_of(b"data").digest: b"data"}
+        assert await scene.blobs[reader].read([compute_ref(b"data").digest]) == {
+            compute_ref(b"data").digest: b"data"
+        }
     scene.network.lying = set(holders)
-    assert await scene.blobs[reader].read([ref_of(b"data").digest]) == {}
+    assert await scene.blobs[reader].read([compute_ref(b"data").digest]) == {}
 
 
 async def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from raftd.base.digests import digest_of
 from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs
-from raftd.blobs.packs import Packs
+from raftd.blobs.packs import PackStore
 from raftd.node.snapshots import load_initial_state, replay_committed
 from raftd.output.replicas import ReplicaStore
 from raftd.output.store import OutputStore
@@ -25,7 +25,7 @@ from raftd.scheduler.state.model import TaskState
 from raftd.security import join_file
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import Condemned
-from raftd.storage.key_files import read_own, read_trusted
+from raftd.storage.key_files import read_certificate, read_trusted
 from tests.compatibility.inventory import FIXTURES
 
 
@@ -46,7 +46,7 @@ def test_cluster_record_and_join_files(cluster: ClusterDirectory) -> None:
         assert content.cluster_id == record.cluster_id
         assert cluster.store_id(node)
         assert read_trusted(str(cluster.data(node.name)))
-    assert read_own(str(cluster.data("w1")))
+    assert read_certificate(str(cluster.data("w1")))
 
 
 def test_member_recovers_its_snapshot_and_log(cluster: ClusterDirectory) -> None:
@@ -76,7 +76,7 @@ def test_banned_store_stays_banned(cluster: ClusterDirectory) -> None:
 @pytest.mark.parametrize("size_bytes", [10, 2_000_000], ids=["in a pack", "in a file"])
 async def test_blobs(cluster: ClusterDirectory, size_bytes: int) -> None:
     directory, content = cluster.data("n1") / "blobs", b"x" * size_bytes
-    with closing(Packs(RealFileSystem(), str(directory / "packs"))) as packs:
+    with closing(PackStore(RealFileSystem(), str(directory / "packs"))) as packs:
         path = await LocalBlobs(DiskBlobs(directory), packs).path(digest_of(content))
         assert path.read_bytes() == content
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.ref import SMALL_BYTES, ref_of
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.commands import NodeLost
@@ -45,7 +45,7 @@ class Scene:
         data += bytes(self.padding_bytes)
         for name in holders:
             await hold(self.network.nodes[name], data)
-        ref = ref_of(data)
+        ref = compute_ref(data)
         self.directory.note(ref, *holders)
         return ref
 
@@ -62,7 +62,7 @@ class Scene:
         return said & pinned
 
 
-@pytest.fixture(params=[0, SMALL_BYTES], ids=["small", "file"], autouse=True)
+@pytest.fixture(params=[0, SMALL_BLOB_BYTES], ids=["small", "file"], autouse=True)
 def _size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each test with small blobs, which are in packs, and with larger ones, which are files."""
     monkeypatch.setattr(Scene, "padding_bytes", request.param)
@@ -138,7 +138,7 @@ async def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_pat
     async with running_upkeep(tmp_path) as scene:
         result, large = (
             await scene.put(b"result", *NAMES[:3]),
-            await scene.put(bytes(SMALL_BYTES + 1), *NAMES[:3]),
+            await scene.put(bytes(SMALL_BLOB_BYTES + 1), *NAMES[:3]),
         )
         scene.padding_bytes = 0
         environment = await scene.put(b"environment", *NAMES[2:])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.ref import SMALL_BYTES, ref_of
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
 from raftd.errors import InvalidChange, NotLeader, PeerUnreachable
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
@@ -18,7 +18,9 @@ from tests.support import eventually
 NAMES = ("n1", "n2", "n3", "n4")
 DONE = DecommissionProgress(True, 0)
 
-pytestmark = pytest.mark.parametrize("data", [b"tile", b"tile" + bytes(SMALL_BYTES)], ids=["small", "large"])
+pytestmark = pytest.mark.parametrize(
+    "data", [b"tile", b"tile" + bytes(SMALL_BLOB_BYTES)], ids=["small", "large"]
+)
 
 
 class Scene:
@@ -34,14 +36,14 @@ class Scene:
     async def put(self, data: bytes, *holders: str) -> None:
         for name in holders:
             await hold(self.network.nodes[name], data)
-        self.directory.note(ref_of(data), *holders)
+        self.directory.note(compute_ref(data), *holders)
 
     async def check(self, successor: str = "n4", wait_s: float | None = None) -> DecommissionProgress:
         return await self.departures.check("n3", successor, wait_s)
 
     async def others_with(self, data: bytes) -> set[str]:
         """Return the recorded holders besides n3 whose copies are intact."""
-        record = self.directory.record(digest := ref_of(data).digest)
+        record = self.directory.record(digest := compute_ref(data).digest)
         assert record is not None
         return {name for name in record.holders if await self.network.nodes[name].is_intact(digest)} - {"n3"}
 
@@ -88,7 +90,7 @@ async def test_a_refusal_names_the_blob_and_the_way_out(tmp_path: Path, data: by
     scene = Scene(tmp_path)
     await scene.put(data, "n2", "n3")
     scene.network.full = {"n1", "n4"}
-    with pytest.raises(InvalidChange, match=f"{ref_of(data).digest[:12]}.*no space") as raised:
+    with pytest.raises(InvalidChange, match=f"{compute_ref(data).digest[:12]}.*no space") as raised:
         await scene.check()
     assert "raftctl node replace n3 n4 --force" in raised.value.try_
     scene.network.full = {"n1"}

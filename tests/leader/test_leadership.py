@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from raftd.blobs.ref import NotEnoughReplicas, ref_of
+from raftd.blobs.ref import NotEnoughReplicas, compute_ref
 from raftd.errors import IncarnationLost, NameTaken, NoLeader, OldCopy, Unavailable, WrongIdentity
 from raftd.leader import leadership
 from raftd.leader.attach.session import register_command
@@ -63,7 +63,7 @@ async def test_a_large_result_is_stored_before_its_task_ends() -> None:
         store.refusal = None
         executor.end(attempts[large], AttemptOutcome.SUCCEEDED, bytes(limit + 1))
         await eventually(lambda: attempts[large].token in executor.recorded, 10, "the large result")
-        ref = ref_of(bytes(limit + 1))
+        ref = compute_ref(bytes(limit + 1))
         assert leader.state.tasks[large].result == ref
         assert store.blobs[ref.digest] == bytes(limit + 1)
         record = leader.state.blob(ref.digest)

@@ -102,7 +102,7 @@ MUTANTS = (
     Mutant(
         "treat a torn record as damage",
         "an unfinished last record is removed, because a crash explains it",
-        (Edit(SEGMENT, "    return Torn(last_end)", '    return Damage(offset, "a torn record")'),),
+        (Edit(SEGMENT, "    return TornWrite(last_end)", '    return Corruption(offset, "a torn record")'),),
         checks=WHERE,
         tests=CRASH_TESTS,
         focus="interrupted writes",
@@ -113,8 +113,8 @@ MUTANTS = (
         (
             Edit(
                 SEGMENT,
-                '        return Damage(offset, "a complete record with a wrong checksum")',
-                "        return Torn(last_end)",
+                '        return Corruption(offset, "a complete record with a wrong checksum")',
+                "        return TornWrite(last_end)",
             ),
         ),
         checks=WHERE,
@@ -324,7 +324,7 @@ MUTANTS = (
         (
             Edit(
                 SNAPSHOTS,
-                '            raise DamagedLog(self._path, start, "a block with a wrong checksum")\n',
+                '            raise CorruptStore(self._path, start, "a block with a wrong checksum")\n',
                 "            pass\n",
             ),
         ),

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.ref import SMALL_BYTES, ref_of
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
 from raftd.node.blob_gc import IDLE_MS, INTERVAL_S, BlobGarbageCollector, WorkerGarbageCollector
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.model import FencingToken
@@ -16,7 +16,7 @@ from raftd.scheduler.state.replicated import State
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, local_blobs
 
 NAMES = ("n1", "n2")
-LARGE = b"some bytes" + bytes(SMALL_BYTES)
+LARGE = b"some bytes" + bytes(SMALL_BLOB_BYTES)
 INTERVAL_MS = round(INTERVAL_S * 1000)
 
 any_size = pytest.mark.parametrize("data", [b"some bytes", LARGE], ids=["small", "large"])
@@ -53,7 +53,7 @@ class Scene:
         """Store a blob on both nodes, and record this."""
         for name in NAMES:
             await hold(self.network.nodes[name], data)
-        self.directory.note(ref_of(data), *NAMES)
+        self.directory.note(compute_ref(data), *NAMES)
 
     def end_retention(self) -> None:
         """Let so much time pass in the cluster that all blobs count as unused."""
@@ -79,7 +79,7 @@ async def test_an_unused_blob_is_deleted_everywhere_also_on_a_node_that_was_down
     await scene.clean("n2")
     assert scene.network.holders(data) == {"n1", "n2"}, "only the leader decides"
     await scene.clean("n1")
-    assert scene.directory.record(ref_of(data).digest) is None
+    assert scene.directory.record(compute_ref(data).digest) is None
     assert scene.network.holders(data) == {"n2"}
     await scene.clean("n2")
     assert not scene.network.holders(data)
@@ -90,7 +90,7 @@ async def test_an_unused_blob_is_deleted_everywhere_also_on_a_node_that_was_down
 async def test_a_replica_that_the_directory_does_not_count_is_deleted(tmp_path: Path, data: bytes) -> None:
     scene = Scene(tmp_path)
     await scene.put(data)
-    scene.directory.note(ref_of(data), "n2", "n3")
+    scene.directory.note(compute_ref(data), "n2", "n3")
     scene.directory.elect("n1", "n2", "n3")
     await scene.clean("n1")
     assert scene.network.holders(data) == {"n2"}
@@ -111,7 +111,7 @@ async def test_the_grace_begins_again_when_a_blob_is_stored_again_or_renewed(
     scene = Scene(tmp_path, idle_ms=2)
     for number in range(4):
         local = scene.network.nodes["n2"]
-        await (hold(local, data) if number < 2 else local.renew([ref_of(data)]))
+        await (hold(local, data) if number < 2 else local.renew([compute_ref(data)]))
         await scene.clean("n2", 1)
         assert scene.network.holders(data) == {"n2"}
         scene.now_ms += 1
@@ -123,7 +123,7 @@ async def test_a_recorded_file_is_kept_longer_but_a_check_for_damage_is_no_use(t
     """A node with little data checks each copy more often than once in the time for which it keeps unused ones."""
     scene = Scene(tmp_path, idle_ms=IDLE_MS)
     await hold(scene.network.nodes["n2"], LARGE)
-    scene.directory.note(ref_of(LARGE), "n1", "n3")
+    scene.directory.note(compute_ref(LARGE), "n1", "n3")
     scene.directory.elect("n1", "n2", "n3")
     for _ in range(IDLE_MS // INTERVAL_MS + 1):
         assert scene.network.holders(LARGE) == {"n2"}
@@ -160,7 +160,7 @@ async def test_a_copy_that_is_stored_again_during_a_cleanup_is_not_deleted(
 
 
 async def test_damaged_and_missing_files_are_replaced(tmp_path: Path) -> None:
-    scene, digest = Scene(tmp_path), ref_of(LARGE).digest
+    scene, digest = Scene(tmp_path), compute_ref(LARGE).digest
     await scene.put(LARGE)
     (tmp_path / "n2" / "pinned" / digest).write_bytes(b"same" + LARGE[4:])
     await scene.clean("n2", 1)
@@ -177,7 +177,7 @@ async def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) ->
     pack = tmp_path / "n1" / "packs" / "0000000001.pack"
     pack.write_bytes(bytes(pack.stat().st_size))
     await scene.clean("n1", 1)
-    assert len(scene.network.nodes["n1"].packs.read(ref_of(data).digest for data in blobs)) == len(blobs)
+    assert len(scene.network.nodes["n1"].packs.read(compute_ref(data).digest for data in blobs)) == len(blobs)
     assert scene.network.pulls == ["n2"]
 
 
@@ -185,7 +185,7 @@ async def test_damaged_small_blobs_are_replaced_with_one_call(tmp_path: Path) ->
 async def test_members_that_cannot_get_a_copy_back_leave_the_record_and_go_on(
     tmp_path: Path, data: bytes
 ) -> None:
-    scene, other = Scene(tmp_path), b"other" + bytes(SMALL_BYTES)
+    scene, other = Scene(tmp_path), b"other" + bytes(SMALL_BLOB_BYTES)
     for one in (data, other):
         await scene.put(one)
         scene.network.damage("n1", one)

@@ -37,7 +37,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.members import Standing
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Accepted
-from raftd.storage.errors import DamagedLog, StorageFull
+from raftd.storage.errors import CorruptStore, StorageFull
 from tests.node.cluster import Member, MemberCluster
 from tests.node.snapshot_files import BytesReader
 from tests.node.test_node import propose_somewhere, register
@@ -137,14 +137,14 @@ async def test_a_node_with_a_damaged_snapshot_stops_instead_of_sending_it() -> N
         await eventually(lambda: leader.view.first_index > 10, 20, "a compacted log")
 
         def damaged(snapshot: Snapshot) -> BytesReader:
-            raise DamagedLog("/data/snapshots/x", 7, "a block with a bad checksum")
+            raise CorruptStore("/data/snapshots/x", 7, "a block with a bad checksum")
 
         leader.files.open = damaged  # type: ignore[method-assign]  # the disk returns damaged data from now on
         cluster.start(follower.store_id)
         await eventually(lambda: bool(leader.fatal), 20, "the leader stops")
         # Otherwise the leader would read the damaged snapshot again and again, and fail each time.
         await leader.snapshots.close()
-        assert isinstance(leader.fatal.pop(), DamagedLog)
+        assert isinstance(leader.fatal.pop(), CorruptStore)
         leader.fatal.clear()
 
 

@@ -16,7 +16,7 @@ from raftd.codec.state_digest import StateDigest
 from raftd.errors import Unavailable
 from raftd.node.consistency_check import ConsistencyChecker, code_version
 from raftd.scheduler.state.commands import Command, CompareStates
-from raftd.storage.errors import WrongState
+from raftd.storage.errors import StateDiverged
 from tests.node.cluster import Member, MemberCluster
 from tests.node.test_node import propose_somewhere
 from tests.support import eventually
@@ -93,7 +93,7 @@ async def test_a_node_with_another_state_than_the_majority_ends(leads: bool) -> 
         change_by_hand(wrong)
         await compare(cluster)
         await eventually(lambda: wrong.fatal, 20, "the node to end")
-        assert isinstance(wrong.fatal.pop(), WrongState)
+        assert isinstance(wrong.fatal.pop(), StateDiverged)
         for member in cluster.members:
             if member is not wrong:
                 assert comparisons[member.store_id].diverged == {wrong.store_id}
@@ -121,7 +121,7 @@ async def test_a_node_that_was_down_compares_its_state_later() -> None:
         late.applier.on_effects(lambda _index, _effects: late.state.kinds.setdefault("another kind"))
         comparisons.start(late)
         await eventually(lambda: late.fatal, 20, "the node to end")
-        assert isinstance(late.fatal.pop(), WrongState)
+        assert isinstance(late.fatal.pop(), StateDiverged)
 
 
 async def test_only_states_of_the_same_version_are_compared() -> None:

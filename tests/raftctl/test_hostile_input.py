@@ -123,7 +123,10 @@ def data_directory_readers() -> dict[str, Reader]:
             True,
         ),
         "own key": Reader(
-            "certificate.pem", create_key(), lambda path: key_files.read_own(str(path.parent)), in_node=True
+            "certificate.pem",
+            create_key(),
+            lambda path: key_files.read_certificate(str(path.parent)),
+            in_node=True,
         ),
         "trusted certificates": Reader(
             "trusted.pem",

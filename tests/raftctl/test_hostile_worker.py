@@ -132,7 +132,7 @@ class Liar:
                 assert (view.infos["n1"].role, view.infos["n2"].role) == ("leader", "follower")
                 await client.admin.take_snapshot("n1")
                 assert [task async for task in client.tasks()]
-            async for _ in self.leader.backups.make():
+            async for _ in self.leader.backups.create():
                 pass
 
         self.cluster.run(check())

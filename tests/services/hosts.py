@@ -32,7 +32,7 @@ from raftd.rpc.grpc_status import local_context, remaining_s, rpc_handler
 from raftd.rpc.server import RpcServer, Services
 from raftd.security.tls import cluster_name
 from raftd.services.forwarding import Forwarder
-from raftd.storage.start_history import Starts
+from raftd.storage.start_history import StartHistory
 from raftd.transport.channels import LocalNode, RemoteNode, open_channel
 from raftd.transport.peer_client import PeerClient
 from tests.certificates import TOKEN, member_node, signer_of
@@ -44,11 +44,11 @@ CLUSTER = 0xC1
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
-def no_starts(disk: SimulatedDisk | None = None) -> Starts:
+def no_starts(disk: SimulatedDisk | None = None) -> StartHistory:
     """Return the starts of a new data directory on a simulated disk."""
     disk = disk or SimulatedDisk()
     disk.mkdir("/data")
-    return Starts(disk, "/data", 0)
+    return StartHistory(disk, "/data", 0)
 
 
 class FakeStores:

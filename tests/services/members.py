@@ -15,7 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from raftd.backup.create import Backups
+from raftd.backup.create import BackupCreator
 from raftd.errors import BlobNotFound, InvalidArguments
 from raftd.executor.executor import Executor
 from raftd.monitoring.raft_events import RaftEventLog
@@ -178,7 +178,7 @@ class ServedCluster:
             membership=member.membership,
             consistency=ConsistencyChecker(member.parts),
             snapshots=member.snapshots,
-            backups=cast("Backups", backups),
+            backups=cast("BackupCreator", backups),
             raft_events=RaftEventLog(members.name_of, is_first_start=False),
             change_feed=member.history,
             awaited=member.awaited,

@@ -19,9 +19,9 @@ from raftd import errors
 from raftd.base.digests import digest_of
 from raftd.base.frame_size import MAX_FRAME_BYTES
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.local import Blob, LocalBlobs, Piece
+from raftd.blobs.local import Blob, Chunk, LocalBlobs
 from raftd.blobs.quorum_write import TransferTimeouts
-from raftd.blobs.ref import FRAME_BYTES, ref_of
+from raftd.blobs.ref import FRAME_BYTES, compute_ref
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
@@ -481,9 +481,9 @@ async def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
 
 async def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) -> None:
     frame = b"x" * FRAME_BYTES
-    ref = ref_of(64 * frame)
+    ref = compute_ref(64 * frame)
 
-    async def unfinished() -> AsyncIterator[Piece]:
+    async def unfinished() -> AsyncIterator[Chunk]:
         yield {ref: frame}
         await asyncio.Event().wait()
 

@@ -17,7 +17,7 @@ from raftctl.client.errors import NodeUnreachable
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL
 from raftctl.discovery.endpoints import Endpoints
-from raftd.blobs.ref import ref_of
+from raftd.blobs.ref import compute_ref
 from raftd.errors import Overloaded
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
@@ -114,7 +114,7 @@ async def test_the_stream_contains_results_that_are_not_in_the_log(tmp_path: Pat
         assert {end.request_id: end.inline for end in ends} == results
         assert all(isinstance(task.result, BlobRef) for task in leader.member.state.tasks.values())
 
-        lost = ref_of(results["a"])
+        lost = compute_ref(results["a"])
         del served.cluster.wire.small_blobs.blobs[lost.digest]
         again = Client(leader)
         await again.send(pb.RunRequest(wait_for=["t1"]))

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 from raftd.base.digests import digest_of
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.disk import SPARE_BYTES, DiskBlobs
-from raftd.blobs.local import LocalBlobs, Piece
-from raftd.blobs.packs import Packs, Place
+from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
+from raftd.blobs.local import Chunk, LocalBlobs
+from raftd.blobs.packs import PackEntry, PackStore
 from raftd.blobs.quorum_write import TransferTimeouts
-from raftd.blobs.ref import SMALL_BYTES
+from raftd.blobs.ref import SMALL_BLOB_BYTES
 from raftd.errors import NoLeader, Unavailable
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.leader.decommission import Decommissioner
@@ -71,7 +71,7 @@ class BlobDisk:
             free_bytes=lambda _: self._packs.available_bytes("/blobs"),
             open_file=lambda path: FlakyFile(lambda: self.is_unreadable, path),
         )
-        self.local = LocalBlobs(files, Packs(self._packs, "/blobs/packs"))
+        self.local = LocalBlobs(files, PackStore(self._packs, "/blobs/packs"))
         return self.local
 
     def power_off(self) -> None:
@@ -80,11 +80,11 @@ class BlobDisk:
 
     def set_full(self, is_full: bool) -> None:
         """Leave room only for the log, or for everything."""
-        self._packs.free_bytes = SPARE_BYTES if is_full else None
+        self._packs.free_bytes = HEADROOM_BYTES if is_full else None
 
     def damage(self, digest: str) -> None:
         """Flip a bit in this disk's copy of a blob."""
-        if (place := self.local.packs.place(digest)) is not None:
+        if (place := self.local.packs.entry(digest)) is not None:
             self._packs.flip_bit(_pack_path(place), 8 * place.offset)
         if path := self._file(digest):
             data = path.read_bytes()
@@ -93,7 +93,7 @@ class BlobDisk:
     def is_intact(self, digest: str) -> bool:
         """Return whether this disk has the bytes of a blob. The node does not learn the answer."""
         found = [path.read_bytes()] if (path := self._file(digest)) else []
-        if (place := self.local.packs.place(digest)) is not None:
+        if (place := self.local.packs.entry(digest)) is not None:
             found.append(self._packs.read(_pack_path(place))[place.offset : place.offset + place.size_bytes])
         return not self.is_lost and digest in map(digest_of, found)
 
@@ -103,7 +103,7 @@ class BlobDisk:
         )
 
 
-def _pack_path(place: Place) -> str:
+def _pack_path(place: PackEntry) -> str:
     return f"/blobs/packs/{place.pack:010}.pack"
 
 
@@ -174,22 +174,22 @@ class NodeBlobs:
 
     # Methods of ``raftd.blobs.cluster.PeerBlobs``. All pieces travel in one message.
 
-    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Chunk]) -> None:
         sent = [piece async for piece in pieces]
         await self._call(node, lambda other: other.blobs._receive(sent))
 
-    async def _receive(self, sent: Sequence[Piece]) -> None:
-        async def pieces() -> AsyncIterator[Piece]:
+    async def _receive(self, sent: Sequence[Chunk]) -> None:
+        async def pieces() -> AsyncIterator[Chunk]:
             for piece in sent:
                 yield piece
 
         await self.local.write(await self.local.receive_group(pieces()))
 
-    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
+    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         for piece in await self._call(node, lambda other: other.blobs._send(digests)):
             yield piece
 
-    async def _send(self, digests: Sequence[str]) -> list[Piece]:
+    async def _send(self, digests: Sequence[str]) -> list[Chunk]:
         async with aclosing(self.local.send(await self.local.load(digests), "")) as pieces:
             return [piece async for piece in pieces]
 
@@ -216,4 +216,4 @@ class NodeBlobs:
 
 def content_of(path: bytes) -> bytes:
     """Return the bytes of a simulated file. If its name begins with "large", it is not a small blob."""
-    return path + bytes(SMALL_BYTES if path.startswith(b"large") else 0)
+    return path + bytes(SMALL_BLOB_BYTES if path.startswith(b"large") else 0)

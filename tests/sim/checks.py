@@ -21,7 +21,7 @@ from raftd.raft.messages import (
 from raftd.raft.ready import Transition
 from raftd.raft.types import Configuration, Entry, EntryType, InvariantViolation, Role
 from raftd.scheduler.state.replies import Reply
-from raftd.storage.replay import Recovered
+from raftd.storage.replay import RecoveredLog
 from tests.raft import invariants as core_invariants
 from tests.scheduler import invariants as state_invariants
 from tests.sim.books import Broken
@@ -103,7 +103,7 @@ class Checks:
         """Register a new machine, whose store contains entry 1."""
         self._durable[machine.store_id] = machine.durable
 
-    def recovered(self, machine: Machine, found: Recovered, newest: int) -> None:
+    def recovered(self, machine: Machine, found: RecoveredLog, newest: int) -> None:
         """Check what a node recovered from its disk; ``newest`` is the last index of its snapshot, or 0."""
         if found.torn_tail is not None:
             self._trace.count("torn tail")
@@ -117,7 +117,7 @@ class Checks:
                 f"{machine.name} restarted in term {term}, but has already sent messages of a later term",
             )
 
-    def begins(self, host: SimulatedNode, found: Recovered) -> None:
+    def begins(self, host: SimulatedNode, found: RecoveredLog) -> None:
         """Record the log with which a node starts."""
         host.chain = self._covered(host, found.base_index)
         self._extend(host, found.entries)

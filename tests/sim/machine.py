@@ -38,9 +38,9 @@ from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.errors import DamagedLog, StorageFailed
+from raftd.storage.errors import CorruptStore, StorageFailed
 from raftd.storage.identity import Identity
-from raftd.storage.replay import Recovered
+from raftd.storage.replay import RecoveredLog
 from raftd.storage.segment import parse_segment_name
 from raftd.storage.snapshot_files import SnapshotReader, SnapshotWriter
 from raftd.storage.snapshot_files import SnapshotStore as Store
@@ -522,7 +522,7 @@ class Machine:
             fs=self.disk,
             segment_bytes=world.plan.segment_bytes,
         )
-        self.durable = Durable(Recovered(hard_state, entries, None))
+        self.durable = Durable(RecoveredLog(hard_state, entries, None))
 
     @property
     def up(self) -> bool:
@@ -573,7 +573,7 @@ class Machine:
                 segment_bytes=world.plan.segment_bytes,
                 kept_entries=world.plan.kept_entries,
             )
-        except (DamagedLog, LostEntries) as error:
+        except (CorruptStore, LostEntries) as error:
             self._refused(error)
             return
         except StorageFailed:
@@ -608,7 +608,7 @@ class Machine:
         if self.host is not None:
             self.kill(power=False)
 
-    def _refused(self, error: DamagedLog | LostEntries) -> None:
+    def _refused(self, error: CorruptStore | LostEntries) -> None:
         self.world.trace.say(f"{self.name} refuses to start: {error.message}")
         self.gone = True
         if self.damaged:

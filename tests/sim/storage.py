@@ -13,7 +13,7 @@ from random import Random
 from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.storage.errors import StorageFull
-from raftd.storage.replay import Recovered
+from raftd.storage.replay import RecoveredLog
 from raftd.storage.snapshot_files import SnapshotWriter
 from raftd.storage.wal import Wal
 from raftd.storage.writer_thread import FULL_RETRY_S, IDLE_FLUSH_S, DurableLog, StorageThread
@@ -45,7 +45,7 @@ class Durable:
         installing: a snapshot that may have its final name although the log does not know it yet.
     """
 
-    def __init__(self, recovered: Recovered) -> None:
+    def __init__(self, recovered: RecoveredLog) -> None:
         self.hard_state = recovered.hard_state
         self.terms = [0, *(entry.term for entry in recovered.entries)]
         self.covered = 0
@@ -91,7 +91,7 @@ class Durable:
         self.covered = max(self.covered, index)
         self.installing = None
 
-    def came_back(self, recovered: Recovered, newest: int) -> str:
+    def came_back(self, recovered: RecoveredLog, newest: int) -> str:
         """Compare the recovered log with the expected one; return what is wrong, or an empty string.
 
         A correct log contains everything that was synced, with or without the write that was in progress.
@@ -121,7 +121,7 @@ class Durable:
             return f"a snapshot up to {before} was complete, but {newest} was recovered"
         return self._differs(recovered)
 
-    def _differs(self, recovered: Recovered) -> str:
+    def _differs(self, recovered: RecoveredLog) -> str:
         if recovered.hard_state != self.hard_state:
             return f"{self.hard_state} was synced, but {recovered.hard_state} was recovered"
         base = recovered.base_index
@@ -144,8 +144,8 @@ class WatchedLog:
         self._held: HardState | None = None
 
     @property
-    def has_held(self) -> bool:
-        return self._wal.has_held
+    def needs_flush(self) -> bool:
+        return self._wal.needs_flush
 
     @property
     def bytes_written(self) -> int:
@@ -179,8 +179,8 @@ class WatchedLog:
     def compact(self, index: int) -> None:
         self._wal.compact(index)
 
-    def make_room(self) -> None:
-        self._wal.make_room()
+    def preallocate(self) -> None:
+        self._wal.preallocate()
 
     def prepare_next(self) -> bool:
         return self._wal.prepare_next()
@@ -339,7 +339,7 @@ class SteppedStorage(StorageThread):
             self._process.call_later(FULL_RETRY_S, self._look, self._idle_number)
             return
         self._process.call_later(_PREPARE_S, self._prepare, self._idle_number)
-        if self._log.has_held:
+        if self._log.needs_flush:
             self._process.call_later(IDLE_FLUSH_S, self._flush_held, self._idle_number)
 
     def _prepare(self, idle_number: int) -> None:

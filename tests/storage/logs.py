@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from raftd.raft.types import Entry, EntryType, HardState
-from raftd.storage.replay import Recovered
+from raftd.storage.replay import RecoveredLog
 from raftd.storage.wal import Wal, create_log, open_log
 from tests.sim.disk import SimulatedDisk
 
@@ -23,7 +23,7 @@ def entry(index: int, term: int = 1, data: bytes | None = None) -> Entry:
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """The expected content of a log, as ``Recovered`` reports it."""
+    """The expected content of a log, as ``RecoveredLog`` reports it."""
 
     hard_state: HardState
     entries: tuple[Entry, ...]
@@ -36,7 +36,7 @@ class Content:
 GENESIS_CONTENT = Content(FIRST, (GENESIS,))
 
 
-def content(recovered: Recovered) -> Content:
+def content(recovered: RecoveredLog) -> Content:
     return Content(recovered.hard_state, tuple(recovered.entries))
 
 
@@ -58,7 +58,7 @@ def make_log(disk: SimulatedDisk, *, store_id: int = STORE, segment_bytes: int =
 
 def reopen(
     disk: SimulatedDisk, *, store_id: int = STORE, segment_bytes: int = SEGMENT_BYTES
-) -> tuple[Wal, Recovered]:
+) -> tuple[Wal, RecoveredLog]:
     return open_log(
         disk,
         "/log",

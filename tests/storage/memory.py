@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.storage.identity import Identity
-from raftd.storage.replay import Recovered
+from raftd.storage.replay import RecoveredLog
 
 
 class MemoryLog:
@@ -22,7 +22,7 @@ class MemoryLog:
         self.bytes_written = 0
 
     @property
-    def has_held(self) -> bool:
+    def needs_flush(self) -> bool:
         """Whether a new commit index still has to be written. Always False, because this log stores it at once."""
         return False
 
@@ -54,7 +54,7 @@ class MemoryLog:
             self._base = (index, self._entries[count - 1].term)
             del self._entries[:count]
 
-    def make_room(self) -> None:
+    def preallocate(self) -> None:
         """Do nothing, because memory needs no preallocated segment."""
 
     def flush(self) -> None:
@@ -67,9 +67,9 @@ class MemoryLog:
     def close(self) -> None:
         """Do nothing."""
 
-    def recovered(self) -> Recovered:
+    def recovered(self) -> RecoveredLog:
         """Return the content like ``wal.open_log``."""
-        return Recovered(self._hard_state, list(self._entries), None, *self._base)
+        return RecoveredLog(self._hard_state, list(self._entries), None, *self._base)
 
 
 class MemoryDirectory:

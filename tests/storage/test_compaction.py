@@ -11,7 +11,7 @@ import pytest
 
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.errors import DamagedLog, SnapshotGone, StorageFailed, StorageFull
+from raftd.storage.errors import CorruptStore, SnapshotGone, StorageFailed, StorageFull
 from raftd.storage.identity import Identity
 from raftd.storage.snapshot_files import SnapshotWriter
 from raftd.storage.writer_thread import LogStore
@@ -295,7 +295,7 @@ def test_every_flipped_bit_of_a_snapshot_is_damage() -> None:
     path = snapshot_path(disk)
     for bit in range(0, len(disk.read(path)) * 8, 101):
         disk.flip_bit(path, bit)
-        with pytest.raises(DamagedLog) as raised:
+        with pytest.raises(CorruptStore) as raised:
             opened(disk)
         assert raised.value.file == path
         disk.kill_process()
@@ -315,7 +315,7 @@ def test_a_snapshot_that_is_too_short_or_too_long_is_damage() -> None:
     whole = disk.read(path)
     for wrong in (*(whole[:length] for length in cuts(len(whole))), whole + b"\0"):
         disk.put(path, wrong)
-        with pytest.raises(DamagedLog):
+        with pytest.raises(CorruptStore):
             opened(disk)
         disk.kill_process()
 
@@ -323,7 +323,7 @@ def test_a_snapshot_that_is_too_short_or_too_long_is_damage() -> None:
 def test_missing_entries_that_no_snapshot_covers_are_damage() -> None:
     disk = finished()
     disk.remove(snapshot_path(disk))
-    with pytest.raises(DamagedLog, match="no snapshot covers that entry"):
+    with pytest.raises(CorruptStore, match="no snapshot covers that entry"):
         opened(disk)
 
 
@@ -334,7 +334,7 @@ def test_a_log_that_ends_before_its_own_snapshot_is_damage() -> None:
     writer = written(store.directory, 9, 2)
     store.directory.snapshots.publish(writer)
     disk.power_off()
-    with pytest.raises(DamagedLog, match="the last entry of the log is 2"):
+    with pytest.raises(CorruptStore, match="the last entry of the log is 2"):
         opened(disk)
 
 
@@ -385,13 +385,13 @@ def test_after_a_full_disk_the_same_call_can_be_repeated() -> None:
         with pytest.raises(StorageFull):
             store.directory.log.append(None, (large,), sync=True)
         with pytest.raises(StorageFull):
-            store.directory.log.make_room()
+            store.directory.log.preallocate()
         assert "next.tmp" not in store.disk.listdir("/data/log")
     store.next = store.acknowledged.after(HardState(3, 0, 1), ())
     store.directory.log.append(HardState(3, 0, 1), (), sync=True)
     store._done()
     store.disk.free_bytes = None
-    store.directory.log.make_room()
+    store.directory.log.preallocate()
     store.append(None, large)
     assert store.acknowledged.matches(opened_again(store.disk))
 

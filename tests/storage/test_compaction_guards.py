@@ -14,7 +14,7 @@ import pytest
 from raftd.base.filesystem import RealFileSystem
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.errors import DamagedLog, StorageFailed, StorageFull
+from raftd.storage.errors import CorruptStore, StorageFailed, StorageFull
 from raftd.storage.identity import Identity
 from raftd.storage.replay import Replay
 from raftd.storage.segment import RecordKind, WalRecord
@@ -132,7 +132,7 @@ def test_a_snapshot_that_contradicts_a_committed_entry_is_damage(received: bool)
     store.directory.snapshots.publish(written(store.directory, 3, 3, received=received))
     disk.power_off()
     for _ in range(2):
-        with pytest.raises(DamagedLog):
+        with pytest.raises(CorruptStore):
             opened(disk)
         disk.power_off()
     _, untouched = open_log(
@@ -153,7 +153,7 @@ def test_a_damaged_snapshot_stops_the_start_before_the_older_one_is_removed() ->
     disk.power_off()
     disk.put(f"/data/snapshots/{older}", whole)
     disk.flip_bit(f"/data/snapshots/{newer}", 8000)
-    with pytest.raises(DamagedLog, match=newer):
+    with pytest.raises(CorruptStore, match=newer):
         opened(disk)
     assert disk.listdir("/data/snapshots") == sorted([older, newer])
     disk.power_off()
@@ -239,13 +239,13 @@ def test_a_snapshot_of_another_cluster_or_with_another_name_is_damage() -> None:
     store.take(1, 1)
     (name,) = disk.listdir("/data/snapshots")
     path = f"/data/snapshots/{name}"
-    with pytest.raises(DamagedLog, match="of cluster"):
+    with pytest.raises(CorruptStore, match="of cluster"):
         open_snapshots(disk, "/data/snapshots", CLUSTER + 1)
     whole = disk.read(path)
-    other = SnapshotStore(disk, "/data/snapshots", CLUSTER).path_of(Snapshot(7, 1, VOTERS))
+    other = SnapshotStore(disk, "/data/snapshots", CLUSTER).path_for(Snapshot(7, 1, VOTERS))
     disk.kill_process()
     disk.put(other, whole)
-    with pytest.raises(DamagedLog, match="has the name of another one") as raised:
+    with pytest.raises(CorruptStore, match="has the name of another one") as raised:
         opened(disk)
     assert raised.value.file == other
 
@@ -325,12 +325,12 @@ def test_checking_for_room_uses_no_room() -> None:
     before = disk.step_count
     for _ in range(3):
         with pytest.raises(StorageFull):
-            wal.make_room()
+            wal.preallocate()
         with pytest.raises(StorageFull):
             wal.append(None, [entry(4, 2, b"c" * 2400)], sync=True)
     assert disk.step_count == before, "checking for free space must not write anything"
     disk.free_bytes += 1
-    wal.make_room()
+    wal.preallocate()
     assert disk.read("/log/next.tmp") == bytes(SEGMENT_BYTES)
 
 
@@ -351,7 +351,7 @@ def test_a_refused_start_closes_all_files(tmp_path: Path) -> None:
     directory.log.close()
     directory.close()
     before = len(os.listdir("/dev/fd"))
-    with pytest.raises(DamagedLog):
+    with pytest.raises(CorruptStore):
         DataDirectory.open(path, segment_bytes=SEGMENT_BYTES)
     assert len(os.listdir("/dev/fd")) == before
 
@@ -454,7 +454,7 @@ def test_a_snapshot_that_ends_before_the_log_begins_is_damage() -> None:
     disk.power_off()
     disk.put(f"/data/snapshots/{older}", whole)
     disk.remove(f"/data/snapshots/{newer}")
-    with pytest.raises(DamagedLog, match="after entry 20"):
+    with pytest.raises(CorruptStore, match="after entry 20"):
         opened(disk)
 
 

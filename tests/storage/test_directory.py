@@ -26,14 +26,14 @@ from raftd.storage.errors import (
     AlreadyInitialised,
     Condemned,
     CopiedDirectory,
-    DamagedLog,
+    CorruptStore,
     DataDirectoryLocked,
     NoFileLocks,
     NotInitialised,
     StorageFailed,
 )
 from raftd.storage.identity import Identity
-from raftd.storage.start_history import Start, Starts
+from raftd.storage.start_history import Start, StartHistory
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.storage.logs import (
     CLUSTER,
@@ -230,7 +230,7 @@ def test_only_a_copy_of_a_stopped_store_can_replace_the_original(
     with pytest.raises(CopiedDirectory):
         open_it(path)  # nothing was recorded, so the copy must still be confirmed
     moved = open_it(path, moved=True)
-    moved.begin()
+    moved.record_start()
     assert (moved.is_unconfirmed, moved.incarnation) == (False, 2)
     moved.close()
     open_it(path).close()  # the first start records the directory's path
@@ -281,13 +281,13 @@ def test_a_renamed_directory_is_not_a_copy(tmp_path: Path) -> None:
 def test_every_flipped_bit_of_the_small_files_is_noticed(file: str) -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    open_it("/n1", disk).starts.note(2, Start(5, 77))
+    open_it("/n1", disk).starts.record(2, Start(5, 77))
     for bit in range(len(disk.read(f"/n1/{file}")) * 8):
         if disk.read(f"/n1/{file}")[bit // 8] == ord("\n"):
             continue
         disk.flip_bit(f"/n1/{file}", bit)
         disk.kill_process()
-        with pytest.raises(DamagedLog, match=file):
+        with pytest.raises(CorruptStore, match=file):
             open_it("/n1", disk)
         disk.flip_bit(f"/n1/{file}", bit)
 
@@ -297,10 +297,10 @@ def test_a_missing_or_wrong_incarnation_file_is_damage(tmp_path: Path) -> None:
     init(tmp_path / "n2", identity=Identity(CLUSTER, 0x99, "n2"))
     counter = tmp_path / "n1" / "incarnation.json"
     counter.write_bytes((tmp_path / "n2" / "incarnation.json").read_bytes())
-    with pytest.raises(DamagedLog, match="belongs to another store"):
+    with pytest.raises(CorruptStore, match="belongs to another store"):
         open_it(tmp_path / "n1")
     counter.unlink()
-    with pytest.raises(DamagedLog, match="missing"):
+    with pytest.raises(CorruptStore, match="missing"):
         open_it(tmp_path / "n1")
 
 
@@ -394,8 +394,8 @@ def test_starts_that_are_newer_than_the_other_files_do_not_count() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
     later = open_it("/n1", disk)
-    assert not Starts(disk, "/n1", 1).lacks(Start(0, later.start))
-    assert Starts(disk, "/n1", 0).lacks(Start(0, later.start))
+    assert not StartHistory(disk, "/n1", 1).predates(Start(0, later.start))
+    assert StartHistory(disk, "/n1", 0).predates(Start(0, later.start))
 
 
 def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
@@ -412,7 +412,7 @@ def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
         copy.next_incarnation()
     for end in (disk.kill_process, disk.power_off):
         end()
-        with pytest.raises(DamagedLog, match="so that the node does not start again") as refused:
+        with pytest.raises(CorruptStore, match="so that the node does not start again") as refused:
             open_it("/n1", disk)
         assert "with a new, empty data directory" in refused.value.try_
 
@@ -433,7 +433,7 @@ def test_writing_an_incarnation_does_not_undo_a_concurrent_condemnation() -> Non
     assert copy.next_incarnation() == 2
     condemning.join()
     disk.kill_process()
-    with pytest.raises(DamagedLog, match="missing"):
+    with pytest.raises(CorruptStore, match="missing"):
         open_it("/n1", disk)
 
 
@@ -479,13 +479,13 @@ def test_the_in_memory_directory_has_the_same_interface() -> None:
 def test_the_latest_start_of_each_store_is_on_disk() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    starts = Starts(disk, "/n1", 0)
-    starts.note(2, Start(5, 77))
+    starts = StartHistory(disk, "/n1", 0)
+    starts.record(2, Start(5, 77))
     disk.free_bytes = 0
     with pytest.raises(StorageFailed):
-        starts.note(3, Start(1, 88))
+        starts.record(3, Start(1, 88))
     disk.free_bytes = None
-    starts.note(3, Start(1, 88))
+    starts.record(3, Start(1, 88))
     disk.power_off()
-    again = Starts(disk, "/n1", 0)
+    again = StartHistory(disk, "/n1", 0)
     assert [again.latest(store) for store in (2, 3, 4)] == [Start(5, 77), Start(1, 88), Start()]

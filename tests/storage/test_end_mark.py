@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.raft.types import HardState, LostEntries
-from raftd.storage.replay import walk_log
+from raftd.storage.replay import scan_log
 from raftd.storage.wal import Wal
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.storage.logs import (
@@ -115,7 +115,7 @@ def test_the_loss_of_any_record_is_detected() -> None:
         wal, _ = reopen(disk)
         run_workload(wal, [GENESIS_CONTENT], WORKLOAD[:steps])
         disk.kill_process()
-        tail = walk_log(disk, "/log", cluster_id=CLUSTER, store_id=STORE).tail
+        tail = scan_log(disk, "/log", cluster_id=CLUSTER, store_id=STORE).tail
         disk.overwrite(tail.file, bytes(len(tail.last_record)), tail.offset - len(tail.last_record))
         with pytest.raises(LostEntries):
             reopen(disk)

@@ -12,10 +12,10 @@ from raftd.raft.types import Entry, EntryType, HardState
 from raftd.storage.segment import (
     SECTOR_BYTES,
     Base,
-    Damage,
+    Corruption,
     EndOfLog,
     RecordKind,
-    Torn,
+    TornWrite,
     WalRecord,
     decode_items,
     encode_items,
@@ -40,7 +40,7 @@ def record_of(*entries: Entry) -> bytes:
     )[0]
 
 
-def scan(record: bytes, after: bytes = bytes(2048)) -> WalRecord | EndOfLog | Torn | Damage:
+def scan(record: bytes, after: bytes = bytes(2048)) -> WalRecord | EndOfLog | TornWrite | Corruption:
     return scan_record(bytes(OFFSET) + record + after, OFFSET, number=1, chain=CHAIN)
 
 
@@ -86,7 +86,7 @@ def test_a_record_of_zeros_is_torn_only_if_a_sector_is_missing() -> None:
             assert isinstance(found, WalRecord)
         elif any(written):
             last = max(number for number, kept in enumerate(written, 1) if kept)
-            assert found == Torn(OFFSET + last * SECTOR_BYTES)
+            assert found == TornWrite(OFFSET + last * SECTOR_BYTES)
         else:
             assert found == EndOfLog()
 
@@ -94,8 +94,8 @@ def test_a_record_of_zeros_is_torn_only_if_a_sector_is_missing() -> None:
 def test_a_missing_sector_before_later_data_is_damage() -> None:
     record = bytearray(record_of(entry(2, 1, b"d" * 2000)))
     record[512:1024] = bytes(512)
-    assert isinstance(scan(bytes(record)), Torn)
-    assert isinstance(scan(bytes(record), bytes(1024) + b"\1" + bytes(1023)), Damage)
+    assert isinstance(scan(bytes(record)), TornWrite)
+    assert isinstance(scan(bytes(record), bytes(1024) + b"\1" + bytes(1023)), Corruption)
 
 
 def test_a_missing_first_sector_before_a_later_record_is_damage() -> None:
@@ -107,9 +107,9 @@ def test_a_missing_first_sector_before_a_later_record_is_damage() -> None:
         offset=OFFSET + len(record),
         chain=CHAIN + 1,
     )
-    assert isinstance(scan(bytes(512) + record[512:]), Torn)
-    assert isinstance(scan(bytes(512) + record[512:], later + bytes(512)), Damage)
-    assert isinstance(scan(bytes(len(record)), later + bytes(512)), Damage)
+    assert isinstance(scan(bytes(512) + record[512:]), TornWrite)
+    assert isinstance(scan(bytes(512) + record[512:], later + bytes(512)), Corruption)
+    assert isinstance(scan(bytes(len(record)), later + bytes(512)), Corruption)
 
 
 def test_a_flipped_bit_is_damage_and_never_a_torn_record() -> None:
@@ -122,22 +122,22 @@ def test_a_flipped_bit_is_damage_and_never_a_torn_record() -> None:
     for bit in range(len(record) * 8):
         flipped = bytearray(record)
         flipped[bit // 8] ^= 1 << (bit % 8)
-        assert isinstance(scan(bytes(flipped)), Damage), bit
+        assert isinstance(scan(bytes(flipped)), Corruption), bit
 
 
 @pytest.mark.parametrize("shift", [-512, 512, 1024])
 def test_a_record_in_another_place_is_damage(shift: int) -> None:
     record = record_of(entry(2, 1, b"d" * 600))
     raw = bytes(OFFSET + shift) + record + bytes(2048)
-    assert isinstance(scan_record(raw, OFFSET + min(shift, 0), number=1, chain=CHAIN), Damage)
+    assert isinstance(scan_record(raw, OFFSET + min(shift, 0), number=1, chain=CHAIN), Corruption)
 
 
 def test_a_record_with_another_chain_is_damage() -> None:
     raw = bytes(OFFSET) + record_of(entry(2))
-    assert isinstance(scan_record(raw, OFFSET, number=1, chain=CHAIN + 1), Damage)
-    assert isinstance(scan_record(raw, OFFSET, number=2, chain=CHAIN), Damage)
+    assert isinstance(scan_record(raw, OFFSET, number=1, chain=CHAIN + 1), Corruption)
+    assert isinstance(scan_record(raw, OFFSET, number=2, chain=CHAIN), Corruption)
 
 
 def test_a_record_that_does_not_fit_its_segment_is_damage() -> None:
     record = record_of(entry(2, 1, b"d" * 600))
-    assert isinstance(scan_record(bytes(OFFSET) + record[:512], OFFSET, number=1, chain=CHAIN), Damage)
+    assert isinstance(scan_record(bytes(OFFSET) + record[:512], OFFSET, number=1, chain=CHAIN), Corruption)

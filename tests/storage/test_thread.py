@@ -132,7 +132,7 @@ def test_a_held_back_commit_is_written_when_the_log_is_idle() -> None:
         thread.submit(1, None, [entry(2)], True)
         thread.submit(2, HardState(1, 0, 2), (), False)
         wait_until(lambda: host.done[-1:] == [2], 10, "both")
-        wait_until(lambda: not wal.has_held, 10, "the flush")
+        wait_until(lambda: not wal.needs_flush, 10, "the flush")
         disk.power_off()
         assert reopen(disk)[1].hard_state.commit == 2
 
@@ -155,10 +155,10 @@ class FullLog(MemoryLog):
         self.closed = False
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool) -> None:
-        self.make_room()
+        self.preallocate()
         super().append(hard_state, entries, sync=sync)
 
-    def make_room(self) -> None:
+    def preallocate(self) -> None:
         self.tries += 1
         if self.full:
             raise StorageFull("/log")
@@ -195,11 +195,11 @@ class FullFlush(FullLog):
     """A log on a full disk. Only a commit index is still to be written, by ``flush``."""
 
     @property
-    def has_held(self) -> bool:
+    def needs_flush(self) -> bool:
         return self.full
 
     def flush(self) -> None:
-        self.make_room()
+        self.preallocate()
 
 
 def test_a_full_disk_is_checked_again_even_if_nothing_is_queued() -> None:

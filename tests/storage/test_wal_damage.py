@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from raftd.raft.types import Entry, HardState
-from raftd.storage.errors import DamagedLog, StorageFailed, StorageFull
+from raftd.storage.errors import CorruptStore, StorageFailed, StorageFull
 from raftd.storage.segment import SECTOR_BYTES
 from tests.sim.disk import SimulatedDisk
 from tests.storage.logs import (
@@ -44,8 +44,8 @@ def segments(disk: SimulatedDisk) -> list[str]:
     return [f"/log/{name}" for name in disk.listdir("/log") if name.endswith(".wal")]
 
 
-def damage(disk: SimulatedDisk) -> DamagedLog:
-    with pytest.raises(DamagedLog) as raised:
+def damage(disk: SimulatedDisk) -> CorruptStore:
+    with pytest.raises(CorruptStore) as raised:
         reopen(disk)
     return raised.value
 
@@ -66,7 +66,7 @@ def test_a_flipped_bit_anywhere_is_damage_or_changes_nothing() -> None:
             tried += 1
             try:
                 found = content(reopen(disk)[1])
-            except DamagedLog:
+            except CorruptStore:
                 noticed += 1
             else:
                 assert found == expected, (path, bit)
@@ -118,7 +118,7 @@ def test_a_torn_record_in_a_segment_that_is_not_the_last_is_damage() -> None:
     disk.overwrite(second, bytes(length - 2 * SECTOR_BYTES), 2 * SECTOR_BYTES)
     found = damage(disk)
     assert (found.file, found.offset) == (second, SECTOR_BYTES)
-    assert "unfinished" in found.found
+    assert "unfinished" in found.detail
 
 
 def test_any_missing_segment_is_damage() -> None:
@@ -144,7 +144,7 @@ def test_no_segment_at_all_is_damage() -> None:
     disk, _ = finished_log()
     for path in segments(disk):
         disk.remove(path)
-    assert "no segment" in damage(disk).found
+    assert "no segment" in damage(disk).detail
 
 
 def test_swapped_segments_are_damage() -> None:
@@ -153,21 +153,21 @@ def test_swapped_segments_are_damage() -> None:
     one_raw, two_raw = disk.read(one), disk.read(two)
     disk.put(one, two_raw)
     disk.put(two, one_raw)
-    assert "another segment's name" in damage(disk).found
+    assert "another segment's name" in damage(disk).detail
 
 
 def test_a_duplicated_segment_is_damage() -> None:
     disk, _ = finished_log()
     one = segments(disk)[1]
     disk.put(one.replace("-0", "-1", 1), disk.read(one))
-    assert "duplicated" in damage(disk).found
+    assert "duplicated" in damage(disk).detail
 
 
 def test_a_copy_of_a_segment_at_the_end_is_damage() -> None:
     disk, _ = finished_log()
     paths = segments(disk)
     disk.put(f"/log/{len(paths) + 1:016x}-{12:016x}.wal", disk.read(paths[-1]))
-    assert "another segment's name" in damage(disk).found
+    assert "another segment's name" in damage(disk).detail
 
 
 def test_the_error_for_another_stores_segment_names_both_stores() -> None:
@@ -176,8 +176,8 @@ def test_the_error_for_another_stores_segment_names_both_stores() -> None:
     path = segments(disk)[1]
     disk.put(path, other.read(path))
     found = damage(disk)
-    assert f"{0x99:016x}" in found.found
-    assert f"{STORE:016x}" in found.found
+    assert f"{0x99:016x}" in found.detail
+    assert f"{STORE:016x}" in found.detail
 
 
 def test_a_segment_with_another_history_is_damage() -> None:
@@ -194,7 +194,7 @@ def test_a_segment_with_another_history_is_damage() -> None:
     assert segments(other) == segments(disk)
     path = segments(disk)[1]
     disk.put(path, other.read(path))
-    assert "does not continue the previous one" in damage(disk).found
+    assert "does not continue the previous one" in damage(disk).detail
 
 
 def test_a_shortened_segment_is_damage() -> None:
@@ -259,7 +259,7 @@ def forged(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDisk:
 def test_a_history_that_breaks_a_rule_of_raft_is_damage(
     steps: list[tuple[HardState | None, tuple[Entry, ...]]], found: str
 ) -> None:
-    assert found in damage(forged(*steps)).found
+    assert found in damage(forged(*steps)).detail
 
 
 def test_an_entry_of_a_lower_term_may_replace_an_uncommitted_one() -> None:

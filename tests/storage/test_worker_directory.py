@@ -21,7 +21,7 @@ from raftd.storage.directory import (
 from raftd.storage.errors import (
     AlreadyInitialised,
     Condemned,
-    DamagedLog,
+    CorruptStore,
     DataDirectoryLocked,
     NotInitialised,
     StorageFailed,
@@ -41,7 +41,7 @@ def test_a_restart_increases_the_incarnation_and_keeps_the_members(tmp_path: Pat
     assert has_store(path)
     first = WorkerDirectory.open(path, name="w1", cluster_id=0xC1)
     assert (first.identity, first.incarnation, first.nodes()) == (W1, 1, ())
-    first.remember(MEMBERS)
+    first.save_nodes(MEMBERS)
     assert first.next_incarnation() == 2
     with pytest.raises(DataDirectoryLocked):
         WorkerDirectory.open(path)
@@ -60,7 +60,7 @@ def test_a_condemned_directory_is_refused_even_if_the_reason_cannot_be_written(t
     (tmp_path / "w1" / "condemned.json.tmp").mkdir()
     copy.condemn("it was copied")
     copy.close()
-    with pytest.raises(DamagedLog, match="missing"):
+    with pytest.raises(CorruptStore, match="missing"):
         WorkerDirectory.open(str(tmp_path / "w1"))
 
 
@@ -105,7 +105,7 @@ def test_overlapping_writes_of_the_members_do_not_collide(tmp_path: Path) -> Non
     init_worker(str(tmp_path / "w1"), W1, b"key")
     with closing(WorkerDirectory.open(str(tmp_path / "w1"))) as directory:
         for race in races(replace_file):
-            race.run(lambda: directory.remember(MEMBERS[:1]), lambda: directory.remember(MEMBERS))
+            race.run(lambda: directory.save_nodes(MEMBERS[:1]), lambda: directory.save_nodes(MEMBERS))
             assert directory.nodes() == MEMBERS
 
 

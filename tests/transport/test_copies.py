@@ -11,7 +11,7 @@ import pytest
 from raftd.codec.raft_messages import encode_message
 from raftd.errors import OldCopy, PeerUnreachable, RaftdError
 from raftd.pb.consensus_pb2 import RaftBatch
-from raftd.storage.start_history import Start, Starts
+from raftd.storage.start_history import Start, StartHistory
 from raftd.transport.raft_sender import peer_header
 from tests.support import eventually
 from tests.transport.streams import Receiver, Sender, channel_between, connected, open_stream, vote
@@ -55,7 +55,7 @@ async def test_a_copy_of_a_data_directory_is_detected(
         await eventually(settled, 20, "the message is accepted or refused")
         assert (2 not in receiver.terms) is (refused is not None)
         assert {type(error) for error in again.refusals} == ({refused} if refused else set())
-        on_disk = Starts(receiver.disk, "/data", 0).latest(1)
+        on_disk = StartHistory(receiver.disk, "/data", 0).latest(1)
         assert on_disk == (Start(1, 11) if refused else Start(again.incarnation, again.local.start))
         await again.network.close()
 
@@ -137,7 +137,7 @@ async def test_two_starts_that_connect_at_once_are_not_taken_for_copies(tmp_path
         for start in (12, 13)
     }
     receiver = Receiver(tmp_path)
-    receiver.starts.note(1, Start(1, 11))
+    receiver.starts.record(1, Start(1, 11))
     await receiver.start()
     async with channel_between(senders[12], receiver) as channel:
         opened = {start: await open_stream(channel, one, receiver) for start, one in senders.items()}
@@ -174,4 +174,4 @@ async def test_a_start_counts_only_after_it_was_recorded(tmp_path: Path) -> None
         assert receiver.terms == []
         receiver.disk.free_bytes = None
         await eventually(arrived, 20, "the message to arrive")
-        assert Starts(receiver.disk, "/data", 0).latest(1) == Start(4, 11)
+        assert StartHistory(receiver.disk, "/data", 0).latest(1) == Start(4, 11)

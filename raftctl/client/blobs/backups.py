@@ -40,7 +40,7 @@ async def write_backup(
         OSError: the file cannot be written.
     """
     # Not at the top: it is slow to import, and every client imports this module.
-    from raftd.backup.archive import check_replaceable, complete, create_backup
+    from raftd.backup.archive import check_replaceable, create_backup, finish_backup
 
     infos = (await survey.ask_all(router, limits.NODE_ANSWERS_S)).infos
     members = [info for info in infos.values() if info.role != "worker"]
@@ -52,7 +52,7 @@ async def write_backup(
         )
     with naming_file(path), create_backup(path) as file:
         await _receive(router, file, request, silence_s)
-        backup = await asyncio.to_thread(complete, file)
+        backup = await asyncio.to_thread(finish_backup, file)
         if backup.about.version == "0.4.0":
             await asyncio.to_thread(_check_task_records, Path(file.name))
         return backup

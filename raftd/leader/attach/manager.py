@@ -21,7 +21,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftd import __version__
-from raftd.blobs.ref import SMALL_BYTES
+from raftd.blobs.ref import SMALL_BLOB_BYTES
 from raftd.errors import (
     IncarnationLost,
     InvalidRequest,
@@ -559,7 +559,7 @@ class SessionManager:
         results = {
             end.token: end.result
             for end in ended
-            if isinstance(end.result, bytes) and limit_bytes < len(end.result) <= SMALL_BYTES
+            if isinstance(end.result, bytes) and limit_bytes < len(end.result) <= SMALL_BLOB_BYTES
         }
         if not results:
             return ended

@@ -353,7 +353,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         except RaftdError as error:
             # A backup is needed most when the log cannot grow, for example because the disks are full.
             log.warning("the events may lack the backup that %r begins: %s", current_principal().user, error)
-        made = self._member.backups.make(
+        made = self._member.backups.create(
             allow_missing=request.allow_missing, without_results=request.without_results
         )
         async with aclosing(made) as pieces:

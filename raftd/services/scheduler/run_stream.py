@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any, TypeAlias
 
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.ref import SMALL_BYTES
+from raftd.blobs.ref import SMALL_BLOB_BYTES
 from raftd.codec.api import encode_rejection, encode_task_end
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.change_feed import TaskNotifier
@@ -241,7 +241,7 @@ class RunStream:
             size += _END_BYTES + len(self._ended[count].reason.encode())
             if isinstance(result, bytes):
                 size += len(result)
-            elif result is not None and result.size_bytes <= SMALL_BYTES:
+            elif result is not None and result.size_bytes <= SMALL_BLOB_BYTES:
                 size += result.size_bytes
                 small.append(result.digest)
             count += 1

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from raftd.base.cron import fire_times
-from raftd.blobs.ref import SMALL_BYTES
+from raftd.blobs.ref import SMALL_BLOB_BYTES
 from raftd.codec.api import (
     decode_graph,
     decode_retry,
@@ -418,7 +418,7 @@ class SubmissionHandler(MemberService):
             spec.payload: None
             for request in wanted
             for spec in _specs_of(request)
-            if INLINE_PAYLOAD_BYTES < len(spec.payload) <= SMALL_BYTES
+            if INLINE_PAYLOAD_BYTES < len(spec.payload) <= SMALL_BLOB_BYTES
         }
         if not payloads:
             return wanted, 0

@@ -13,7 +13,7 @@ import pytest
 from raftctl import Client
 from raftctl.client import errors
 from raftctl.discovery.endpoints import Endpoints
-from raftd.backup.archive import check_backup, complete, create_backup, encode_about
+from raftd.backup.archive import check_backup, create_backup, encode_about, finish_backup
 from raftd.errors import StorageError
 from tests.backup.test_archive import ABOUT, WHOLE, content
 from tests.backups import backup_with_duplicate_task
@@ -119,7 +119,7 @@ def write_with_crashes(path: Path) -> None:
             for at in range(0, len(WHOLE), 500):
                 file.write(WHOLE[at : at + 500])
                 file.flush()
-            complete(file)
+            finish_backup(file)
 
     def is_complete() -> bool:
         found = path.read_bytes()

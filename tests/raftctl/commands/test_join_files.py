@@ -9,7 +9,7 @@ import pytest
 
 from raftctl.cli import completion
 from raftctl.cli.dispatch import run
-from raftd.backup.archive import RestoreSource, checksum_of, encode_about, encode_member
+from raftd.backup.archive import RestoreSource, encode_about, encode_member, read_checksum
 from raftd.errors import ExitCode
 from raftd.security import join_file
 from tests.backup.test_archive import ABOUT, STATE, WHOLE, content
@@ -61,7 +61,7 @@ def test_prepare_writes_which_backup_the_members_need(capsys: pytest.CaptureFixt
     assert first == second
     source = RestoreSource.parse(first, Path("here"))
     assert (source.checksum, source.path) == (
-        checksum_of(Path("old/monday.backup")),
+        read_checksum(Path("old/monday.backup")),
         Path("here/monday.backup"),
     )
 

@@ -19,7 +19,7 @@ from raftd.rpc import authorization
 from raftd.scheduler.state.commands import ForgetNode, NodeLost
 from raftd.security.certificates import create_key, derive_store_id, issue, private_key, public_key
 from raftd.security.tls import CertificateSubject, TlsConfig
-from raftd.storage.key_files import read_own
+from raftd.storage.key_files import read_certificate
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
 from raftd.transport.partitions import FaultTable
@@ -150,7 +150,7 @@ def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: ThreadedClu
 
 def test_a_certificate_without_an_invitation_is_refused(cluster: ThreadedCluster) -> None:
     node = cluster.start_worker("w1")
-    key, store_id = private_key(read_own(str(node.config.data_dir))), int(node.store_id, 16)
+    key, store_id = private_key(read_certificate(str(node.config.data_dir))), int(node.store_id, 16)
     own = key + issue(signer_of(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC))
     worker = LocalNode(CLUSTER_ID, store_id, "w1", TlsConfig(TRUSTED, own))
     assert "names no invitation" in answer(cluster, worker, key)

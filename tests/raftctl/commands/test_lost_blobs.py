@@ -166,7 +166,7 @@ async def test_a_part_of_a_call_is_renewed_while_the_next_is_sent(
 def test_explain_says_how_much_of_a_result_was_sent(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftd.blobs.cluster.Blobs.upload_progress", lambda *_: (50, 200))
+    monkeypatch.setattr("raftd.blobs.cluster.ClusterBlobs.upload_progress", lambda *_: (50, 200))
     cluster.start_worker("w1")
     cluster.submit()
     cluster.start("t1", on="w1")
