@@ -213,7 +213,7 @@ MUTANTS = (
             Edit(
                 LEADER,
                 "or progress.match_index < state.log.last_index:",
-                "or (progress.match_index < state.log.last_index and not progress.inflights.is_disk_full()):",
+                "or (progress.match_index < state.log.last_index and not progress.inflights.is_full()):",
             ),
         ),
     ),
