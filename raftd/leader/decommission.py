@@ -50,7 +50,7 @@ class DecommissionProgress:
     """How far a check is, and how many blobs of the member lack verified copies elsewhere."""
 
     is_done: bool
-    remaining_count: int
+    lacking_count: int
 
 
 class Decommissioner:

@@ -221,7 +221,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         checked = await self._member.membership.check_decommission(request.name, request.successor, wait_s)
         return pb.CheckDepartureResponse(
             is_done=checked.is_done,
-            lacking_count=checked.remaining_count,
+            lacking_count=checked.lacking_count,
             lacking_output_count=self._member.state.lacking_output.get(request.name),
         )
 
