@@ -96,7 +96,7 @@ class Leadership:
         self._in_flight = InFlight()
         self._reservable = Prefetcher(self._member.state.nodes)
         self.last_plan = PlannerState()
-        self.sessions.missing = self.last_plan.missing
+        self.sessions.results.missing = self.last_plan.missing
         self._plan_soon()
         log.info("this node leads in term %d", term)
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftd.blobs.ref import NotEnoughReplicas, compute_ref
 from raftd.errors import IncarnationLost, NameTaken, NoLeader, OldCopy, Unavailable, WrongIdentity
 from raftd.leader import leadership
-from raftd.leader.attach.session import register_command
+from raftd.leader.attach.admission import register_command
 from raftd.scheduler.state.attach import AttachUp, AttemptLease
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import AttemptOutcome, Health, TaskSpec, TaskState

@@ -23,13 +23,13 @@ from raftd.errors import (
     VersionTooOld,
     WrongIdentity,
 )
+from raftd.leader.attach.admission import register_command
 from raftd.leader.attach.session import (
     MAX_HANDLERS,
     MAX_PROGRESS_CHARS,
     MAX_QUEUED_MESSAGES,
     MESSAGE_BYTES,
     Session,
-    register_command,
 )
 from raftd.scheduler.state.attach import (
     Assignment,

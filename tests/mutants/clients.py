@@ -17,7 +17,13 @@ MUTANTS = (
     Mutant(
         "accept the end of an attempt from any node",
         "only the node of an attempt reports its end",
-        (Edit(SESSIONS, "one.token == end.token and one.node == name", "one.token == end.token"),),
+        (
+            Edit(
+                "raftd/leader/attach/results.py",
+                "one.token == end.token and one.node == name",
+                "one.token == end.token",
+            ),
+        ),
         checks=(TESTS,),
         tests=("tests/leader/test_sessions.py",),
     ),

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from raftd.base.measured import Measured
-from raftd.leader.attach.session import vacate_command
+from raftd.leader.attach.results import vacate_command
 from raftd.scheduler.planning.missing_modules import AVOID_MS, MAX_RETURNS
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.demand import Offer, demand

@@ -4,33 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable
 
-from msgspec.structs import replace
-
-from raftd.base.config import check_name, split_reachable_address
-from raftd.errors import ConfigError, InvalidArguments, InvalidRequest, RaftdError, Unavailable
+from raftd.errors import RaftdError, Unavailable
 from raftd.scheduler.reads.queries import assignment
-from raftd.scheduler.rules.nodes import MAX_KINDS, MAX_NAME_CHARS, validate_registration
-from raftd.scheduler.rules.occupy_vacate import outputs_error, result_error
-from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptEnded, AttemptProgress, Hello
-from raftd.scheduler.state.commands import RegisterNode, Vacate
+from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptProgress, Hello
 from raftd.scheduler.state.model import (
-    MAX_LABELS,
-    MAX_REASON_CHARS,
-    MAX_SLOTS,
-    AttemptOutcome,
-    BlobRef,
     FencingToken,
-    NodeRole,
-    Settings,
     Task,
     encoded_bytes,
 )
-from raftd.scheduler.state.replicated import State
-from raftd.security.attempt_tokens import SECRET_BYTES, derive_token
-from raftd.tasks.files import check_name as check_file_name
+from raftd.security.attempt_tokens import derive_token
 
+COMMIT_TIMEOUT_S = 30.0
 MAX_PER_MESSAGE = 256
 MESSAGE_BYTES = 1024 * 1024
 """The maximum size of a message, unless a single assignment is larger.
@@ -204,149 +190,3 @@ def _fraction(said: float) -> float:
     if said > 1:
         return 1.0
     return said if said >= 0 else -1.0
-
-
-# --- what an executor says is checked here, before it reaches the log -------------------------------------------------
-
-_ROLES = {role.name.lower(): role for role in NodeRole}
-
-
-def check_hello(hello: Hello) -> None:
-    """Refuse values that the state machine would refuse, or that other nodes and clients could not use.
-
-    Raises:
-        InvalidRequest: a value is empty, unknown, malformed or over its limit.
-    """
-    source = f"the Hello of executor {hello.name[:MAX_NAME_CHARS]!r}"
-    try:
-        check_name("the name", hello.name)
-        split_reachable_address("the address", hello.address)
-    except ConfigError as error:
-        raise InvalidRequest(f"{source} is refused: {error.message}", try_=error.try_) from None
-    if (hello.role, hello.name) == ("worker", "leader"):
-        raise InvalidRequest(
-            f"{source} is refused: commands use this word for the member that leads",
-            try_="start it with another --name and a new --data-dir",
-        )
-    texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
-    if (
-        hello.role not in _ROLES
-        or validate_registration(register_command(hello)) is not None
-        or len(hello.secret) > SECRET_BYTES
-        or len(hello.version) > MAX_NAME_CHARS
-        or not all(text.isprintable() for text in texts)
-    ):
-        raise InvalidRequest(
-            f"{source} contains a value that is empty, unknown, too long or not printable",
-            try_=f"use at most {MAX_SLOTS} slots, {MAX_KINDS} kinds and {MAX_LABELS} labels, with printable names",
-        )
-
-
-def register_command(hello: Hello) -> RegisterNode:
-    """Return the command that registers an executor."""
-    return RegisterNode(
-        name=hello.name,
-        store_id=hello.store_id,
-        incarnation=hello.incarnation,
-        role=_ROLES[hello.role],
-        slots=hello.slots,
-        labels=tuple(sorted(hello.labels.items())),
-        kinds=tuple(sorted(hello.kinds)),
-        address=hello.address,
-        temporary=hello.temporary,
-    )
-
-
-def in_cluster_time(end: AttemptEnded, clock_ms: int, now_ms: int) -> AttemptEnded:
-    """Return the end of an attempt with its times converted to cluster time.
-
-    Args:
-        end: as reported.
-        clock_ms: the executor's clock when it sent the report.
-        now_ms: the cluster time when the report arrived.
-    """
-
-    def converted(time_ms: int) -> int:
-        return min(max(1, now_ms - (clock_ms - time_ms)), now_ms) if time_ms else 0
-
-    return replace(end, started_at_ms=converted(end.started_at_ms), ended_at_ms=converted(end.ended_at_ms))
-
-
-def checked_end(end: AttemptEnded, state: State) -> AttemptEnded:
-    """Return the end of an attempt with only results and files that exist. If one does not, the attempt has failed."""
-    end = replace(end, blob_holders=())  # the log has the holders of all that an executor has stored
-    if not end.output_files and not isinstance(end.result, BlobRef):
-        return end
-    # Only these blobs are certain to exist until the end is applied.
-    stored = set(state.tasks[end.task_id].stored)
-
-    def known(ref: BlobRef) -> BlobRef:
-        record = state.blob(ref.digest) if ref.digest in stored else None
-        if record is None:
-            raise InvalidArguments(f"it has returned blob {ref.digest[:12]!r}, which it has not stored")
-        return replace(ref, size_bytes=record.ref.size_bytes)
-
-    if reason := outputs_error(end.output_files):
-        return _without_result(end, reason)
-    try:
-        files = tuple([(check_file_name(name), known(ref)) for name, ref in end.output_files])
-        result = known(end.result) if isinstance(end.result, BlobRef) else end.result
-    except InvalidArguments as error:
-        return _without_result(end, error.message)
-    return replace(end, result=result, output_files=files)
-
-
-def _without_result(end: AttemptEnded, reason: str) -> AttemptEnded:
-    if end.outcome is AttemptOutcome.SUCCEEDED:
-        end = replace(end, outcome=AttemptOutcome.FAILED, reason=reason)
-    return replace(end, result=None, output_files=())
-
-
-def vacate_command(end: AttemptEnded, settings: Settings) -> Vacate:
-    """Return the command that records the end of an attempt.
-
-    If the result is too large for the log, the attempt counts as failed. The state machine has the same rule, but it
-    sees a result only after the result is in the log.
-    """
-    if reason := result_error(end.result, settings):
-        end = _without_result(end, reason)
-    return Vacate(
-        task_id=end.task_id,
-        attempt=end.attempt,
-        token=end.token,
-        outcome=end.outcome,
-        reason=end.reason[:MAX_REASON_CHARS],
-        result=end.result,
-        blob_holders=end.blob_holders,
-        started_at_ms=end.started_at_ms,
-        ended_at_ms=end.ended_at_ms,
-        output_files=end.output_files,
-        measured=end.measured,
-    )
-
-
-def vacate_bytes(command: Vacate) -> int:
-    """Return how many bytes a command that ends an attempt takes in a log entry, approximately."""
-    result = len(command.result) if isinstance(command.result, bytes) else 0
-    files = sum(80 + 4 * len(name) for name, _ in command.output_files)
-    return (
-        256 + 4 * len(command.reason) + result + files + sum(4 * len(name) for name in command.blob_holders)
-    )
-
-
-def split_vacates(vacates: Sequence[Vacate]) -> Iterator[tuple[tuple[Vacate, ...], int]]:
-    """Split a list of commands that end attempts. Yield each part with its approximate size in bytes.
-
-    Each part fits into one log entry, and its answers fit into one message.
-    """
-    part: list[Vacate] = []
-    size = 0
-    for command in vacates:
-        more = vacate_bytes(command)
-        if part and (len(part) == MAX_PER_MESSAGE or size + more > MESSAGE_BYTES):
-            yield tuple(part), size
-            part, size = [], 0
-        part.append(command)
-        size += more
-    if part:
-        yield tuple(part), size

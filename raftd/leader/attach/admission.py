@@ -1,0 +1,240 @@
+"""Admission and registration of executors that open an Attach stream."""
+
+from __future__ import annotations
+
+from collections.abc import (
+    Callable,
+)
+
+from msgspec.structs import replace
+
+from raftd import __version__
+from raftd.base.config import check_name, split_reachable_address
+from raftd.errors import (
+    ConfigError,
+    IncarnationLost,
+    InvalidRequest,
+    NameTaken,
+    OldCopy,
+    RaftdError,
+    StoreRemoved,
+    StoreTwice,
+    Unavailable,
+    VersionTooOld,
+    WrongIdentity,
+    from_code,
+)
+from raftd.leader.attach.session import (
+    COMMIT_TIMEOUT_S,
+    Session,
+)
+from raftd.leader.leases import NodeLeases
+from raftd.node.member_context import MemberContext
+from raftd.scheduler.rules.nodes import MAX_KINDS, MAX_NAME_CHARS, still_leaving_error, validate_registration
+from raftd.scheduler.state.attach import (
+    Hello,
+)
+from raftd.scheduler.state.commands import Command, ForgetNode, RegisterNode
+from raftd.scheduler.state.model import (
+    MAX_LABELS,
+    MAX_SLOTS,
+    Health,
+    Node,
+    NodeRole,
+)
+from raftd.scheduler.state.replies import (
+    Rejection,
+)
+from raftd.security.attempt_tokens import SECRET_BYTES
+
+TIME_LIMIT_DRIFT_MS = 1_000
+"""A worker registers again if its time limit is this much earlier or later than in its record. Cluster time stands
+still while there is no leader, and the worker's own time goes on."""
+
+_ROLES = {role.name.lower(): role for role in NodeRole}
+
+
+class AdmissionControl:
+    """Validates an executor's identity and registers it in the replicated state.
+
+    Args:
+        is_responsive: whether the named node has a session with recent heartbeats.
+
+    Attributes:
+        start_nonces: by (store id, incarnation), the random number of the first process that presented this pair.
+    """
+
+    def __init__(
+        self, member: MemberContext, leases: NodeLeases, is_responsive: Callable[[str], bool]
+    ) -> None:
+        self._member = member
+        self._leases = leases
+        self._is_responsive = is_responsive
+        self.start_nonces: dict[tuple[int, int], int] = {}
+
+    def admit(self, hello: Hello) -> None:
+        """Admit an executor, or raise one of the errors listed in ``SessionManager.serve``."""
+        _validate_fields(hello)
+        self._check_against_state(hello)
+        self._check_process(hello)
+
+    def _check_against_state(self, hello: Hello) -> None:
+        """Refuse an executor whose version, name or incarnation does not fit the replicated state."""
+        if hello.format < self._member.state.format:
+            raise VersionTooOld(
+                f"{hello.name} has raftd {hello.version}, which knows the formats up to {hello.format}; the cluster "
+                f"uses format {self._member.state.format} of raftd {__version__}",
+                try_=f"install raftd {__version__} on {hello.name}",
+            )
+        if hello.store_id in self._member.state.removed_stores:
+            raise StoreRemoved(f"{hello.name}, store {hello.store_id:016x}, was removed from the cluster")
+        # A temporary worker can choose another name. So it need not wait for this one, and must not delete the cordon
+        # and the labels of a worker that is stopped.
+        stores = {one.store_id for one in self._member.state.members if one.name == hello.name}
+        node = self._member.state.nodes.get(hello.name)
+        if hello.temporary and (stores if node is None else {node.store_id}) - {hello.store_id}:
+            raise NameTaken(f"another node has the name {hello.name}", try_="choose another --name")
+        # The registration checks name and store again, but that is too late. Before it, a new session replaces the old
+        # session with the same name. So an executor with a wrong name would end the session of another executor.
+        for member in self._member.state.members:
+            if (member.name == hello.name) != (member.store_id == hello.store_id):
+                raise WrongIdentity(
+                    f"{hello.name} with store {hello.store_id:016x} does not match the cluster's member "
+                    f"{member.name} with store {member.store_id:016x}"
+                )
+        if node is not None and node.store_id != hello.store_id and node.health is not Health.LOST:
+            raise self._name_in_use(node, hello)
+        same = node is not None and node.store_id == hello.store_id
+        if node is not None and same and node.incarnation > hello.incarnation:
+            raise OldCopy(
+                f"the data directory of {hello.name}, store {hello.store_id:016x}, is an old copy: its incarnation is "
+                f"{hello.incarnation}, but the latest incarnation of this store is {node.incarnation}",
+                try_="this copy lacks later changes: remove the node, and let it join with a new directory",
+            )
+        if node is not None and node.dismissal and node.incarnation != hello.incarnation:
+            raise Unavailable(still_leaving_error(node).message)  # after a Welcome, it would count as ready
+        if self._leases.given_up(hello.name, hello.incarnation) or (
+            node is not None and same and node.incarnation == hello.incarnation and node.health is Health.LOST
+        ):
+            raise IncarnationLost(f"incarnation {hello.incarnation} of {hello.name} counts as lost")
+
+    def _name_in_use(self, node: Node, hello: Hello) -> RaftdError:
+        """Return the error for an executor with the name of another one whose lease has not ended.
+
+        If the other one is silent, it has probably ended without notice. Then the new executor should try again.
+        """
+        if self._is_responsive(node.name):
+            return NameTaken(
+                f"another node with the name {node.name} is up at {node.address}: it has store {node.store_id:016x}, "
+                f"and this one has store {hello.store_id:016x}",
+                try_="stop one of them, or start this one with another --name and a new --data-dir",
+            )
+        return Unavailable(
+            f"the name {node.name} belongs to store {node.store_id:016x}, which is silent, until its lease ends",
+            try_=f"wait, or if that node is off: raftctl node declare-dead {node.name}",
+        )
+
+    def _check_process(self, hello: Hello) -> None:
+        """Refuse a second process with the same store and incarnation.
+
+        The second process uses a copy of the first one's data directory. Voters detect such copies from Raft messages.
+        Workers send no Raft messages, so check here.
+        """
+        first = self.start_nonces.setdefault((hello.store_id, hello.incarnation), hello.start)
+        if first != hello.start:
+            raise StoreTwice(
+                f"{hello.name} at {hello.address} uses store {hello.store_id:016x} with incarnation "
+                f"{hello.incarnation}, and so does another process: its data directory was copied",
+                try_="stop both processes, and replace the node: raftctl node replace NODE",
+            )
+
+    def live_record(self, hello: Hello) -> Node | None:
+        """Return the record of the executor's present incarnation, or None if it has not registered or is lost."""
+        node = self._member.state.nodes.get(hello.name)
+        if node is None or (node.store_id, node.incarnation) != (hello.store_id, hello.incarnation):
+            return None
+        return None if node.health is Health.LOST else node
+
+    def is_registered(self, hello: Hello) -> bool:
+        """Return whether the node is up, with the address and slot count in this Hello."""
+        node = self.live_record(hello)
+        return (
+            node is not None
+            and node.health is Health.UP
+            and node.address == hello.address
+            and node.slots == hello.slots
+        )
+
+    def time_limit_drifted(self, session: Session) -> bool:
+        """Return whether the recorded time limit is missing or stale."""
+        node = self.live_record(session.hello)
+        return node is None or abs(node.ends_at_ms - session.ends_at_ms) >= TIME_LIMIT_DRIFT_MS
+
+    async def register(self, session: Session, *, out_of_memory: bool = False) -> None:
+        """Commit the registration. Raises ``RaftdError`` if it is rejected."""
+        heard_ms = 0
+        if session.earlier_heard_ms is not None:
+            heard_ms = self._member.cluster_clock.now_ms() - (
+                self._member.clock.monotonic_ms() - session.earlier_heard_ms
+            )
+        command = replace(
+            register_command(session.hello),
+            out_of_memory=out_of_memory,
+            heard_ms=heard_ms,
+            invitation=session.invitation,
+            ends_at_ms=session.ends_at_ms,
+        )
+        commands: tuple[Command, ...] = (command,)
+        before = self._member.state.nodes.get(session.hello.name)
+        if before is not None and before.store_id != session.hello.store_id and not command.temporary:
+            # The name belonged to a node that is lost now. If it has come back meanwhile, both commands are refused.
+            commands = (ForgetNode(before.name), *commands)
+        *_, reply = await self._member.node.propose(commands, timeout=COMMIT_TIMEOUT_S)
+        if isinstance(reply, Rejection):
+            raise from_code(reply.code, reply.message, reply.try_)
+
+
+def _validate_fields(hello: Hello) -> None:
+    """Refuse values that the state machine would refuse, or that other nodes and clients could not use.
+
+    Raises:
+        InvalidRequest: a value is empty, unknown, malformed or over its limit.
+    """
+    source = f"the Hello of executor {hello.name[:MAX_NAME_CHARS]!r}"
+    try:
+        check_name("the name", hello.name)
+        split_reachable_address("the address", hello.address)
+    except ConfigError as error:
+        raise InvalidRequest(f"{source} is refused: {error.message}", try_=error.try_) from None
+    if (hello.role, hello.name) == ("worker", "leader"):
+        raise InvalidRequest(
+            f"{source} is refused: commands use this word for the member that leads",
+            try_="start it with another --name and a new --data-dir",
+        )
+    texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
+    if (
+        hello.role not in _ROLES
+        or validate_registration(register_command(hello)) is not None
+        or len(hello.secret) > SECRET_BYTES
+        or len(hello.version) > MAX_NAME_CHARS
+        or not all(text.isprintable() for text in texts)
+    ):
+        raise InvalidRequest(
+            f"{source} contains a value that is empty, unknown, too long or not printable",
+            try_=f"use at most {MAX_SLOTS} slots, {MAX_KINDS} kinds and {MAX_LABELS} labels, with printable names",
+        )
+
+
+def register_command(hello: Hello) -> RegisterNode:
+    """Return the command that registers an executor."""
+    return RegisterNode(
+        name=hello.name,
+        store_id=hello.store_id,
+        incarnation=hello.incarnation,
+        role=_ROLES[hello.role],
+        slots=hello.slots,
+        labels=tuple(sorted(hello.labels.items())),
+        kinds=tuple(sorted(hello.kinds)),
+        address=hello.address,
+        temporary=hello.temporary,
+    )
