@@ -26,6 +26,7 @@ from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.node.change_feed import ChangeFeed, TaskNotifier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.consistency_check import ConsistencyChecker
+from raftd.node.loop import RaftLoop
 from raftd.node.member_context import MemberContext, MemberLeaderWatch
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.membership_monitor import MembershipMonitor
@@ -110,7 +111,7 @@ class MemberServer:
         applier = Applier(self._machine, cluster_clock, self._initial.applied)
         calls = GrpcMemberClient(parts.caller, members.remote)
         raw, view = load_core(config, self._directory, self._initial, self._on_transition)
-        node = RaftNode(
+        loop = RaftLoop(
             raw=raw,
             storage=self._storage,
             view=view,
@@ -120,8 +121,8 @@ class MemberServer:
             cluster_clock=cluster_clock,
             tick_ms=config.tick_ms,
             on_fatal=parts.halt,
-            member_client=calls,
         )
+        node = RaftNode(loop, calls)
         peer_blobs = GrpcPeerBlobs(parts.caller, members.remote_by_name)
         blob_directory = AppliedDirectory(self._machine, members, node)
         return MemberContext(
@@ -157,7 +158,9 @@ class MemberServer:
             leadership=Leadership(member),
             membership=MembershipManager(member, self._departures),
             consistency=ConsistencyChecker(member),
-            snapshots=SnapshotManager(self._directory.snapshots, sender, member.applier, member.node, config),
+            snapshots=SnapshotManager(
+                self._directory.snapshots, sender, member.applier, member.node.loop, config
+            ),
             backups=BackupCreator(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
             raft_events=self._raft_events,
             change_feed=ChangeFeed(),
@@ -179,13 +182,13 @@ class MemberServer:
     def _subscribe(self) -> None:
         """Let the network and the applier call the parts that were made after them."""
         member = self.member
-        self._network.on_unreachable = member.node.report_unreachable
+        self._network.on_unreachable = member.node.loop.report_unreachable
         self._network.on_exited = self._on_peer_ended
         self._network.on_rejected = self._own_membership.on_rejected
         self._on_cuts()
         member.faults.on_change(self._on_cuts)
         member.applier.on_new_term(self._raft_events.on_new_term)
-        member.node.on_messages(self._raft_events.on_messages)
+        member.node.loop.on_messages(self._raft_events.on_messages)
         member.change_feed.listen_to(member.applier)
 
     # --- start and stop -----------------------------------------------------------------------------------------
@@ -201,9 +204,9 @@ class MemberServer:
             started.push_async_callback(parts.caller.close)
             started.push_async_callback(network.close)
             await network.set_members(one.remote for one in self._initial.members)
-            started.push_async_callback(member.node.stop)
+            started.push_async_callback(member.node.loop.stop)
             started.push_async_callback(member.snapshots.close)
-            member.node.start(member.leadership, member.snapshots)
+            member.node.loop.start(member.leadership, member.snapshots)
             moved = [RemoteNode(*parse_member("peers", word)) for word in self._config.peers]
             parts.keep_running(
                 self._own_membership.run(),
@@ -262,10 +265,10 @@ class MemberServer:
     # --- callbacks for the parts that are made before `self.member` ---------------------------------------------
 
     def _on_durable(self, number: int) -> None:
-        self.member.node.durable(number)
+        self.member.node.loop.durable(number)
 
     def _on_full(self, full: bool) -> None:
-        self.member.node.storage_full(full)
+        self.member.node.loop.storage_full(full)
 
     async def _enter_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         await self._blob_calls.enter(ref, holders, task_id)
@@ -275,7 +278,7 @@ class MemberServer:
 
     def _on_peer_ended(self, store_id: NodeId) -> None:
         self._raft_events.on_peer_exited(store_id)
-        self.member.node.report_exited(store_id)
+        self.member.node.loop.report_exited(store_id)
 
     def _on_cuts(self) -> None:
         self._raft_events.on_partitions(self._parts.local.name, self._parts.faults.cuts)

@@ -157,7 +157,7 @@ class Leadership:
 
     def _end_rest(self) -> None:
         self._is_resting = False
-        self._member.node.wake()
+        self._member.node.loop.wake()
 
     def _completed(self, command: Command) -> Command:
         """Add what the planner does not know: the seal of a new attempt, and when a lost node was last heard."""

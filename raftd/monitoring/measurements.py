@@ -39,7 +39,7 @@ class LeaderStats:
         self.finished: Counter[tuple[str, TaskState]] = Counter()
         self._sent: dict[NodeId, tuple[int, float]] = {}
         """For each follower, the term and the time of the first heartbeat that it has not answered."""
-        member.node.on_messages(self._on_messages)
+        member.node.loop.on_messages(self._on_messages)
         member.applier.on_effects(self._on_effects)
 
     # --- heartbeats ---------------------------------------------------------------------------------------------

@@ -143,7 +143,7 @@ class MemberMetrics:
                 continue
             name = self.member.members.name_of(progress.node) or f"{progress.node:016x}"
             lags[name] = status.last_index - progress.match_index
-            if (silence_ms := self.member.node.silence_ms(progress.node)) is not None:
+            if (silence_ms := self.member.node.loop.silence_ms(progress.node)) is not None:
                 silences_s[name] = silence_ms / 1000
         yield gauges(
             "raftd_raft_follower_lag_entries",
@@ -184,7 +184,7 @@ class MemberMetrics:
         yield gauge(
             "raftd_disk_full",
             "1 if this node refuses tasks because its disk is full.",
-            self.member.node.disk_full,
+            self.member.node.loop.disk_full,
         )
         yield gauge(
             "raftd_event_loop_delay_seconds",

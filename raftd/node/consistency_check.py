@@ -80,7 +80,7 @@ class ConsistencyChecker:
         """Write the command for a comparison to the log from time to time while this node leads, until cancelled."""
         while self._member.config.comparison_s:
             await asyncio.sleep(self._member.config.comparison_s)
-            if not self._member.node.is_leader or len(self._member.node.configuration.members()) == 1:
+            if not self._member.node.is_leader or len(self._member.node.loop.configuration.members()) == 1:
                 continue
             if self._is_computing:
                 continue  # the next comparison would end this one, and none would ever be complete
@@ -94,7 +94,7 @@ class ConsistencyChecker:
             return
         # Freeze the state here, because the next entry can be applied right after this call.
         parts = encode_snapshot(self._member.state.freeze())
-        self._due.put_nowait((index, self._member.node.configuration, parts))
+        self._due.put_nowait((index, self._member.node.loop.configuration, parts))
 
     async def run(self) -> None:
         """Compute the digest of this node when it is due, and exchange it with all members, until cancelled."""
@@ -163,4 +163,6 @@ class ConsistencyChecker:
         ]
         if majority and majority != [own.digest]:
             self._has_ended = True
-            asyncio.get_running_loop().call_later(EXIT_S, self._member.node.halt, StateDiverged(own.index))
+            asyncio.get_running_loop().call_later(
+                EXIT_S, self._member.node.loop.halt, StateDiverged(own.index)
+            )

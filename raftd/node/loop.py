@@ -18,20 +18,19 @@ import secrets
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raftd.errors import RaftdError, ShuttingDown
+from raftd.errors import ShuttingDown
 from raftd.node.applier import Applier, ApplyQueue
 from raftd.node.clock import Clock, ClusterClock, ElapsedTicks, Ticker
 from raftd.node.log_writer import LogWriter
-from raftd.node.proposals import SHARE_ENTRY_S, Proposal, Proposer, ReadTracker
-from raftd.node.protocols import LeaderHooks, MemberClient, PeerTransport, ReceivedSnapshot, Storage
+from raftd.node.planning import PlanDriver
+from raftd.node.proposals import Proposer, ReadTracker
+from raftd.node.protocols import LeaderHooks, PeerTransport, ReceivedSnapshot, Storage
 from raftd.node.role import DiskFailover, LeadershipState
 from raftd.node.snapshots import SnapshotManager
 from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
-from raftd.raft.ready import Ready, Status
-from raftd.scheduler.state.commands import Command
-from raftd.scheduler.state.replies import Reply
+from raftd.raft.ready import Ready
 from raftd.storage.writer_thread import LogStore
 
 log = logging.getLogger(__name__)
@@ -58,7 +57,6 @@ class RaftLoop:
         view: a copy in memory of the log entries that are on disk. The core reads this copy.
         cluster_clock: the time for new entries.
         on_fatal: called once if the loop cannot continue; the process must end.
-        member_client: asks the leader for a read index.
         random_u64: the random number for new entries; a simulator passes its own.
     """
 
@@ -73,27 +71,31 @@ class RaftLoop:
         cluster_clock: ClusterClock,
         tick_ms: int,
         on_fatal: Callable[[BaseException], None],
-        member_client: MemberClient,
         random_u64: Callable[[], int] = lambda: secrets.randbits(64),
     ) -> None:
-        self._raw = raw
+        self.raw = raw
         self._peers = peers
         self._observers: list[Callable[[Sequence[Message]], None]] = []
-        self._applier = applier
+        self.applier = applier
         self._clock = clock
         self._cluster_clock = cluster_clock
         self._on_fatal = on_fatal
-        self._leader_reads = member_client
-        self._leadership = LeadershipState(raw.state.id)
-        self._proposer = Proposer(
-            raw, applier.machine, cluster_clock, random_u64, self._leadership.not_leader, self._extra_commands
+        self.leadership = LeadershipState(raw.state.id)
+        self._planner = PlanDriver(self.leadership, self.wake)
+        self.proposer = Proposer(
+            raw,
+            applier.machine,
+            cluster_clock,
+            random_u64,
+            self.leadership.not_leader,
+            self._planner.extra_commands,
         )
-        self._apply_queue = ApplyQueue(raw, applier, self._proposer, clock)
-        self._disk_failover = DiskFailover(raw)
+        self._apply_queue = ApplyQueue(raw, applier, self.proposer, clock)
+        self.disk_failover = DiskFailover(raw)
         self._snapshots: SnapshotManager
         """Set by ``start``. The loop does not run before that."""
-        self._disk_full = False
-        self._loop = asyncio.get_running_loop()
+        self.disk_full = False
+        self._event_loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
         """The ``contextvars`` of the loop. Otherwise it would run with those of the caller that wakes it."""
         self._woken = False
@@ -103,16 +105,14 @@ class RaftLoop:
         self._unreachable: set[raft.NodeId] = set()
         self._ended: set[raft.NodeId] = set()
         self._heard_ms: dict[raft.NodeId, int] = {}
-        self._reads = ReadTracker()
-        self._watchers = 0
-        """How many clients of this node wait for new entries."""
+        self.reads = ReadTracker()
         self._writes = LogWriter(storage, view, self._send, clock.monotonic_ms)
         self._tick_ms = tick_ms
         self._awaits_disk = False
         """Whether the storage thread must wake the loop as soon as a write is on disk."""
-        self._ticks = Ticker(clock, tick_ms, self._run_now)
+        self.ticker = Ticker(clock, tick_ms, self._run_now)
         self._started = False
-        self._stopping = False
+        self.stopping = False
         self._ending = False
         """Set when the disk has lost log entries. The process ends ``LOST_ENTRIES_EXIT_S`` later."""
         applier.bind(raw)
@@ -121,19 +121,19 @@ class RaftLoop:
 
     def start(self, hooks: LeaderHooks, snapshots: SnapshotManager) -> None:
         """Start the loop. It gets these two parts only now, because they call it."""
-        self._leadership.hooks = hooks
+        self.leadership.hooks = hooks
         self._snapshots = snapshots
         self._started = True
         self.wake()
 
     async def stop(self) -> None:
         """End the loop. Callers that still wait receive ``ShuttingDown``."""
-        self._stopping = True
-        self._ticks.stop()
+        self.stopping = True
+        self.ticker.stop()
         error = ShuttingDown("this node is shutting down")
-        self._proposer.close(error)
-        self._reads.fail_all(error)
-        self._leadership.end()
+        self.proposer.close(error)
+        self.reads.fail_all(error)
+        self.leadership.end()
 
     def on_messages(self, observer: Callable[[Sequence[Message]], None]) -> None:
         """Call ``observer`` with all messages of Raft that this node sends or receives, except those of snapshots."""
@@ -145,7 +145,7 @@ class RaftLoop:
         self._messages.extend(messages)
         if messages:
             self._heard_ms[messages[-1].sender] = self._clock.monotonic_ms()
-        if not all(map(self._raw.can_wait, messages)):
+        if not all(map(self.raw.can_wait, messages)):
             self.wake()
 
     def silence_ms(self, store_id: raft.NodeId) -> int | None:
@@ -168,59 +168,22 @@ class RaftLoop:
         # Record the number in this thread. If the event loop did it and were busy, the disk would seem to be slow.
         self._writes.durable(number)
         if self._awaits_disk:
-            self._loop.call_soon_threadsafe(self._run_now)
+            self._event_loop.call_soon_threadsafe(self._run_now)
 
     def storage_full(self, full: bool) -> None:
         """Record whether the disk is too full for the next log file. The storage thread calls this."""
-        self._loop.call_soon_threadsafe(self._on_storage_full, full)
+        self._event_loop.call_soon_threadsafe(self._on_storage_full, full)
 
     def wake(self) -> None:
         """Run the loop soon. It then handles everything that has arrived."""
         if self._started and not self._woken:
             self._woken = True
-            self._loop.call_soon(self._run, context=self._context)
-
-    @property
-    def leader(self) -> raft.NodeId:
-        """The store id of the leader; 0 if it is not known."""
-        return self._leadership.leader
-
-    @property
-    def leader_known(self) -> bool:
-        """Whether a leader is known."""
-        return self._leadership.leader != raft.NO_NODE
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this node leads and may answer calls, because it has applied the first entry of its own term."""
-        return self._leadership.is_serving
-
-    def status(self) -> Status:
-        """Return the state of the Raft core."""
-        return self._raw.status()
-
-    @property
-    def lag_ms(self) -> float:
-        """The maximum delay of this loop in the current and the previous ten-second window."""
-        return self._ticks.lag.max_ms
-
-    @property
-    def disk_full(self) -> bool:
-        """Whether this node refuses submissions because its disk is full."""
-        return self._disk_full
+            self._event_loop.call_soon(self._run, context=self._context)
 
     @property
     def configuration(self) -> raft.Configuration:
         """The voters and learners that the core uses now."""
-        return self._raw.state.configuration
-
-    def members_changed(self) -> None:
-        """Wake the callers that wait for the leader: its name or address may have been unknown until now."""
-        self._leadership.announce()
-
-    async def leader_changed(self) -> None:
-        """Wait until the leader changes, or until this node starts or stops serving as the leader."""
-        await self._leadership.changed()
+        return self.raw.state.configuration
 
     # --- for the snapshots --------------------------------------------------------------------------------------
 
@@ -231,7 +194,7 @@ class RaftLoop:
 
     def report_snapshot(self, receiver: raft.NodeId, ok: bool) -> None:
         """Tell the core whether a follower has received its snapshot."""
-        self._raw.report_snapshot(receiver, ok)
+        self.raw.report_snapshot(receiver, ok)
         self.wake()
 
     def halt(self, error: BaseException) -> None:
@@ -240,7 +203,7 @@ class RaftLoop:
 
     def snapshot_taken(self, snapshot: raft.Snapshot, kept_entries: int, kept_bytes: int) -> None:
         """See ``raftd.node.snapshots.Core.snapshot_taken``."""
-        self._raw.snapshot_taken(snapshot)
+        self.raw.snapshot_taken(snapshot)
         self._writes.compact(snapshot.index, kept_entries, kept_bytes)
         self.wake()
 
@@ -253,90 +216,90 @@ class RaftLoop:
 
     def _run(self) -> None:
         self._woken = False
-        if self._stopping:
+        if self.stopping:
             return
         try:
             self._turn()
             if self._writes.in_progress:
-                self._awaits_disk = self._raw.awaits_disk()
+                self._awaits_disk = self.raw.awaits_disk()
                 # The write may have ended before the line above. Then the storage thread has not woken the loop.
                 if self._awaits_disk and self._writes.has_durable:
                     self.wake()
         except Exception as error:
-            self._stopping = True
+            self.stopping = True
             self._on_fatal(error)
 
     def _turn(self) -> None:
-        passed = self._ticks.take()
+        passed = self.ticker.take()
         if passed.quiet:
-            self._raw.skip_ticks(passed.quiet)
+            self.raw.skip_ticks(passed.quiet)
         self._take_durable()
         self._take_messages()
         self._end_if_entries_are_lost()
         self._take_reads()  # before the ticks, whose heartbeats can confirm them
         self._take_ticks(passed)
-        applied_until_ms = self._ticks.now_ms + APPLY_MS_PER_TURN
-        last_applied = self._applier.last_applied
+        applied_until_ms = self.ticker.now_ms + APPLY_MS_PER_TURN
+        last_applied = self.applier.last_applied
         for _ in range(READIES_PER_TURN):
-            self._plan()
-            if self._proposer.has_queued:
-                self._proposer.append_queued(self._loop.time())
+            self._planner.propose(self.proposer, self.ticker.last_ms)
+            if self.proposer.has_queued:
+                self.proposer.append_queued(self._event_loop.time())
             self._take_reads()
-            if self._raw.has_ready():
-                if self._carry_out(self._raw.ready(), applied_until_ms):
+            if self.raw.has_ready():
+                if self._carry_out(self.raw.ready(), applied_until_ms):
                     self._sleep()
                     return
             elif self._apply_queue:
                 self._apply(applied_until_ms)
-            elif self._proposer.has_queued and self._proposer.is_due(self._loop.time()):
+            elif self.proposer.has_queued and self.proposer.is_due(self._event_loop.time()):
                 break
             else:
                 self._sleep()
                 return
             if self._clock.monotonic_ms() >= applied_until_ms:
                 break
-            if self.is_leader and self._applier.last_applied != last_applied:
+            if self.leadership.is_serving and self.applier.last_applied != last_applied:
                 break  # before the next plan, let the callers continue whose entries were just applied
         self.wake()
 
     def _sleep(self) -> None:
         """Let the loop sleep until the next tick at which the core may have something to do."""
-        quiet = self._raw.quiet_ticks()
-        hooks = self._leadership.hooks
-        if self.is_leader and hooks is not None:
-            until_plan_ms = hooks.wake_ms - self._ticks.last_ms
+        quiet = self.raw.quiet_ticks()
+        hooks = self.leadership.hooks
+        if self.leadership.is_serving and hooks is not None:
+            until_plan_ms = hooks.wake_ms - self.ticker.last_ms
             quiet = min(quiet, max(0, until_plan_ms - 1) // self._tick_ms)
-        self._ticks.sleep(quiet)
+        self.ticker.sleep(quiet)
 
     def _on_storage_full(self, full: bool) -> None:
-        if full != self._disk_full:
+        if full != self.disk_full:
             log.warning("the disk is full: submissions are refused" if full else "the disk has room again")
-            self._disk_full = full
+            self.disk_full = full
 
     def _take_durable(self) -> None:
         reached, installed = self._writes.take_durable()
         if reached:
-            self._raw.persisted(reached)
+            self.raw.persisted(reached)
             self._apply_queue.add(installed)
 
     def _take_messages(self) -> None:
         for peer in self._unreachable:
-            self._raw.report_unreachable(peer)
+            self.raw.report_unreachable(peer)
         self._unreachable.clear()
         while self._messages:
             message = self._messages.popleft()
             if isinstance(message, ReceivedSnapshot):
                 self._arrived.append(message)
                 message = message.announcement
-            self._raw.step(message)
+            self.raw.step(message)
         while self._ended:
-            self._raw.report_ended(self._ended.pop())
+            self.raw.report_ended(self._ended.pop())
 
     def _end_if_entries_are_lost(self) -> None:
-        error = self._raw.lost_entries
+        error = self.raw.lost_entries
         if error is not None and not self._ending:
             self._ending = True
-            self._loop.call_later(LOST_ENTRIES_EXIT_S, self._on_fatal, error)
+            self._event_loop.call_later(LOST_ENTRIES_EXIT_S, self._on_fatal, error)
 
     def _take_ticks(self, passed: ElapsedTicks) -> None:
         """Count the ticks at which the core may campaign or send heartbeats. Then do what is due at every tick."""
@@ -345,30 +308,30 @@ class RaftLoop:
         if passed.stalled_ms:
             # The stall does not count as time (docs/internals/decisions/raft.md), but the followers have heard nothing
             # meanwhile.
-            self._raw.send_heartbeats_soon()
-            if self._leadership.hooks is not None:
-                self._leadership.hooks.stalled(passed.stalled_ms)
+            self.raw.send_heartbeats_soon()
+            if self.leadership.hooks is not None:
+                self.leadership.hooks.stalled(passed.stalled_ms)
         for _ in range(passed.due):
-            self._raw.tick()
-        self._disk_failover.check(disk_full=self._disk_full, stalled_ms=self._writes.oldest_ms)
+            self.raw.tick()
+        self.disk_failover.check(disk_full=self.disk_full, stalled_ms=self._writes.oldest_ms)
         self._writes.flush_commit()
-        self._plan()
-        if self.is_leader:
-            self._proposer.stamp_if_idle()
+        self._planner.propose(self.proposer, self.ticker.last_ms)
+        if self.leadership.is_serving:
+            self.proposer.stamp_if_idle()
 
     def _take_reads(self) -> None:
-        if not self._reads.queued:
+        if not self.reads.queued:
             return
-        if not self.is_leader:
-            self._reads.fail_queued(self._leadership.not_leader())
+        if not self.leadership.is_serving:
+            self.reads.fail_queued(self.leadership.not_leader())
             return
-        urgent = self._reads.urgent
-        context = self._reads.start_round()
+        urgent = self.reads.urgent
+        context = self.reads.start_round()
         try:
-            self._raw.read_index(context, urgent=urgent)
+            self.raw.read_index(context, urgent=urgent)
         except raft.NotLeader:
             # The core has just stepped down. The rest of this node learns that from the next ``Ready``.
-            self._reads.dropped((context,), self._leadership.not_leader())
+            self.reads.dropped((context,), self.leadership.not_leader())
 
     def _carry_out(self, ready: Ready, applied_until_ms: int) -> bool:
         """Handle the output of the core in the order that ``raftd.raft.ready`` defines.
@@ -388,20 +351,20 @@ class RaftLoop:
         if ready.soft_state is not None:
             if ready.soft_state.leader != raft.NO_NODE:
                 self._cluster_clock.run()
-            if self._leadership.update(ready.soft_state):
-                self._proposer.leadership_lost()
+            if self.leadership.update(ready.soft_state):
+                self.proposer.leadership_lost()
             self._settle_leadership()
         if ready.reads_dropped:
-            self._reads.dropped(ready.reads_dropped, self._leadership.not_leader())
-        self._reads.confirmed(ready.read_states)
-        self._reads.applied(self._applier.last_applied)
+            self.reads.dropped(ready.reads_dropped, self.leadership.not_leader())
+        self.reads.confirmed(ready.read_states)
+        self.reads.applied(self.applier.last_applied)
         return urgent
 
     def _apply(self, until_ms: int) -> None:
         applied = self._apply_queue.apply(until_ms)
         if applied.index:
             self._settle_leadership()
-            self._reads.applied(applied.index)
+            self.reads.applied(applied.index)
             self._snapshots.applied(applied.entries, applied.size_bytes)
 
     def _send(self, messages: Sequence[Message]) -> None:
@@ -431,47 +394,5 @@ class RaftLoop:
             raise raft.InvariantViolation(f"the core installs a snapshot that has not arrived: {snapshot}")
         return wanted
 
-    def _plan(self) -> None:
-        hooks = self._leadership.hooks
-        now_ms = self._ticks.last_ms
-        if not self._leadership.is_serving or hooks is None or now_ms < hooks.next_plan_ms:
-            return
-        commands = tuple(hooks.plan(now_ms))
-        if commands:
-            proposal = self._planned(hooks, commands)
-            if hooks.can_wait(commands):
-                self._share_entry(proposal)
-            self._proposer.add(proposal)
-            self.wake()
-
-    def _share_entry(self, proposal: Proposal) -> None:
-        """Let a proposal wait a few milliseconds for others, so that they share an entry."""
-        proposal.append_at = self._loop.time() + SHARE_ENTRY_S
-        self._loop.call_at(proposal.append_at, self.wake)
-
-    def _extra_commands(self, batch: Sequence[Command]) -> Proposal | None:
-        hooks = self._leadership.hooks
-        if not self._leadership.is_serving or hooks is None:
-            return None
-        commands = tuple(hooks.extra_commands(batch))
-        return self._planned(hooks, commands) if commands else None
-
-    def _planned(self, hooks: LeaderHooks, commands: tuple[Command, ...]) -> Proposal:
-        done: asyncio.Future[tuple[Reply, ...]] = self._loop.create_future()
-
-        def settle(future: asyncio.Future[tuple[Reply, ...]]) -> None:
-            error = future.exception()
-            hooks.on_settled(commands, error if isinstance(error, RaftdError) else None)
-            self.wake()
-
-        done.add_done_callback(settle)
-        return Proposal(commands, 128 * len(commands), self._loop.time() + 3600, done, internal=True)
-
     def _settle_leadership(self) -> None:
-        self._leadership.maybe_serve(self._raw.state.term, self._applier.last_applied_term)
-
-    def _check_leads(self) -> None:
-        if self._stopping:
-            raise ShuttingDown("this node is shutting down")
-        if not self.is_leader:
-            raise self._leadership.not_leader()
+        self.leadership.maybe_serve(self.raw.state.term, self.applier.last_applied_term)

@@ -126,7 +126,7 @@ class MembershipMonitor:
         other errors, because the mistake may be on the side of the peer.
         """
         if isinstance(error, OldCopy | StoreTwice):
-            self._member.node.halt(error)
+            self._member.node.loop.halt(error)
         if not isinstance(error, StoreRemoved):
             return
         self._refused_by.add(store_id)
@@ -188,7 +188,7 @@ class MembershipMonitor:
             and node.store_id == self._store_id
             and node.incarnation > (mine := self._directory.incarnation)
         ):
-            self._member.node.halt(
+            self._member.node.loop.halt(
                 OldCopy(
                     f"this data directory is an old copy: store {self._store_id:016x} has registered with incarnation "
                     f"{node.incarnation}, but this directory has only reached {mine}",

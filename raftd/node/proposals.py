@@ -132,6 +132,12 @@ class Proposal:
     internal: bool = False
     count: int = 0
 
+    def linger(self, wake: Callable[[], None]) -> None:
+        """Wait briefly for other proposals to batch with, then ``wake`` the loop."""
+        loop = self.done.get_loop()
+        self.append_at = loop.time() + SHARE_ENTRY_S
+        loop.call_at(self.append_at, wake)
+
 
 @dataclass(slots=True, eq=False)
 class ProposedChange:

@@ -9,10 +9,12 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from raftd.errors import DeadlinePassed, DiskFull, InvalidChange, OutcomeUnknown
+from raftd.errors import DeadlinePassed, DiskFull, InvalidChange, OutcomeUnknown, ShuttingDown
 from raftd.node.loop import RaftLoop
 from raftd.node.proposals import Proposal, ProposedChange, Waiter
+from raftd.node.protocols import MemberClient
 from raftd.raft import types as raft
+from raftd.raft.ready import Status
 from raftd.scheduler.state.commands import Command, MembershipChange, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.replies import Reply
 
@@ -20,8 +22,48 @@ LAST_ENTRIES_BYTES = 4 * 1024 * 1024
 """The limit of ``RaftNode.last_entries``, so that a request for the log cannot block a node."""
 
 
-class RaftNode(RaftLoop):
+class RaftNode:
     """The public interface of a node: propose commands, and read the state. ``RaftLoop`` does the work."""
+
+    def __init__(self, loop: RaftLoop, member_client: MemberClient) -> None:
+        self.loop = loop
+        self._member_client = member_client
+        self._raw = loop.raw
+        self._leadership = loop.leadership
+        self._event_loop = asyncio.get_running_loop()
+        self._watchers = 0
+
+    @property
+    def leader(self) -> raft.NodeId:
+        """The store id of the leader; 0 if it is not known."""
+        return self._leadership.leader
+
+    @property
+    def leader_known(self) -> bool:
+        """Whether a leader is known."""
+        return self._leadership.leader != raft.NO_NODE
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node leads and may answer calls, because it has applied the first entry of its own term."""
+        return self._leadership.is_serving
+
+    def status(self) -> Status:
+        """Return the state of the Raft core."""
+        return self._raw.status()
+
+    @property
+    def lag_ms(self) -> float:
+        """The maximum delay of this loop in the current and the previous ten-second window."""
+        return self.loop.ticker.lag.max_ms
+
+    def members_changed(self) -> None:
+        """Wake the callers that wait for the leader: its name or address may have been unknown until now."""
+        self._leadership.announce()
+
+    async def leader_changed(self) -> None:
+        """Wait until the leader changes, or until this node starts or stops serving as the leader."""
+        await self._leadership.changed()
 
     async def propose(
         self, commands: Sequence[Command], *, timeout: float, size_bytes: int = 512, can_wait: bool = False
@@ -42,17 +84,19 @@ class RaftNode(RaftLoop):
             DeadlinePassed: the time ran out before the entry was appended.
         """
         self._check_leads()
-        if self._disk_full and any(isinstance(command, Submit | SubmitGraph | Retry) for command in commands):
+        if self.loop.disk_full and any(
+            isinstance(command, Submit | SubmitGraph | Retry) for command in commands
+        ):
             raise DiskFull(
                 "the disk of the leader is full",
                 try_="free some space on the disk of the leader; the cluster then accepts submissions again",
             )
-        done: asyncio.Future[tuple[Reply, ...]] = self._loop.create_future()
-        proposal = Proposal(tuple(commands), size_bytes, self._loop.time() + timeout, done)
+        done: asyncio.Future[tuple[Reply, ...]] = self._event_loop.create_future()
+        proposal = Proposal(tuple(commands), size_bytes, self._event_loop.time() + timeout, done)
         if can_wait:
-            self._share_entry(proposal)
-        self._proposer.add(proposal)
-        self.wake()
+            proposal.linger(self.loop.wake)
+        self.loop.proposer.add(proposal)
+        self.loop.wake()
         try:
             async with asyncio.timeout(timeout):
                 return await done
@@ -73,9 +117,11 @@ class RaftNode(RaftLoop):
             ChangePending: another change is in progress; nothing was changed.
         """
         self._check_leads()
-        change = ProposedChange(tuple(changes), self._loop.time() + timeout, self._loop.create_future())
-        self._proposer.add_change(change)
-        self.wake()
+        change = ProposedChange(
+            tuple(changes), self._event_loop.time() + timeout, self._event_loop.create_future()
+        )
+        self.loop.proposer.add_change(change)
+        self.loop.wake()
         try:
             async with asyncio.timeout(timeout):
                 return await change.done
@@ -94,14 +140,14 @@ class RaftNode(RaftLoop):
             InvalidChange: ``to`` is not a voter, or no other voter is active.
         """
         self._check_leads()
-        to = to or self._disk_failover.successor()
+        to = to or self.loop.disk_failover.successor()
         if not to:
             raise InvalidChange("there is no other voter that could lead", try_="start or add a node")
         try:
             self._raw.transfer_leadership(to)
         except raft.InvalidTransfer as error:
             raise InvalidChange(error.message) from None
-        self.wake()
+        self.loop.wake()
 
     async def read_barrier(self, *, timeout: float) -> int:
         """Wait until the applied state contains everything committed before this call; return the last applied index.
@@ -116,10 +162,10 @@ class RaftNode(RaftLoop):
         """
         try:
             async with asyncio.timeout(timeout):
-                if self.is_leader or self._stopping:
+                if self._leadership.is_serving or self.loop.stopping:
                     return await self._read_as_leader()
                 await self._until_applied(await self._leader_reads.read_index(self._known_leader(), timeout))
-                return self._applier.last_applied
+                return self.loop.applier.last_applied
         except TimeoutError:
             raise DeadlinePassed("a majority of the voters did not confirm the read in time") from None
 
@@ -159,7 +205,7 @@ class RaftNode(RaftLoop):
             raise DeadlinePassed("a majority of the voters did not confirm the read in time") from None
         if reader != raft.NO_NODE:
             self._raw.want_commit(reader, index)
-            self.wake()
+            self.loop.wake()
         return index
 
     def last_entries(self, count: int) -> tuple[raft.Entry, ...]:
@@ -190,22 +236,28 @@ class RaftNode(RaftLoop):
     def _change_watchers(self, by: int) -> None:
         self._watchers += by
         self._raw.watch(self._watchers > 0)
-        self.wake()
+        self.loop.wake()
 
     async def _read_as_leader(self, *, urgent: bool = True) -> int:
         self._check_leads()
-        waiter: Waiter = self._loop.create_future()
-        self._reads.add(waiter, urgent=urgent)
+        waiter: Waiter = self._event_loop.create_future()
+        self.loop.reads.add(waiter, urgent=urgent)
         if urgent:
-            self.wake()
+            self.loop.wake()
         await waiter
-        return self._applier.last_applied
+        return self.loop.applier.last_applied
 
     async def _until_applied(self, index: int) -> None:
-        waiter: Waiter = self._loop.create_future()
-        self._reads.add_confirmed(index, waiter)
-        self._reads.applied(self._applier.last_applied)
+        waiter: Waiter = self._event_loop.create_future()
+        self.loop.reads.add_confirmed(index, waiter)
+        self.loop.reads.applied(self.loop.applier.last_applied)
         await waiter
+
+    def _check_leads(self) -> None:
+        if self.loop.stopping:
+            raise ShuttingDown("this node is shutting down")
+        if not self._leadership.is_serving:
+            raise self._leadership.not_leader()
 
     def _known_leader(self) -> raft.NodeId:
         leader = self._leadership.leader

@@ -120,7 +120,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         for message in messages:
             _check_sender(message, sender)
         if not self._member.faults.drops_from(sender.node):
-            self._member.node.deliver(messages)
+            self._member.node.loop.deliver(messages)
 
     @rpc_handler
     async def InstallSnapshot(

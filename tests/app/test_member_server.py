@@ -212,7 +212,7 @@ async def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path
                 "n2", 2, second.address, learner=False, replaces="", timeout=20
             )
             await eventually(lambda: newcomer.member.slots_ready, 30, "it executes")
-            await eventually(lambda: newcomer.member.node.configuration.voters == (1, 2), 30, "it votes")
+            await eventually(lambda: newcomer.member.node.loop.configuration.voters == (1, 2), 30, "it votes")
             assert bool(newcomer.member.node.status().snapshot_index) is by_snapshot
             assert await founder.member.membership.transfer("n2", timeout=20) == (
                 "n2",
@@ -221,7 +221,7 @@ async def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path
             await eventually(lambda: newcomer.member.node.is_leader, 30, "it leads")
             await newcomer.member.membership.remove("n1", timeout=20)
             await asyncio.wait_for(founder.finished(), 30)
-            assert newcomer.member.node.configuration.voters == (2,)
+            assert newcomer.member.node.loop.configuration.voters == (2,)
     # Start the removed node twice. The second time, it learns of its removal from the snapshot that is taken below.
     # Each time, it ends only when the other node has confirmed the removal.
     for _ in range(2):
@@ -244,7 +244,7 @@ async def test_a_learner_that_was_removed_while_it_was_down_ends_itself(tmp_path
             await founder.member.membership.add(
                 "n2", 2, second.address, learner=True, replaces="", timeout=20
             )
-            await eventually(lambda: newcomer.member.node.configuration.learners == (2,), 30, "it knows")
+            await eventually(lambda: newcomer.member.node.loop.configuration.learners == (2,), 30, "it knows")
         await founder.member.membership.remove("n2", timeout=20)
         async with running(second) as (again, _):
             with pytest.raises(StoreRemoved, match="n2, store 0000000000000002, was removed"):
@@ -322,11 +322,11 @@ async def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) 
                 await add("n2", 7, second.address)
             with pytest.raises(WrongIdentity, match="not n9, store"):
                 await add("n9", 2, second.address)
-            assert not founder.member.node.configuration.learners
+            assert not founder.member.node.loop.configuration.learners
             await founder.member.membership.add(
                 "n2", 2, second.address, learner=True, replaces="", timeout=20
             )
-            assert founder.member.node.configuration.learners == (2,)
+            assert founder.member.node.loop.configuration.learners == (2,)
 
 
 @pytest.mark.ci

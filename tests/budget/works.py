@@ -58,8 +58,8 @@ async def _start_member(name: str) -> MemberServer:
     await asyncio.sleep(0)  # the others open their ports
     await server.start()
     if name == "n1":
-        server.member.node._raw.campaign()
-        server.member.node.wake()
+        server.member.node.loop.raw.campaign()
+        server.member.node.loop.wake()
     return server
 
 

@@ -28,6 +28,7 @@ class Leader:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.is_leader = True
+        self.loop = self
         self.measured = LeaderStats(
             cast("Any", SimpleNamespace(node=self, applier=self, local=simulated_node(1, 1, "n1"))),
             lambda: self.now_s,

@@ -29,13 +29,13 @@ MUTANTS = (
             Edit(
                 "raftd/node/loop.py",
                 "        if passed.quiet:\n"
-                "            self._raw.skip_ticks(passed.quiet)\n"
+                "            self.raw.skip_ticks(passed.quiet)\n"
                 "        self._take_durable()\n"
                 "        self._take_messages()\n",
                 "        self._take_durable()\n"
                 "        self._take_messages()\n"
                 "        if passed.quiet:\n"
-                "            self._raw.skip_ticks(passed.quiet)\n",
+                "            self.raw.skip_ticks(passed.quiet)\n",
             ),
         ),
         checks=(TESTS,),

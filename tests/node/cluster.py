@@ -29,6 +29,7 @@ from raftd.node.applier import Applier
 from raftd.node.change_feed import ChangeFeed, TaskNotifier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.consistency_check import ConsistencyChecker
+from raftd.node.loop import RaftLoop
 from raftd.node.member_context import MemberContext as RealMember
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.protocols import MemberClient
@@ -104,7 +105,7 @@ class Wire:
     def _deliver(self, message: Message) -> None:
         member = self.members.get(message.receiver)
         if member is not None and (message.sender, message.receiver) not in self.cut:
-            member.node.deliver([message])
+            member.node.loop.deliver([message])
 
     def isolate(self, store_id: int) -> None:
         """Cut one member off from all others in both directions."""
@@ -233,7 +234,7 @@ class Member:
             applied=applied[0],
             snapshot=newest,
         )
-        self.node = RaftNode(
+        loop = RaftLoop(
             raw=self.raw,
             storage=self.storage,
             view=view,
@@ -243,9 +244,9 @@ class Member:
             cluster_clock=cluster_clock,
             tick_ms=tick_ms,
             on_fatal=self.fatal.append,
-            member_client=WireCalls(wire, self.store_id),
         )
-        self.disk_failover = self.node._disk_failover = PatientFailover(self.raw)
+        self.node = RaftNode(loop, WireCalls(wire, self.store_id))
+        self.disk_failover = self.node.loop.disk_failover = PatientFailover(self.raw)
         self.parts = RealMember(
             config=Settings(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer counts as silent
             local=simulated_node(CLUSTER_ID, self.store_id, self.name),
@@ -264,7 +265,7 @@ class Member:
         self.applier.on_effects(self._on_effects)
         self.awaited = TaskNotifier(self.applier)
         self.snapshots = SnapshotManager(
-            cast("SnapshotFiles", files), wire.streams, self.applier, self.node, snapshot_config
+            cast("SnapshotFiles", files), wire.streams, self.applier, self.node.loop, snapshot_config
         )
         self.upkeep = NothingToCopy()
         self.membership = MembershipManager(self.parts, cast("Decommissioner", self.upkeep))
@@ -275,10 +276,10 @@ class Member:
             self.node.members_changed()
 
     def _on_full(self, full: bool) -> None:
-        self.node.storage_full(full)
+        self.node.loop.storage_full(full)
 
     def _on_durable(self, number: int) -> None:
-        self.node.durable(number)
+        self.node.loop.durable(number)
 
     @property
     def state(self) -> State:
@@ -287,10 +288,10 @@ class Member:
 
     def start(self) -> None:
         self.storage.start()
-        self.node.start(self.leadership, self.snapshots)
+        self.node.loop.start(self.leadership, self.snapshots)
         self._promoting = asyncio.create_task(self.membership.run())
         self.wire.members[self.store_id] = self
-        if self.node.configuration.voters == (self.store_id,):
+        if self.node.loop.configuration.voters == (self.store_id,):
             self.time_out()  # the only voter needs no other member to become the leader
 
     def time_out(self) -> None:
@@ -301,7 +302,7 @@ class Member:
             self.raw.send_heartbeats_soon()  # a leader checks its quorum only together with heartbeats
         state.election_elapsed = 2 * ELECTION_TICKS
         self.raw.tick()
-        self.node.wake()
+        self.node.loop.wake()
 
     def give_up_transfer(self) -> None:
         """Let the time pass for which this leader waits for the target of a transfer."""
@@ -325,7 +326,7 @@ class Member:
             self._promoting.cancel()
             await asyncio.gather(self._promoting, return_exceptions=True)
         await self.snapshots.close()
-        await self.node.stop()
+        await self.node.loop.stop()
         self.storage.close()
         assert not self.fatal, self.fatal
 
@@ -410,7 +411,7 @@ class MemberCluster:
         for member in connected:
             # Otherwise it would not vote, because it has heard from the last leader recently.
             member.raw.state.election_elapsed = ELECTION_TICKS
-        voters = [one for one in connected if one.node.configuration.is_voter(one.store_id)]
+        voters = [one for one in connected if one.node.loop.configuration.is_voter(one.store_id)]
         candidates = [one for one in voters if one.store_id != but]
         if candidates:
             max(

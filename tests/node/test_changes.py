@@ -416,7 +416,7 @@ async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_su
     async with MemberCluster(3) as cluster:
         await submit_many(cluster, "r", 2)
         full = await cluster.leader()
-        full.node.storage_full(True)
+        full.node.loop.storage_full(True)
         other = await cluster.leader(but=full.store_id)
         await submit_many(cluster, "s", 2)
         await other.membership.transfer(full.name, timeout=10)
@@ -430,8 +430,8 @@ async def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_su
             with pytest.raises(DiskFull):
                 await full.node.propose([work], timeout=10)
         assert full.node.is_leader, "transfers between leaders with full disks would not help"
-        full.node.storage_full(False)
-        await eventually(lambda: not full.node.disk_full, 10, "there is room")
+        full.node.loop.storage_full(False)
+        await eventually(lambda: not full.node.loop.disk_full, 10, "there is room")
         await full.node.propose([a_submit("x")], timeout=10)
 
 

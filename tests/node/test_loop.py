@@ -43,7 +43,7 @@ async def test_a_read_in_the_turn_in_which_the_leadership_is_lost_is_refused() -
 
         async def ask() -> int:
             # There is no await between the message and the read, so the main loop handles both in one iteration.
-            leader.node.deliver([later_term(leader)])
+            leader.node.loop.deliver([later_term(leader)])
             return await leader.node.read_barrier(timeout=10)
 
         with pytest.raises(Unavailable):
@@ -58,7 +58,7 @@ async def test_a_proposal_in_the_turn_in_which_the_leadership_is_lost_is_not_app
         before = leader.node.status().last_index
 
         async def ask() -> object:
-            leader.node.deliver([later_term(leader)])
+            leader.node.loop.deliver([later_term(leader)])
             return await leader.node.propose([a_submit("a")], timeout=10)
 
         with pytest.raises(Unavailable) as caught:
@@ -263,7 +263,7 @@ async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.Monk
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         leader.disk_failover.notices_stalls = True
-        note_durable, submit_write = leader.node.durable, leader.storage.submit
+        note_durable, submit_write = leader.node.loop.durable, leader.storage.submit
         written = threading.Event()
 
         def durable(number: int) -> None:
@@ -273,11 +273,11 @@ async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.Monk
         def block_until_written(*write: Any, **options: Any) -> None:
             written.clear()
             submit_write(*write, **options)
-            leader.node.wake()  # begin the next iteration before the disk has finished
+            leader.node.loop.wake()  # begin the next iteration before the disk has finished
             assert written.wait(20), "the disk is slow"
             leader.clock.shift_ms += 2 * STALL_MS
 
-        monkeypatch.setattr(leader.node, "durable", durable)
+        monkeypatch.setattr(leader.node.loop, "durable", durable)
         monkeypatch.setattr(leader.storage, "submit", block_until_written)
         await leader.node.propose([a_submit("x")], timeout=60)
         assert not leader.raw.status().transfer_target
@@ -311,7 +311,7 @@ async def test_a_node_that_lost_acknowledged_entries_informs_the_leader_and_ends
 
         cluster.wire.send = keep  # type: ignore[method-assign]  # the other members are stopped
         # According to this heartbeat, the node has acknowledged entry 7. But its log does not contain that entry.
-        victim.node.deliver([AppendEntries(2, 1, 99, 7, 5, (), 7, heartbeat=True)])
+        victim.node.loop.deliver([AppendEntries(2, 1, 99, 7, 5, (), 7, heartbeat=True)])
         await eventually(lambda: victim.fatal, 10, "the node to end")
         assert isinstance(victim.fatal.pop(), LostEntries)
         [told] = [message for message in sent if isinstance(message, AppendEntriesReply)]
@@ -332,7 +332,7 @@ async def test_a_leader_sends_heartbeats_at_once_after_a_stall(monkeypatch: pyte
         leader.raw.state.heartbeat_elapsed = -1_000  # no heartbeat is due for a long time
         leader.clock.shift_ms += 10_000
         monkeypatch.setattr(cluster.wire, "send", record)
-        leader.node.wake()
+        leader.node.loop.wake()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         beats = [one for one in sent if isinstance(one, AppendEntries) and one.heartbeat]

@@ -40,7 +40,7 @@ class Watched:
         applier = Applier(StateMachine(self.state), ClusterClock(SystemClock()))
         member = SimpleNamespace(
             local=simulated_node(0xC1, 1, "n1"),
-            node=SimpleNamespace(halt=self.fatal.append, members_changed=lambda: None),
+            node=SimpleNamespace(loop=SimpleNamespace(halt=self.fatal.append), members_changed=lambda: None),
             applier=applier,
             state=self.state,
             members=MemberDirectory(applier.machine, 1),

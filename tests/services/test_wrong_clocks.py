@@ -73,7 +73,7 @@ async def test_the_time_in_a_frozen_node_counts_for_the_age_of_a_request(tmp_pat
         _, executor = await ready(served)
         follower = await served.follower()
         now_s = asyncio.get_running_loop().time()
-        follower.member.node._ticks.lag.record(now_s - HOUR_MS / 1_000, now_s)
+        follower.member.node.loop.ticker.lag.record(now_s - HOUR_MS / 1_000, now_s)
         (reply,) = await submit(follower, a_task("a", request_age_ms=0))
         assert reply.refusal.code == "request_expired"
         (reply,) = await submit(follower, a_task("b"))

@@ -25,6 +25,7 @@ from raftd.node.applier import Applier
 from raftd.node.change_feed import ChangeFeed
 from raftd.node.clock import ClusterClock
 from raftd.node.consistency_check import ConsistencyChecker
+from raftd.node.loop import RaftLoop
 from raftd.node.member_context import MemberContext, MemberLeaderWatch
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.membership_monitor import MembershipMonitor
@@ -271,7 +272,7 @@ class SimulatedNode:
             on_transition=self._transition,
             snapshot=begin.snapshot,
         )
-        self.node: RaftNode = RaftNode(
+        loop = RaftLoop(
             raw=self.raw,
             storage=self.storage,
             view=view,
@@ -282,8 +283,8 @@ class SimulatedNode:
             tick_ms=plan.tick_ms,
             on_fatal=self._fatal,
             random_u64=lambda: machine.random.getrandbits(64),
-            member_client=Calls(self),
         )
+        self.node: RaftNode = RaftNode(loop, Calls(self))
         self.blobs = NodeBlobs(self)
         self.member = MemberContext(
             config=NodeConfig(
@@ -310,7 +311,7 @@ class SimulatedNode:
             WatchedFiles(self, self.directory.snapshots),
             SnapshotStream(self),
             self.applier,
-            self.node,
+            self.node.loop,
             self.member.config,
             self._elsewhere,
             chunk_bytes=plan.chunk_bytes,
@@ -371,7 +372,7 @@ class SimulatedNode:
     def start(self) -> None:
         """Start the node."""
         self.storage.start()
-        self.node.start(self.leadership, self.snapshots)
+        self.node.loop.start(self.leadership, self.snapshots)
         self.world.network.up(self)
         self.process.start(self._attach)
         self.process.start(self.own_membership.run)
@@ -389,7 +390,7 @@ class SimulatedNode:
         if self.machine.random.random() < 0.7:
             await self.membership.step_down(2.0)
         await self.snapshots.close()
-        await self.node.stop()
+        await self.node.loop.stop()
         self.storage.close()
         self.directory.close()
 
@@ -419,13 +420,13 @@ class SimulatedNode:
     # Methods of ``tests.sim.network.Host``.
 
     def hear(self, message: Message) -> None:
-        self.node.deliver((message,))
+        self.node.loop.deliver((message,))
 
     def unreachable(self, store_id: int) -> None:
-        self.node.report_unreachable(store_id)
+        self.node.loop.report_unreachable(store_id)
 
     def ended(self, store_id: int) -> None:
-        self.node.report_exited(store_id)
+        self.node.loop.report_exited(store_id)
 
     async def serve_attach(self, stream: AttachPipe) -> None:
         try:
@@ -457,7 +458,7 @@ class SimulatedNode:
     def _on_full(self, full: bool) -> None:
         self.world.trace.count("disk has no room" if full else "disk has room again")
         if not self.process.fenced:
-            self.node.storage_full(full)
+            self.node.loop.storage_full(full)
 
     def segment_count(self) -> int:
         """Return the number of log segments that have their final name."""
@@ -472,7 +473,7 @@ class SimulatedNode:
 
     def _on_durable(self, number: int) -> None:
         if not self.process.fenced:
-            self.node.durable(number)
+            self.node.loop.durable(number)
 
     def _transition(self, transition: Transition) -> None:
         if not self.process.fenced:

@@ -189,6 +189,7 @@ class Receiver:
         self.ended: list[int] = []
         self.port = free_port()
         self.at_port = 0  # the port in this node's address, if that is not `port`
+        self.loop = self
 
     def deliver(self, messages: Sequence[Message]) -> None:
         self.batches.append(messages)

@@ -114,7 +114,7 @@ class SessionManager:
 
     def heard_ms(self, node: Node) -> int:
         """Return the cluster time at which this node was last heard; 0 if it has sent nothing to this process."""
-        silences_ms = (self.silence_ms(node.name), self._member.node.silence_ms(node.store_id))
+        silences_ms = (self.silence_ms(node.name), self._member.node.loop.silence_ms(node.store_id))
         known_ms = [one for one in silences_ms if one is not None]
         return self._member.cluster_clock.now_ms() - min(known_ms) if known_ms else 0
 

@@ -76,7 +76,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             snapshot_index=status.snapshot_index,
             snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
             transfer_target=self._name(status.transfer_target),
-            disk_full=member.node.disk_full,
+            disk_full=member.node.loop.disk_full,
             late_ms=member.node.lag_ms,
             fsync_ms=storage.fsync_last_ms,
             fsync_max_ms=storage.fsync_max_ms,

@@ -119,7 +119,7 @@ class ClusterView(MemberService):
         alive, config = {status.id}, self._member.config
         if status.role is Role.LEADER:
             for store_id in status.configuration.members():
-                silence_ms = self._member.node.silence_ms(store_id)
+                silence_ms = self._member.node.loop.silence_ms(store_id)
                 if silence_ms is not None and silence_ms <= 2 * config.election_ticks * config.tick_ms:
                     alive.add(store_id)
         return frozenset(alive)

@@ -282,8 +282,8 @@ class ThreadedCluster:
         index, members = leader.state.applied_index, {member.name for member in leader.state.members}
         followers = [node.member for node in self._members() if node.name in members]
         for follower in followers:
-            leader.node._raw.want_commit(follower.local.store_id, index)
-        leader.node.wake()
+            leader.node.loop.raw.want_commit(follower.local.store_id, index)
+        leader.node.loop.wake()
         await _until(lambda: all(one.state.applied_index >= index for one in followers), "the followers")
 
     def _is_up(self, store_id: int) -> bool:

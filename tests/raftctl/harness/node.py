@@ -87,7 +87,7 @@ class HeldLeadership(Leadership):
         """Stop or begin to give tasks to nodes."""
         self.is_held = held
         self._plan_soon()
-        self._member.node.wake()
+        self._member.node.loop.wake()
 
     def _silent(self) -> frozenset[str]:
         return frozenset(self._member.state.nodes) if self.is_held else super()._silent()
@@ -188,11 +188,11 @@ class Node(Faults):
         """
         node = self.member.node
         if not node.leader and node.status().role is not Role.CANDIDATE:
-            node._raw.campaign()
-            node.wake()
+            node.loop.raw.campaign()
+            node.loop.wake()
 
     async def forget_leader(self, term: int) -> None:
         """Act as if an election for this term had failed."""
-        self.member.node._raw.state.become_follower(term, NO_NODE, Event.HEARD_LATER_TERM)
-        self.member.node.wake()
+        self.member.node.loop.raw.state.become_follower(term, NO_NODE, Event.HEARD_LATER_TERM)
+        self.member.node.loop.wake()
         await asyncio.sleep(0)
