@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from raftd.base.config import NodeConfig
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.executor.config import Leader
 from raftd.node.applier import Applier
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.member_directory import MemberDirectory
@@ -14,6 +13,7 @@ from raftd.node.protocols import MemberClient
 from raftd.node.raft_node import RaftNode
 from raftd.scheduler.state.replicated import State
 from raftd.transport.channels import LocalNode
+from raftd.transport.leader_discovery import Leader
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
