@@ -13,7 +13,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import ArraySpec
 from raftd.security.tls import store_name
-from raftd.services.scheduler import submissions
+from raftd.services.scheduler import submissions, validation
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.services.hosts import channel_to
 
@@ -96,7 +96,7 @@ def test_values_cannot_make_a_task_large(
 def test_retries_create_no_more_tasks_than_submissions(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submissions, "MAX_TASKS", 5)
+    monkeypatch.setattr(validation, "MAX_TASKS", 5)
     item = pb.RetryItem(job_id="j1")
     assert call(cluster, "Retry", pb.RetryRequest(items=[item])).replies[0].accepted.task_count == 3
     with pytest.raises(grpc.aio.AioRpcError, match="6 tasks in one call"):

@@ -23,7 +23,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
-from raftd.services.scheduler import run_stream, submissions
+from raftd.services.scheduler import run_stream, submissions, validation
 from raftd.wire.stream import Stream
 from tests.blobs.fakes import FakeSmallBlobs
 from tests.certificates import TOKEN, signer_of
@@ -349,7 +349,7 @@ async def test_small_requests_that_arrive_together_are_submitted_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each request gets its own answer. A fault in one of them has no effect on the others."""
-    monkeypatch.setattr(submissions, "MAX_TASKS", 10)
+    monkeypatch.setattr(validation, "MAX_TASKS", 10)
     counts: list[int] = []
     submit_batch = submissions.SubmissionHandler.submit
 

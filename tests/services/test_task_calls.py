@@ -19,7 +19,7 @@ from raftd.scheduler.state.commands import Command, SetSettings
 from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.placeholders import MAX_TITLE_CHARS
 from raftd.scheduler.state.replies import Reply, TaskChanged
-from raftd.services.scheduler import service, submissions
+from raftd.services.scheduler import service, submissions, validation
 from raftd.services.scheduler import watch as watchers
 from raftd.services.scheduler.watch import WATCH_BYTES
 from tests.node.executors import FakeExecutor
@@ -115,7 +115,7 @@ async def test_each_submission_of_a_batch_has_its_answer_at_the_same_position(tm
     "request_",
     [
         pb.SubmitRequest(),
-        pb.SubmitRequest(submissions=[a_task()] * (submissions.MAX_SUBMISSIONS + 1)),
+        pb.SubmitRequest(submissions=[a_task()] * (validation.MAX_SUBMISSIONS + 1)),
         # Known request ids are answered with all their tasks: ten answers with 10 000 tasks each would need too much
         # memory.
         pb.SubmitRequest(submissions=[an_array("same", 10_000)] * 10),

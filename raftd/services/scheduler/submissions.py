@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from functools import lru_cache
 from itertools import chain
 from typing import TypeAlias, cast
 from weakref import WeakValueDictionary
@@ -16,36 +15,18 @@ from msgspec.structs import replace
 
 from raftd.base.cron import fire_times
 from raftd.blobs.ref import SMALL_BLOB_BYTES
-from raftd.codec.api import (
-    decode_graph,
-    decode_retry,
-    decode_submission,
-    encode_submit_reply,
-    job_name,
-    task_count,
-    task_name,
-)
-from raftd.errors import (
-    DiskFull,
-    InvalidArguments,
-    InvalidRequest,
-    Overloaded,
-    QueueFull,
-    RaftdError,
-    UnknownKind,
-)
+from raftd.codec.api import decode_graph, decode_retry, decode_submission, encode_submit_reply
+from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, remaining_s, to_rejection
 from raftd.rpc.principal import current_principal, revalidate_principal
 from raftd.scheduler.reads.job_progress import sample_spec
-from raftd.scheduler.rules.limits import expanded_bytes, validate_array, validate_spec
 from raftd.scheduler.rules.request_ids import created_ms
 from raftd.scheduler.rules.submission import accepts_all, validate_request
 from raftd.scheduler.rules.submit_batching import merge, split_replies, submission_count
-from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, input_sources
+from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.capacity import python_mismatch
 from raftd.scheduler.state.indexes import classify
 from raftd.scheduler.state.model import (
     INLINE_PAYLOAD_BYTES,
@@ -57,15 +38,26 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.replies import Accepted, Rejection, Reply
+from raftd.scheduler.state.replies import Rejection, Reply
 from raftd.services import ownership
 from raftd.services.member_service import MemberService, ServingMember, on_leader
-from raftd.tasks.files import check_files
+from raftd.services.scheduler.validation import (
+    MAX_TASKS,
+    Request,
+    add_eviction_warning,
+    add_kind_hint,
+    check_arguments,
+    check_count,
+    check_file_names,
+    check_patterns,
+    check_python,
+    check_task_count,
+    count_tasks,
+    is_within_limits,
+    request_specs,
+    validate_ownership,
+)
 
-MAX_SUBMISSIONS = 10_000
-MAX_TASKS = 20_000
-"""The maximum number of tasks in one call, including those of arrays. A node does nothing else while it applies them.
-"""
 MAX_CONCURRENT_SUBMITS = 1_000
 """How many calls of Submit a node handles at the same time. It refuses further ones at once.
 
@@ -80,9 +72,6 @@ CHECKS_AT_ONCE = 32
 
 Calls with more submissions than this are handled one after the other. Together, they would delay Raft's messages.
 """
-
-
-Request: TypeAlias = commands.Submit | commands.SubmitGraph | commands.Retry
 
 Identified: TypeAlias = pb.Submission | pb.Graph | pb.RetryItem
 """The messages with a request id and the time since the client created it."""
@@ -119,8 +108,8 @@ class SubmissionHandler(MemberService):
             self._open_count -= call_count
 
     async def _identify_and_submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
-        _check_count(request.submissions, "submissions")
-        _check_task_count(self._task_count(request.submissions))
+        check_count(request.submissions, "submissions")
+        check_task_count(count_tasks(self._member.state, request.submissions))
         self._identify(request.submissions)
         ownership.claim(request.submissions)
         return await self._submit(request, context)
@@ -128,7 +117,7 @@ class SubmissionHandler(MemberService):
     async def submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
         """Accept a graph of tasks that wait for each other, or refuse it as a whole."""
         graph = request.graph
-        _check_count(graph.tasks, "tasks")
+        check_count(graph.tasks, "tasks")
         limit = self._member.state.settings.max_graph
         if len(graph.tasks) > limit:
             raise InvalidRequest(
@@ -147,17 +136,16 @@ class SubmissionHandler(MemberService):
         size = request.ByteSize() + 64 * len(graph.tasks)
         refused = await self._check_state((command,))
         (reply,) = await self._propose((command,), refused, size, remaining_s(context))
-        reply = self._explained(reply, [task.spec.kind for task in command.tasks])
-        return pb.SubmitGraphResponse(
-            reply=encode_submit_reply(graph.request_id, self._warn_of_eviction(reply))
-        )
+        reply = add_kind_hint(self._member, reply, [task.spec.kind for task in command.tasks])
+        reply = add_eviction_warning(self._member.state, reply)
+        return pb.SubmitGraphResponse(reply=encode_submit_reply(graph.request_id, reply))
 
     async def retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
         """Submit ended tasks again, as new tasks.
 
         They keep their owner, also if an operator asks. Otherwise that owner's code would run with the operator's name.
         """
-        _check_count(request.items, "tasks")
+        check_count(request.items, "tasks")
         self._identify(request.items)
         return await self._retry(request, context)
 
@@ -167,12 +155,12 @@ class SubmissionHandler(MemberService):
         wanted = [decode_retry(item, self._created_ms(item, now_ms)) for item in request.items]
         state = self._member.state
         jobs = filter(None, (state.jobs.get(one.job_id or 0) for one in wanted))
-        _check_task_count(sum([min(job.total, state.settings.max_array) for job in jobs]))
+        check_task_count(sum([min(job.total, state.settings.max_array) for job in jobs]))
         refused = await self._check_state(wanted)
         replies = await self._propose(wanted, refused, 128 * len(wanted), remaining_s(context))
         return pb.RetryResponse(
             replies=[
-                encode_submit_reply(command.request_id, self._warn_of_eviction(reply))
+                encode_submit_reply(command.request_id, add_eviction_warning(self._member.state, reply))
                 for command, reply in zip(wanted, replies, strict=True)
             ]
         )
@@ -234,18 +222,18 @@ class SubmissionHandler(MemberService):
         """
         answers: list[pb.SubmitReply | None] = []
         submits: list[commands.Submit] = []
-        size = request.ByteSize() + 64 * self._task_count(request.submissions)
-        searched_chars, now_ms = 0, self._member.cluster_clock.now_ms()
+        size = request.ByteSize() + 64 * count_tasks(self._member.state, request.submissions)
+        searched, now_ms = 0, self._member.cluster_clock.now_ms()
         for submission in request.submissions:
             try:
                 command = decode_submission(submission, self._created_ms(submission, now_ms))
                 if command.array is None:
                     await self._check_one(command.spec)
-                elif self._is_within_limits(command.spec, command.array):  # if not, the rule refuses it
-                    searched_chars += self._check_values(command.spec, command.array, searched_chars)
+                elif is_within_limits(self._member.state, command.spec, command.array):
+                    searched += check_patterns(self._member.state, command.spec, command.array, searched)
                     await self._check_arguments(command.spec, command.array)
                 if submission.refuse_other_python:
-                    self._check_python(classify(command.spec).python)
+                    check_python(self._member.state, classify(command.spec).python)
                 if command.spec.cron:
                     command = replace(command, schedule=await self._new_schedule(command.spec))
             except RaftdError as error:
@@ -254,17 +242,6 @@ class SubmissionHandler(MemberService):
                 answers.append(None)
                 submits.append(command)
         return size, submits, answers
-
-    def _check_python(self, version: str) -> None:
-        """Raise `InvalidArguments` if the nodes that run functions have only other versions of Python."""
-        state = self._member.state
-        if others := version and python_mismatch(
-            state, version, lambda node: "python" in node.kinds and node.slots > 0
-        ):
-            raise InvalidArguments(
-                f"the function was pickled by Python {version}, and the nodes have Python {others}",
-                try_=f"submit it from their version, or start the cluster from Python {version}",
-            )
 
     async def _new_schedule(self, spec: TaskSpec) -> Schedule:
         """Return a schedule that begins now. Raises InvalidRequest and Refused."""
@@ -293,37 +270,11 @@ class SubmissionHandler(MemberService):
                 continue
             command, reply = next(following)
             if isinstance(reply, Rejection):
-                reply = self._explained(reply, [command.spec.kind])
+                reply = add_kind_hint(self._member, reply, [command.spec.kind])
             elif command.array is not None:
-                reply = self._warn_of_eviction(reply)
+                reply = add_eviction_warning(self._member.state, reply)
             response.replies.append(encode_submit_reply(command.request_id, reply))
         return response
-
-    def _warn_of_eviction(self, reply: Reply) -> Reply:
-        """Add a note to the reply if the accepted job has more tasks than the cluster keeps."""
-        state = self._member.state
-        if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
-            return reply
-        total, kept = job.total + len(job.reused), state.settings.tasks_kept
-        if total <= kept:
-            return reply
-        note = (
-            f"j{job.id} has {total} tasks, but the cluster keeps only your last {kept} finished tasks, so its first "
-            f"results will be evicted; to keep them: raftctl settings tasks_kept={total + kept}"
-        )
-        return replace(reply, note=f"{reply.note}; {note}".removeprefix("; "))
-
-    def _explained(self, reply: Reply, kinds: Iterable[str]) -> Reply:
-        """Add advice to the refusal of an unknown task kind.
-
-        For example, the kind may exist, but no node was started with ``--allow`` for it. The state machine does not
-        know this, but this node's registry does.
-        """
-        if not isinstance(reply, Rejection) or reply.code != UnknownKind.code:
-            return reply
-        offered = self._member.state.kinds
-        unknown = next((kind for kind in kinds if kind not in offered), None)
-        return reply if unknown is None else to_rejection(self._member.registry.not_offered(unknown, offered))
 
     async def _propose(
         self, wanted: Sequence[Request], refused: Mapping[int, Rejection], size: int, timeout: float
@@ -347,7 +298,7 @@ class SubmissionHandler(MemberService):
     async def _check_state(self, wanted: Sequence[Request]) -> dict[int, Rejection]:
         """Return ``_refusals`` for all requests. Check similar submissions together, as long as all of them fit.
 
-        Merged submissions name no files of other tasks, so ``_refuse_others`` has nothing to refuse in them.
+        Merged submissions name no files of other tasks, so ``validate_ownership`` has nothing to refuse in them.
         """
         doubtful: list[int] = []
         start = 0
@@ -365,7 +316,7 @@ class SubmissionHandler(MemberService):
         for position in positions:
             request = wanted[position]
             await self._pause(1 + _read_count(self._member.state, request))
-            refusal = _refuse_others(self._member.state, request) if ownership.is_limited() else None
+            refusal = validate_ownership(self._member.state, request) if ownership.is_limited() else None
             if refusal is None:
                 refusal = validate_request(self._member.state, request)
                 if request.request_id in self._open_ids:
@@ -417,7 +368,7 @@ class SubmissionHandler(MemberService):
         payloads = {
             spec.payload: None
             for request in wanted
-            for spec in _specs_of(request)
+            for spec in request_specs(request)
             if INLINE_PAYLOAD_BYTES < len(spec.payload) <= SMALL_BLOB_BYTES
         }
         if not payloads:
@@ -430,32 +381,6 @@ class SubmissionHandler(MemberService):
         changed = [_with_stored_payloads(request, stored, holders) for request in wanted]
         return changed, sum(map(len, payloads))
 
-    def _task_count(self, submissions: Sequence[pb.Submission]) -> int:
-        """Return how many records of tasks the submissions create at once. Those of a large array are created later.
-
-        An array of invalid size counts as one task. It is refused later, with its own error.
-        """
-        limit = self._member.state.settings.max_array
-        arrays = [max(1, min(task_count(one), limit)) for one in submissions if one.HasField("array")]
-        return len(submissions) - len(arrays) + sum(arrays)
-
-    def _is_within_limits(self, spec: TaskSpec, array: ArraySpec) -> bool:
-        settings = self._member.state.settings
-        return validate_spec(spec, settings) is None and validate_array(array, spec, settings) is None
-
-    def _check_values(self, spec: TaskSpec, array: ArraySpec, searched_chars: int) -> int:
-        """Refuse an array whose values cause too much work. Return the size of the patterns that its tasks look up.
-
-        Args:
-            searched_chars: the sum of the results for the earlier submissions of the same call.
-        """
-        count = min(array.size, self._member.state.settings.max_array)
-        own = [text for text in spec.inputs if has_placeholder(text, array)]
-        size = count * expanded_bytes(own, array, spec) if own else 0
-        if searched_chars + size > MAX_SEARCHED_CHARS:
-            raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
-        return size
-
     async def _check_arguments(self, spec: TaskSpec, array: ArraySpec) -> None:
         """Check the arguments of those tasks of an array that get records now, and of the last one.
 
@@ -464,29 +389,20 @@ class SubmissionHandler(MemberService):
         if not any(has_placeholder(arg, array) for arg in spec.args):
             await self._check_one(spec)
             return
-        _check_files(spec.files, spec.outputs)
+        check_file_names(spec.files, spec.outputs)
         env = dict(spec.env)
         created = range(min(array.size, self._member.state.settings.max_array))
         for index in map(array.index_at, {*created, array.size - 1}):
             await self._pause(1 + len(spec.args) // CHECKS_AT_ONCE)
             values = array.values_at(index)
             args = tuple([fill(arg, index, values) for arg in spec.args])
-            self._check(spec.kind, args, env)
+            check_arguments(self._member, spec.kind, args, env)
 
     async def _check_one(self, spec: TaskSpec) -> None:
         await self._pause()
-        self._check(spec.kind, spec.args, dict(spec.env))
+        check_arguments(self._member, spec.kind, spec.args, dict(spec.env))
         if spec.files or spec.outputs:
-            _check_files(spec.files, spec.outputs)
-
-    def _check(self, kind: str, args: tuple[str, ...], env: Collection[str]) -> None:
-        try:
-            self._member.registry.check(kind, args, env)
-        except UnknownKind:
-            # Accept the kind, because other nodes may offer it. But if it cannot be loaded on this node, and no node
-            # has ever offered it, raise this error: it says why the kind cannot be loaded.
-            if kind in self._member.registry.broken and kind not in self._member.state.kinds:
-                raise
+            check_file_names(spec.files, spec.outputs)
 
     async def _pause(self, count: int = 1) -> None:
         """Yield to the event loop regularly, so that messages of peers do not wait for thousands of checks."""
@@ -494,11 +410,6 @@ class SubmissionHandler(MemberService):
         if self._checked >= CHECKS_AT_ONCE:
             self._checked = 0
             await asyncio.sleep(0)
-
-
-@lru_cache(maxsize=1)  # similar submissions have the same files
-def _check_files(files: tuple[tuple[str, str], ...], outputs: tuple[str, ...]) -> None:
-    check_files(dict(files), outputs)
 
 
 def _parts_of(wanted: Sequence[Request]) -> list[Sequence[Request]]:
@@ -524,7 +435,7 @@ def _turns_of(state: State, wanted: Sequence[Request]) -> Iterator[tuple[Sequenc
 
 def _read_count(state: State, request: Request) -> int:
     """Return about how many records of earlier tasks the rule for a request reads. A few bytes can name thousands."""
-    count, specs = 0, _specs_of(request)
+    count, specs = 0, request_specs(request)
     if isinstance(request, commands.Submit):
         if request.array is not None:
             count = len(request.array.reused)
@@ -538,22 +449,6 @@ def _read_count(state: State, request: Request) -> int:
     inputs = [text for spec in specs for text in spec.inputs]
     jobs = filter(None, [state.jobs.get(one.target) for one in input_sources(inputs) if one.job])
     return count + len(inputs) + sum([job.total + len(job.reused) for job in jobs if job.finished_at_ms])
-
-
-def _refuse_others(state: State, request: Request) -> Rejection | None:
-    """Refuse a request that would retry the task of another owner, or take its files."""
-    if isinstance(request, commands.Retry):
-        return ownership.refusal(state, job_name(request.job_id) or task_name(request.task_id))
-    sources = input_sources([text for spec in _specs_of(request) for text in spec.inputs])
-    names = [job_name(one.target) if one.job else task_name(one.target) for one in sources]
-    return next(filter(None, (ownership.refusal(state, name) for name in names)), None)
-
-
-def _specs_of(request: Request) -> Sequence[TaskSpec]:
-    """Return the specs in a request."""
-    if isinstance(request, commands.Submit):
-        return (request.spec,)
-    return [task.spec for task in request.tasks] if isinstance(request, commands.SubmitGraph) else ()
 
 
 def _with_stored_payloads(
@@ -571,17 +466,3 @@ def _with_stored_payloads(
         tasks = tuple([replace(task, spec=changed(task.spec)) for task in request.tasks])
         return replace(request, tasks=tasks, payload_holders=holders)
     return request
-
-
-def _check_task_count(count: int) -> None:
-    if count > MAX_TASKS:
-        raise InvalidRequest(f"{count} tasks in one call; the limit is {MAX_TASKS}", try_="submit in parts")
-
-
-def _check_count(items: Sized, what: str) -> None:
-    """Refuse a request without items, or with too many."""
-    count = len(items)
-    if not count:
-        raise InvalidRequest("the request is empty")
-    if count > MAX_SUBMISSIONS:
-        raise InvalidRequest(f"{count} {what} in one call; the limit is {MAX_SUBMISSIONS}")

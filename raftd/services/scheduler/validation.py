@@ -1,0 +1,145 @@
+"""Submission validation."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence, Sized
+from functools import lru_cache
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from raftd.codec.api import job_name, task_count, task_name
+from raftd.errors import InvalidArguments, InvalidRequest, UnknownKind
+from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import to_rejection
+from raftd.scheduler.rules.limits import expanded_bytes, validate_array, validate_spec
+from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, input_sources
+from raftd.scheduler.state import commands
+from raftd.scheduler.state.capacity import python_mismatch
+from raftd.scheduler.state.model import ArraySpec, TaskSpec
+from raftd.scheduler.state.placeholders import has_placeholder
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Accepted, Rejection, Reply
+from raftd.services import ownership
+from raftd.services.member_service import ServingMember
+from raftd.tasks.files import check_files
+
+MAX_SUBMISSIONS = 10_000
+MAX_TASKS = 20_000
+"""The maximum number of tasks in one call, including those of arrays. A node does nothing else while it applies them.
+"""
+
+Request: TypeAlias = commands.Submit | commands.SubmitGraph | commands.Retry
+
+
+def check_count(items: Sized, what: str) -> None:
+    """Refuse a request without items, or with too many."""
+    count = len(items)
+    if not count:
+        raise InvalidRequest("the request is empty")
+    if count > MAX_SUBMISSIONS:
+        raise InvalidRequest(f"{count} {what} in one call; the limit is {MAX_SUBMISSIONS}")
+
+
+def check_task_count(count: int) -> None:
+    if count > MAX_TASKS:
+        raise InvalidRequest(f"{count} tasks in one call; the limit is {MAX_TASKS}", try_="submit in parts")
+
+
+def count_tasks(state: State, submissions: Sequence[pb.Submission]) -> int:
+    """Return how many records of tasks the submissions create at once. Those of a large array are created later.
+
+    An array of invalid size counts as one task. It is refused later, with its own error.
+    """
+    limit = state.settings.max_array
+    arrays = [max(1, min(task_count(one), limit)) for one in submissions if one.HasField("array")]
+    return len(submissions) - len(arrays) + sum(arrays)
+
+
+def is_within_limits(state: State, spec: TaskSpec, array: ArraySpec) -> bool:
+    """Return whether an array is within the limits. If not, skip further checks: ``validate_request`` rejects it."""
+    settings = state.settings
+    return validate_spec(spec, settings) is None and validate_array(array, spec, settings) is None
+
+
+def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_chars: int) -> int:
+    """Refuse an array whose values cause too much work. Return the size of the patterns that its tasks look up.
+
+    Args:
+        searched_chars: the sum of the results for the earlier submissions of the same call.
+    """
+    count = min(array.size, state.settings.max_array)
+    own = [text for text in spec.inputs if has_placeholder(text, array)]
+    size = count * expanded_bytes(own, array, spec) if own else 0
+    if searched_chars + size > MAX_SEARCHED_CHARS:
+        raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
+    return size
+
+
+def check_arguments(member: ServingMember, kind: str, args: tuple[str, ...], env: Collection[str]) -> None:
+    try:
+        member.registry.check(kind, args, env)
+    except UnknownKind:
+        # Accept the kind, because other nodes may offer it. But if it cannot be loaded on this node, and no node
+        # has ever offered it, raise this error: it says why the kind cannot be loaded.
+        if kind in member.registry.broken and kind not in member.state.kinds:
+            raise
+
+
+@lru_cache(maxsize=1)  # similar submissions have the same files
+def check_file_names(files: tuple[tuple[str, str], ...], outputs: tuple[str, ...]) -> None:
+    check_files(dict(files), outputs)
+
+
+def check_python(state: State, version: str) -> None:
+    """Raise `InvalidArguments` if the nodes that run functions have only other versions of Python."""
+    if others := version and python_mismatch(
+        state, version, lambda node: "python" in node.kinds and node.slots > 0
+    ):
+        raise InvalidArguments(
+            f"the function was pickled by Python {version}, and the nodes have Python {others}",
+            try_=f"submit it from their version, or start the cluster from Python {version}",
+        )
+
+
+def validate_ownership(state: State, request: Request) -> Rejection | None:
+    """Refuse a request that would retry the task of another owner, or take its files."""
+    if isinstance(request, commands.Retry):
+        return ownership.refusal(state, job_name(request.job_id) or task_name(request.task_id))
+    sources = input_sources([text for spec in request_specs(request) for text in spec.inputs])
+    names = [job_name(one.target) if one.job else task_name(one.target) for one in sources]
+    return next(filter(None, (ownership.refusal(state, name) for name in names)), None)
+
+
+def add_eviction_warning(state: State, reply: Reply) -> Reply:
+    """Add a note to the reply if the accepted job has more tasks than the cluster keeps."""
+    if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
+        return reply
+    total, kept = job.total + len(job.reused), state.settings.tasks_kept
+    if total <= kept:
+        return reply
+    note = (
+        f"j{job.id} has {total} tasks, but the cluster keeps only your last {kept} finished tasks, so its first "
+        f"results will be evicted; to keep them: raftctl settings tasks_kept={total + kept}"
+    )
+    return replace(reply, note=f"{reply.note}; {note}".removeprefix("; "))
+
+
+def add_kind_hint(member: ServingMember, reply: Reply, kinds: Iterable[str]) -> Reply:
+    """Add advice to the refusal of an unknown task kind.
+
+    For example, the kind may exist, but no node was started with ``--allow`` for it. The state machine does not
+    know this, but this node's registry does.
+    """
+    if not isinstance(reply, Rejection) or reply.code != UnknownKind.code:
+        return reply
+    offered = member.state.kinds
+    unknown = next((kind for kind in kinds if kind not in offered), None)
+    return reply if unknown is None else to_rejection(member.registry.not_offered(unknown, offered))
+
+
+def request_specs(request: Request) -> Sequence[TaskSpec]:
+    """Return the specs in a request."""
+    if isinstance(request, commands.Submit):
+        return (request.spec,)
+    return [task.spec for task in request.tasks] if isinstance(request, commands.SubmitGraph) else ()
