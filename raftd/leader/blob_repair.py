@@ -14,7 +14,7 @@ from contextlib import suppress
 from raftd.base.backoff import ExponentialBackoff, until_next_multiple_s
 from raftd.blobs.local import is_small, split_groups
 from raftd.errors import RaftdError
-from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, scan_blobs
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads import blob_replication
 from raftd.scheduler.state.commands import RecordBlob
@@ -23,13 +23,13 @@ from raftd.scheduler.state.model import BlobRecord
 
 log = logging.getLogger(__name__)
 
-CHECK_S = 1.0
+CHECK_INTERVAL_S = 1.0
 """How often the leader looks for blobs that lack copies."""
 
-AGAIN_S = 60.0
+MAX_BACKOFF_S = 60.0
 """The longest pause before the leader tries again with blobs that could not be copied."""
 
-GROUPS_AT_ONCE = 4
+MAX_CONCURRENT_GROUPS = 4
 """How many groups of blobs to copy at the same time."""
 
 RECORD_BYTES = 128
@@ -37,7 +37,7 @@ RECORD_BYTES = 128
 
 
 class RepairPass:
-    """One attempt to get ``wanted`` copies of some blobs on some nodes.
+    """One attempt to get ``target_count`` copies of some blobs on some nodes.
 
     Args:
         nodes: the nodes whose copies count.
@@ -49,21 +49,25 @@ class RepairPass:
     """
 
     def __init__(
-        self, member: MemberContext, nodes: Sequence[str], wanted: int, unverified: dict[str, tuple[str, ...]]
+        self,
+        member: MemberContext,
+        nodes: Sequence[str],
+        target_count: int,
+        unverified: dict[str, tuple[str, ...]],
     ) -> None:
         self._member = member
         self._nodes = nodes
-        self._wanted = wanted
+        self._target_count = target_count
         self._unverified = unverified
-        self.silent: dict[str, str] = {}
+        self.unreachable: dict[str, str] = {}
         self.failures: dict[str, str] = {}
         self.tried_count = 0
 
-    def is_lacking(self, record: BlobRecord) -> bool:
+    def needs_replicas(self, record: BlobRecord) -> bool:
         """Return whether too few copies of a blob count."""
-        return len(self._counted(record)) < self._wanted
+        return len(self._valid_holders(record)) < self._target_count
 
-    def _counted(self, record: BlobRecord) -> set[str]:
+    def _valid_holders(self, record: BlobRecord) -> set[str]:
         return (
             set(record.holders)
             .intersection(self._nodes)
@@ -72,18 +76,20 @@ class RepairPass:
 
     async def run(self, records: Iterable[BlobRecord]) -> None:
         """Copy blobs, and record each new holder. Raises ``RaftdError`` if that cannot be written to the log."""
-        groups = iter(_groups_by_holders(records))
+        groups = iter(_group_by_holders(records))
 
-        async def work() -> None:
+        async def worker() -> None:
             for group in groups:
-                await self._copy(group)
+                await self._replicate(group)
                 self.tried_count += len(group)
 
-        for outcome in await asyncio.gather(*(work() for _ in range(GROUPS_AT_ONCE)), return_exceptions=True):
+        for outcome in await asyncio.gather(
+            *(worker() for _ in range(MAX_CONCURRENT_GROUPS)), return_exceptions=True
+        ):
             if outcome is not None:
                 raise outcome
 
-    async def _copy(self, group: Sequence[BlobRecord]) -> None:
+    async def _replicate(self, group: Sequence[BlobRecord]) -> None:
         # The holders come first, because they only read their disks. The digest spreads new copies over the others.
         first = blob_key(group[0].ref.digest) % max(len(self._nodes), 1)
         nodes = sorted(
@@ -91,32 +97,36 @@ class RepairPass:
         )
         # If all of them fail, ask the other holders, too. Those that have lost their copies then leave the record.
         for name in dict.fromkeys((*nodes, *group[0].holders)):
-            records = filter(None, (self._member.state.blob(one.ref.digest) for one in group))
-            asked = [one for one in records if self.is_lacking(one) and name not in self._counted(one)]
-            if asked and name not in self.silent:
-                await self._ask(name, asked)
+            records = filter(None, (self._member.state.blob(blob.ref.digest) for blob in group))
+            needed = [
+                blob
+                for blob in records
+                if self.needs_replicas(blob) and name not in self._valid_holders(blob)
+            ]
+            if needed and name not in self.unreachable:
+                await self._request_hold(name, needed)
 
-    async def _ask(self, name: str, group: Sequence[BlobRecord]) -> None:
+    async def _request_hold(self, name: str, group: Sequence[BlobRecord]) -> None:
         try:
             failures = await self._member.blobs.hold_on(name, group)
         except RaftdError as error:
-            self.silent[name] = error.message
+            self.unreachable[name] = error.message
             return
         self.failures.update({digest: f"{name}: {reason}" for digest, reason in failures.items()})
-        held = [one for one in group if one.ref.digest not in failures]
+        stored = [blob for blob in group if blob.ref.digest not in failures]
         if commands := [
-            RecordBlob(one.ref, (name,), is_copy=True) for one in held if name not in one.holders
+            RecordBlob(blob.ref, (name,), is_copy=True) for blob in stored if name not in blob.holders
         ]:
             await self._member.node.propose(
                 commands, timeout=REQUEST_TIMEOUT_S, size_bytes=RECORD_BYTES * len(commands), can_wait=True
             )
-        for one in held:
-            if names := self._unverified.get(one.ref.digest):
-                self._unverified[one.ref.digest] = tuple(other for other in names if other != name)
+        for blob in stored:
+            if names := self._unverified.get(blob.ref.digest):
+                self._unverified[blob.ref.digest] = tuple(other for other in names if other != name)
 
     def reason(self, digest: str) -> str:
         """Return why a blob still lacks copies."""
-        return self.failures.get(digest) or "; ".join(self.silent.values()) or "too few voters are up"
+        return self.failures.get(digest) or "; ".join(self.unreachable.values()) or "too few voters are up"
 
 
 class BlobRepairer:
@@ -130,14 +140,14 @@ class BlobRepairer:
         self,
         member: MemberContext,
         *,
-        check_s: float = CHECK_S,
-        max_backoff_s: float = AGAIN_S,
+        check_s: float = CHECK_INTERVAL_S,
+        max_backoff_s: float = MAX_BACKOFF_S,
         lost_after_ms: int = blob_replication.LOST_AFTER_MS,
     ) -> None:
         self._member = member
         self._directory = member.blobs.directory
         self._check_s = check_s
-        self._pause = ExponentialBackoff(max_backoff_s / 32, max_backoff_s)
+        self._backoff = ExponentialBackoff(max_backoff_s / 32, max_backoff_s)
         self._lost_after_ms = lost_after_ms
         self._tried: set[int] = set()
         """The keys of the blobs that still lacked copies after the last check."""
@@ -147,50 +157,50 @@ class BlobRepairer:
     async def run(self) -> None:
         """Restore missing copies whenever this node is the leader, until cancelled."""
         loop = asyncio.get_running_loop()
-        seen: list[str] = []
-        again_at_s = 0.0
+        last_up: list[str] = []
+        retry_at_s = 0.0
         while True:
             is_leader = self._member.node.is_leader
             up = list(filter(self._directory.is_up, self._directory.voters())) if is_leader else []
-            if up != seen:
-                self._pause.reset()
-            if up != seen or loop.time() >= again_at_s:
+            if up != last_up:
+                self._backoff.reset()
+            if up != last_up or loop.time() >= retry_at_s:
                 self._tried, self._inputs = set(), set()
-                seen, again_at_s = up, loop.time() + self._pause.next_delay()
+                last_up, retry_at_s = up, loop.time() + self._backoff.next_delay()
             if is_leader:
                 with suppress(RaftdError):  # this node has lost its leadership or its quorum
-                    await self._spread_inputs(up)
-                    await self._restore()
+                    await self._broadcast_inputs(up)
+                    await self._repair_new()
             await asyncio.sleep(until_next_multiple_s(self._check_s))
 
-    async def _spread_inputs(self, voters: Sequence[str]) -> None:
+    async def _broadcast_inputs(self, voters: Sequence[str]) -> None:
         """Copy small inputs that are new since the last check to all of these voters."""
         before, self._inputs = self._inputs, set(self._member.state.indexes.inputs.digests)
-        repair = self._repair(voters, len(voters))
+        repair = self._new_pass(voters, len(voters))
         records = filter(None, map(self._directory.record, sorted(self._inputs - before)))
-        if lacking := [one for one in records if is_small(one.ref) and repair.is_lacking(one)]:
-            await repair.run(lacking)
+        if pending := [blob for blob in records if is_small(blob.ref) and repair.needs_replicas(blob)]:
+            await repair.run(pending)
 
-    async def _restore(self) -> None:
+    async def _repair_new(self) -> None:
         """Copy the blobs that have begun to lack copies since the last check."""
         member = self._member
-        counted = blob_replication.live_voters(
+        voters = blob_replication.live_voters(
             member.state, member.cluster_clock.now_ms(), self._lost_after_ms
         )
 
-        def lacking() -> set[int]:
-            return set().union(*blob_replication.under_replicated(member.state, counted).values())
+        def under_replicated() -> set[int]:
+            return set().union(*blob_replication.under_replicated(member.state, voters).values())
 
-        before = lacking()
+        before = under_replicated()
         if not (new := before - self._tried):
             self._tried = before
             return
-        repair = self._repair(
-            counted, blob_replication.quorum_size(blob_replication.remaining_voters(member.state))
+        repair = self._new_pass(
+            voters, blob_replication.quorum_size(blob_replication.remaining_voters(member.state))
         )
-        async for records in select(member.state, lambda one: blob_key(one.ref.digest) in new):
+        async for records in scan_blobs(member.state, lambda blob: blob_key(blob.ref.digest) in new):
             await repair.run(records)
-        self._tried = before & lacking()
+        self._tried = before & under_replicated()
         if failed := new & self._tried:
             digest = f"{min(failed):064x}"
             log.warning(
@@ -199,16 +209,16 @@ class BlobRepairer:
         else:
             log.info("%d blobs have enough copies again", len(new))
 
-    def _repair(self, nodes: Sequence[str], wanted: int) -> RepairPass:
-        repair = RepairPass(self._member, nodes, wanted, {})
+    def _new_pass(self, nodes: Sequence[str], target_count: int) -> RepairPass:
+        repair = RepairPass(self._member, nodes, target_count, {})
         down = (name for name in self._directory.members() if not self._directory.is_up(name))
-        repair.silent = {name: f"{name} is down" for name in down}
+        repair.unreachable = {name: f"{name} is down" for name in down}
         return repair
 
 
-def _groups_by_holders(records: Iterable[BlobRecord]) -> list[list[BlobRecord]]:
+def _group_by_holders(records: Iterable[BlobRecord]) -> list[list[BlobRecord]]:
     """Split blobs into groups whose blobs have the same holders."""
     by_holders = defaultdict(list)
     for record in records:
         by_holders[record.holders].append(record)
-    return [group for same in by_holders.values() for group in split_groups(same)]
+    return [group for blobs in by_holders.values() for group in split_groups(blobs)]

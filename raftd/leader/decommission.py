@@ -25,8 +25,8 @@ from dataclasses import dataclass
 from raftd.base.backoff import until_next_multiple_s
 from raftd.blobs.ref import UNREADABLE
 from raftd.errors import InvalidChange, NotLeader, RaftdError
-from raftd.leader.blob_repair import CHECK_S, RepairPass
-from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
+from raftd.leader.blob_repair import CHECK_INTERVAL_S, RepairPass
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, scan_blobs
 from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import members_of
 from raftd.scheduler.reads.blob_replication import quorum_size, remaining_voters
@@ -35,13 +35,13 @@ from raftd.scheduler.state.model import BlobRecord
 
 log = logging.getLogger(__name__)
 
-ABANDONED_S = 10.0
+IDLE_TIMEOUT_S = 10.0
 """A check ends if no caller has waited for it for this long. Until then, a repeated request continues it."""
 
 SLOW_HANDOFF_S = 1.0
 """If the hand-over of output takes longer, the blobs are checked again: a voter may have failed meanwhile."""
 
-NAMED_COUNT = 3
+MAX_LISTED_BLOBS = 3
 """How many blobs a refusal names."""
 
 
@@ -57,7 +57,7 @@ class Decommissioner:
     """The checks that this node runs as the leader."""
 
     def __init__(
-        self, member: MemberContext, *, check_s: float = CHECK_S, abandoned_s: float = ABANDONED_S
+        self, member: MemberContext, *, check_s: float = CHECK_INTERVAL_S, abandoned_s: float = IDLE_TIMEOUT_S
     ) -> None:
         self._member = member
         self._check_s = check_s
@@ -91,7 +91,9 @@ class Decommissioner:
                         self._checks.pop(key).cancel()
                 names = {name for name, _ in self._checks}
                 stale = [
-                    one.name for one in self._member.state.members if one.departing and one.name not in names
+                    peer.name
+                    for peer in self._member.state.members
+                    if peer.departing and peer.name not in names
                 ]
                 if stale and node.is_leader:
                     with suppress(RaftdError):  # the next round or the next leader tries again
@@ -106,17 +108,17 @@ class Decommissioner:
 class _Check:
     """The check of one member. It runs in a task of its own, because it can take longer than any request."""
 
-    def __init__(self, member: MemberContext, name: str, successor: str, pause_s: float) -> None:
+    def __init__(self, member: MemberContext, name: str, successor: str, retry_delay_s: float) -> None:
         self._member = member
         self._name = name
         self._successor = successor
-        self._pause_s = pause_s
+        self._retry_delay_s = retry_delay_s
         self._unverified: dict[str, tuple[str, ...]] | None = None
         self._task: asyncio.Task[None] | None = None
         self._waiter_count = 0
         self._waited_at_s = 0.0
         self._voters: list[str] = []
-        self._lacking: list[BlobRecord] = []
+        self._pending: list[BlobRecord] = []
         self._repair = RepairPass(member, (), 0, {})
 
     async def wait(self, wait_s: float | None) -> DecommissionProgress:
@@ -135,10 +137,10 @@ class _Check:
             raise NotLeader(f"{self._member.local.name} does not lead any more")
         if task.done():
             task.result()
-        return DecommissionProgress(task.done(), len(self._lacking) - self._repair.tried_count)
+        return DecommissionProgress(task.done(), len(self._pending) - self._repair.tried_count)
 
-    def is_abandoned(self, for_s: float) -> bool:
-        return not self._waiter_count and asyncio.get_running_loop().time() - self._waited_at_s >= for_s
+    def is_abandoned(self, timeout_s: float) -> bool:
+        return not self._waiter_count and asyncio.get_running_loop().time() - self._waited_at_s >= timeout_s
 
     def cancel(self) -> None:
         if self._task is not None:
@@ -146,24 +148,24 @@ class _Check:
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
-        await self._copy_blobs()
+        await self._replicate_blobs()
         for _ in range(2):  # the second round sends what has ended during the first
-            began_s, is_repeated = loop.time(), self._name in self._member.state.lacking_output
-            await self._hand_over_output()
-            if loop.time() - began_s > SLOW_HANDOFF_S:
-                await self._copy_blobs()
+            started_s, is_repeated = loop.time(), self._name in self._member.state.lacking_output
+            await self._hand_off_output()
+            if loop.time() - started_s > SLOW_HANDOFF_S:
+                await self._replicate_blobs()
             elif is_repeated:
                 return
 
-    async def _hand_over_output(self) -> None:
-        member, name, silent = self._member, self._name, self._repair.silent
+    async def _hand_off_output(self) -> None:
+        member, name, unreachable = self._member, self._name, self._repair.unreachable
         leaving = next(
-            (one for one in members_of(member.state) if one.name == name and not one.leaving), None
+            (peer for peer in members_of(member.state) if peer.name == name and not peer.leaving), None
         )
-        if leaving is None or name in silent:
+        if leaving is None or name in unreachable:
             return
         before = member.state.lacking_output.get(name)
-        voters = [one for one in self._voters if one not in silent]
+        voters = [peer for peer in self._voters if peer not in unreachable]
         try:
             count = await member.client.hand_off_output(
                 leaving.remote, voters, quorum_size(self._voters), is_repeated=before is not None
@@ -176,30 +178,30 @@ class _Check:
                 [CountLackingOutput(name, count, before or 0)], timeout=REQUEST_TIMEOUT_S
             )
 
-    async def _copy_blobs(self) -> None:
+    async def _replicate_blobs(self) -> None:
         tried: set[str] = set()
         failed: set[str] = set()
-        was_silent: set[str] = set()
+        was_unreachable: set[str] = set()
         while True:
             last = self._repair
-            await self._find_lacking()
-            if not self._lacking and not await self._recover_unrecorded():
+            await self._find_pending()
+            if not self._pending and not await self._recover_unrecorded():
                 return
-            digests = {record.ref.digest for record in self._lacking}
-            if was_silent - self._repair.silent.keys():  # an operator has just started a member
+            digests = {record.ref.digest for record in self._pending}
+            if was_unreachable - self._repair.unreachable.keys():  # an operator has just started a member
                 tried, failed = set(), set()
-            was_silent = set(self._repair.silent)
-            if hopeless := sorted(digests & failed):
+            was_unreachable = set(self._repair.unreachable)
+            if exhausted := sorted(digests & failed):
                 if self._is_member():
-                    raise self._refusal(hopeless, last)
+                    raise self._unsafe_removal_error(exhausted, last)
                 return
             # Try each blob twice: a node may just be starting.
             failed, tried = digests & tried, digests
             if failed:
-                await asyncio.sleep(self._pause_s)
-            await self._repair.run(self._lacking)
+                await asyncio.sleep(self._retry_delay_s)
+            await self._repair.run(self._pending)
 
-    async def _find_lacking(self) -> None:
+    async def _find_pending(self) -> None:
         """Find the blobs of the member that lack verified copies now, and prepare their repair."""
         member, name = self._member, self._name
         while True:
@@ -207,23 +209,25 @@ class _Check:
             await member.node.propose([SetDeparting(name, True)], timeout=REQUEST_TIMEOUT_S, can_wait=True)
             members, is_member = member.state.members, self._is_member()
             if self._unverified is None:
-                parts = select(member.state, lambda _: True)
-                self._unverified = {one.ref.digest: one.holders async for part in parts for one in part}
+                batches = scan_blobs(member.state, lambda _: True)
+                self._unverified = {
+                    blob.ref.digest: blob.holders async for batch in batches for blob in batch
+                }
             voters = [
-                one.name for one in members if one.name == self._successor and not one.voter and is_member
+                peer.name for peer in members if peer.name == self._successor and not peer.voter and is_member
             ]
             voters += [other for other in remaining_voters(member.state) if other != name]
-            has_blobs = await anext(select(member.state, self._is_meant), None) is not None
-            silent = await member.blobs.unreachable_members() if has_blobs or is_member else {}
-            wanted = 1 if name in silent else quorum_size(voters)
+            has_blobs = await anext(scan_blobs(member.state, self._is_affected), None) is not None
+            unreachable = await member.blobs.unreachable_members() if has_blobs or is_member else {}
+            target_count = 1 if name in unreachable else quorum_size(voters)
             repair = RepairPass(
-                member, [one for one in voters if one not in silent], wanted, self._unverified
+                member, [peer for peer in voters if peer not in unreachable], target_count, self._unverified
             )
-            repair.silent = silent
-            parts = select(member.state, self._is_meant)
-            lacking = [one async for part in parts for one in part if repair.is_lacking(one)]
+            repair.unreachable = unreachable
+            batches = scan_blobs(member.state, self._is_affected)
+            pending = [blob async for batch in batches for blob in batch if repair.needs_replicas(blob)]
             if member.state.members == members:
-                self._repair, self._lacking, self._voters = repair, lacking, voters
+                self._repair, self._pending, self._voters = repair, pending, voters
                 return
 
     async def _recover_unrecorded(self) -> bool:
@@ -234,35 +238,35 @@ class _Check:
         Raises:
             InvalidChange: such a replica is still unreadable.
         """
-        state, name, silent = self._member.state, self._name, self._repair.silent
-        if name in silent or not self._is_member():
+        state, name, unreachable = self._member.state, self._name, self._repair.unreachable
+        if name in unreachable or not self._is_member():
             return False
         repair = RepairPass(self._member, [name], 1, {})
-        repair.silent = dict(silent)
-        parts = select(state, lambda record: {name, *silent}.issuperset(record.holders))
-        records = [record async for part in parts for record in part]
+        repair.unreachable = dict(unreachable)
+        batches = scan_blobs(state, lambda record: {name, *unreachable}.issuperset(record.holders))
+        records = [record async for batch in batches for record in batch]
         await repair.run(records)
         digests = [record.ref.digest for record in records]
-        if name in repair.silent:
-            raise self._refusal(digests, repair)
+        if name in repair.unreachable:
+            raise self._unsafe_removal_error(digests, repair)
         if unreadable := [digest for digest in digests if UNREADABLE in repair.reason(digest)]:
-            raise self._refusal(unreadable, repair)
+            raise self._unsafe_removal_error(unreadable, repair)
         return any(name in record.holders for record in filter(None, map(state.blob, digests)))
 
-    def _is_meant(self, record: BlobRecord) -> bool:
+    def _is_affected(self, record: BlobRecord) -> bool:
         return self._name in record.holders or (record.last_removed == self._name and not self._is_member())
 
     def _is_member(self) -> bool:
-        return any(one.name == self._name for one in self._member.state.members)
+        return any(peer.name == self._name for peer in self._member.state.members)
 
-    def _refusal(self, digests: Sequence[str], repair: RepairPass) -> InvalidChange:
+    def _unsafe_removal_error(self, digests: Sequence[str], repair: RepairPass) -> InvalidChange:
         name = self._name
-        named = ", ".join(digest[:12] for digest in digests[:NAMED_COUNT]) + ", ..." * (
-            len(digests) > NAMED_COUNT
+        listed = ", ".join(digest[:12] for digest in digests[:MAX_LISTED_BLOBS]) + ", ..." * (
+            len(digests) > MAX_LISTED_BLOBS
         )
-        blobs = f"{len(digests)} of its blobs ({named})"
+        blobs = f"{len(digests)} of its blobs ({listed})"
         force = f"raftctl node {f'replace {name} {self._successor}' if self._successor else f'remove {name}'} --force"
-        if name in repair.silent:
+        if name in repair.unreachable:
             return InvalidChange(
                 f"{name} does not answer, and no other voter can verify a copy of {blobs}",
                 try_=f"start {name}, and repeat the command; if these blobs may be lost: {force}",

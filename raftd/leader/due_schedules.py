@@ -35,7 +35,7 @@ def due_commands(
         is_due = schedule.next_date_ms <= date_ms and not is_held and not has_active_run(state, schedule)
         if schedule.invitation and schedule.invitation not in invitations:
             yield Cancel(task.id, reason=f"the invitation of {task.spec.owner} has ended")
-        elif (is_due or _is_ahead(schedule, date_ms)) and (command := _fire(task, schedule, date_ms)):
+        elif (is_due or _is_ahead(schedule, date_ms)) and (command := _fire_command(task, schedule, date_ms)):
             budget -= _FIRE_COST + command.merged
             yield command
 
@@ -44,7 +44,7 @@ def _is_ahead(schedule: Schedule, date_ms: int) -> bool:
     return schedule.last_date_ms > date_ms + MAX_CLOCK_SKEW_MS
 
 
-def _fire(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
+def _fire_command(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
     """Return the command for a schedule; None if it is not due by the zone rules of this leader."""
     cron, zone, last_ms = task.spec.cron, task.spec.zone, schedule.last_date_ms
 
@@ -54,8 +54,8 @@ def _fire(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
     try:
         if _is_ahead(schedule, date_ms):
             return Fire(task.id, last_ms, date_ms, next_ms(date_ms), is_reset=True)
-        passed = takewhile(lambda one_ms: one_ms <= date_ms, fire_times(cron, zone, last_ms))
-        times_ms = list(islice(passed, MAX_COALESCED + 1))
+        elapsed = takewhile(lambda time_ms: time_ms <= date_ms, fire_times(cron, zone, last_ms))
+        times_ms = list(islice(elapsed, MAX_COALESCED + 1))
         if not times_ms:
             return None
         latest_ms = times_ms[-1]

@@ -41,20 +41,20 @@ IDLE_LEASE_CHECK_MS = 1_000
 """While there are no unfinished tasks, look for expired leases this often. The check waits for the next turn of the
 loop, usually for a heartbeat, but at most for this time again. It is not urgent, because a lost node has no tasks."""
 
-WITHDRAW_CHECK_MS = 50
+RETRACT_CHECK_MS = 50
 """How often to check whether tasks that wait for a busy slot (reserved tasks) should move to another node."""
 
-SCANS_PER_COOLDOWN_MS = 25
+PROBES_PER_COOLDOWN_MS = 25
 """After a plan that has looked at many classes or nodes in vain, the planner rests for 1 ms for this many looks.
 
 That is several times as long as they have taken. Example: 1,000 classes wait for labels that no node has. Without the
 rest, each log entry would be followed by a plan that looks at all of them, and each commit would wait for that.
 """
 
-MIN_REST_MS = 4
+MIN_COOLDOWN_MS = 4
 """A shorter rest is left out. While plans need a rest, tasks do not start in the entry that creates them."""
 
-CALENDAR_CHECK_MS = 100
+SCHEDULE_CHECK_MS = 100
 """Look at the schedules at most this often. There is a plan after each log entry."""
 
 
@@ -75,18 +75,18 @@ class Leadership:
         self.sessions = SessionManager(member, self.leases, self._plan_soon)
         self._clients = ClientLeases()
         self._in_flight = InFlight()
-        self._reservable = Prefetcher()
+        self._prefetcher = Prefetcher()
         self.last_plan = PlannerState()
         self._pause_count = 0  # how many callers are within `pause_placement`
-        self._is_resting = False
+        self._in_cooldown = False
         self.next_plan_ms = 0
         self.wake_ms = 0
         self._full_plan_ms = 0
         """When to plan everything again. In between, ``plan`` only looks for tasks to withdraw from busy slots."""
-        self._can_be_late = False
+        self._is_deferrable = False
         """Whether the next plan need not wake the loop: there are no unfinished tasks, only leases to check."""
-        self._next_withdrawals_ms = 0
-        self._next_calendar_ms = 0
+        self._next_retract_ms = 0
+        self._next_schedule_ms = 0
         member.applier.on_effects(self._on_effects)
 
     def begin(self, term: int) -> None:
@@ -94,7 +94,7 @@ class Leadership:
         self.leases.begin()
         self._clients = ClientLeases()
         self._in_flight = InFlight()
-        self._reservable = Prefetcher(self._member.state.nodes)
+        self._prefetcher = Prefetcher(self._member.state.nodes)
         self.last_plan = PlannerState()
         self.sessions.results.missing = self.last_plan.missing
         self._plan_soon()
@@ -112,41 +112,41 @@ class Leadership:
         if not self.leases.active:
             return ()
         cluster_ms = self._member.cluster_clock.now_ms()
-        withdrawn = self._withdrawals(now_ms, cluster_ms)
+        retractions = self._plan_retractions(now_ms, cluster_ms)
         planned = (
-            self._plan(now_ms, cluster_ms) if now_ms >= self._full_plan_ms and not self._is_resting else ()
+            self._plan(now_ms, cluster_ms) if now_ms >= self._full_plan_ms and not self._in_cooldown else ()
         )
-        is_reserving = bool(self._member.state.indexes.prefetching)
+        is_prefetching = bool(self._member.state.indexes.prefetching)
         self.next_plan_ms = (
-            min(self._full_plan_ms, self._next_withdrawals_ms) if is_reserving else self._full_plan_ms
+            min(self._full_plan_ms, self._next_retract_ms) if is_prefetching else self._full_plan_ms
         )
-        self.wake_ms = self.next_plan_ms + (IDLE_LEASE_CHECK_MS if self._can_be_late else 0)
-        return (*withdrawn, *planned)
+        self.wake_ms = self.next_plan_ms + (IDLE_LEASE_CHECK_MS if self._is_deferrable else 0)
+        return (*retractions, *planned)
 
     def _plan(self, now_ms: int, cluster_ms: int) -> Sequence[Command]:
         state = self._member.state
         indexes = state.indexes
-        departed = self._clients.expired(indexes.clients, now_ms, state.settings.client_timeout_ms)
+        expired_clients = self._clients.expired(indexes.clients, now_ms, state.settings.client_timeout_ms)
         expired = self.leases.expired(now_ms)
         newest = 0 if state.format == FORMAT else self.sessions.newest_format()
-        excluded = frozenset(state.nodes) if self._pause_count else self._silent()
-        observations = Observations(expired, excluded, departed, newest)
-        view = PlanningView(state, self._in_flight, self._reservable, self.last_plan)
-        commands = tuple(map(self._completed, plan(view, observations, cluster_ms)))
-        if (rest_ms := self.last_plan.wasted_probes // SCANS_PER_COOLDOWN_MS) >= MIN_REST_MS:
-            self._is_resting = True
-            asyncio.get_running_loop().call_later(min(rest_ms, LEASE_CHECK_MS) / 1000, self._end_rest)
+        excluded = frozenset(state.nodes) if self._pause_count else self._detached_nodes()
+        observations = Observations(expired, excluded, expired_clients, newest)
+        view = PlanningView(state, self._in_flight, self._prefetcher, self.last_plan)
+        commands = tuple(map(self._annotate, plan(view, observations, cluster_ms)))
+        if (cooldown_ms := self.last_plan.wasted_probes // PROBES_PER_COOLDOWN_MS) >= MIN_COOLDOWN_MS:
+            self._in_cooldown = True
+            asyncio.get_running_loop().call_later(min(cooldown_ms, LEASE_CHECK_MS) / 1000, self._end_cooldown)
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
         if (first := indexes.schedules.first) is not None:
             date_ms = self._member.cluster_clock.date_ms()
             is_idle = is_idle and key_order(first) > date_ms + 3 * IDLE_LEASE_CHECK_MS
-            if now_ms >= self._next_calendar_ms:
-                self._next_calendar_ms = now_ms + CALENDAR_CHECK_MS
+            if now_ms >= self._next_schedule_ms:
+                self._next_schedule_ms = now_ms + SCHEDULE_CHECK_MS
                 busy = self._in_flight.firing | self._in_flight.stopping
                 commands += tuple(due_schedules.due_commands(state, date_ms, cluster_ms, busy))
         self._full_plan_ms = now_ms + (IDLE_LEASE_CHECK_MS if is_idle else LEASE_CHECK_MS)
         wakeup_ms = next_wakeup_ms(state, cluster_ms)
-        self._can_be_late = is_idle and wakeup_ms is None
+        self._is_deferrable = is_idle and wakeup_ms is None
         if wakeup_ms is not None:
             self._full_plan_ms = min(self._full_plan_ms, now_ms + wakeup_ms - cluster_ms)
         self._in_flight.add(commands)
@@ -155,11 +155,11 @@ class Leadership:
                 self.leases.give_up(command)
         return commands
 
-    def _end_rest(self) -> None:
-        self._is_resting = False
+    def _end_cooldown(self) -> None:
+        self._in_cooldown = False
         self._member.node.loop.wake()
 
-    def _completed(self, command: Command) -> Command:
+    def _annotate(self, command: Command) -> Command:
         """Add what the planner does not know: the seal of a new attempt, and when a lost node was last heard."""
         if isinstance(command, Occupy | OccupyNew):
             return replace(command, seal=self.sessions.new_seal(command.node))
@@ -174,11 +174,14 @@ class Leadership:
 
     def extra_commands(self, batch: Sequence[Command]) -> Sequence[Command]:
         """Return commands that start tasks in the same entry that creates them (``planner.place_new_tasks``)."""
-        if not self.leases.active or self.last_plan.wasted_probes >= MIN_REST_MS * SCANS_PER_COOLDOWN_MS:
+        if not self.leases.active or self.last_plan.wasted_probes >= MIN_COOLDOWN_MS * PROBES_PER_COOLDOWN_MS:
             return ()
         view = PlanningView(self._member.state, self._in_flight, last=self.last_plan)
-        observations, now_ms = Observations(disconnected=self._silent()), self._member.cluster_clock.now_ms()
-        extra = tuple(map(self._completed, place_new_tasks(view, observations, batch, now_ms)))
+        observations, now_ms = (
+            Observations(disconnected=self._detached_nodes()),
+            self._member.cluster_clock.now_ms(),
+        )
+        extra = tuple(map(self._annotate, place_new_tasks(view, observations, batch, now_ms)))
         self._in_flight.add(extra)
         return extra
 
@@ -200,7 +203,7 @@ class Leadership:
         self._in_flight.remove(commands)
         for command in commands:
             if isinstance(command, Occupy):
-                self._reservable.mark_dirty(command.node)
+                self._prefetcher.mark_dirty(command.node)
         if error is None:
             self._plan_soon()
         else:
@@ -228,28 +231,28 @@ class Leadership:
             self._pause_count -= 1
             self._plan_soon()
 
-    def _silent(self) -> frozenset[str]:
+    def _detached_nodes(self) -> frozenset[str]:
         return frozenset(self._member.state.nodes) - self.sessions.attached
 
-    def _withdrawals(self, now_ms: int, cluster_ms: int) -> Sequence[Command]:
+    def _plan_retractions(self, now_ms: int, cluster_ms: int) -> Sequence[Command]:
         state = self._member.state
-        if now_ms < self._next_withdrawals_ms or not state.indexes.prefetching:
+        if now_ms < self._next_retract_ms or not state.indexes.prefetching:
             return ()
-        self._next_withdrawals_ms = now_ms + WITHDRAW_CHECK_MS
-        wanted = plan_retractions(
+        self._next_retract_ms = now_ms + RETRACT_CHECK_MS
+        retractions = plan_retractions(
             state,
-            self._reservable.run_times,
+            self._prefetcher.run_times,
             self._in_flight.stopping,
-            self._silent(),
+            self._detached_nodes(),
             cluster_ms,
             self.last_plan.missing,
         )
-        commands = list(islice(wanted, self._in_flight.stop_budget()))
+        commands = list(islice(retractions, self._in_flight.stop_budget()))
         self._in_flight.add(commands)
         return commands
 
     def _on_effects(self, index: int, effects: Sequence[Effect]) -> None:
         if self.leases.active:
             self._plan_soon()
-            self._reservable.observe(effects)
+            self._prefetcher.observe(effects)
             self.sessions.on_effects(index, effects)

@@ -63,7 +63,7 @@ class NodeLeases:
         state = self._member.state
         self._policy = LeasePolicy(lease_ms=state.settings.lease_ms)
         self._book = self._new_book(state)
-        self._incarnations = {node.name: node.incarnation for node in _not_lost(state)}
+        self._incarnations = {node.name: node.incarnation for node in _live_nodes(state)}
         self._given_up.clear()
 
     def _new_book(self, state: State) -> LeaseTable:
@@ -76,7 +76,7 @@ class NodeLeases:
         No leader renews the leases of an unreachable node. So an election does not start the wait for it again.
         """
         now_ms = self._member.clock.monotonic_ms()
-        nodes = {(node.name, node.incarnation): node for node in _not_lost(state)}
+        nodes = {(node.name, node.incarnation): node for node in _live_nodes(state)}
         book = LeaseTable(self._policy, nodes, now_ms)
         for key, node in nodes.items():
             book.renew(key, self._unreachable_ms.get(node.name, now_ms), self._attempt_leases(node.name))
@@ -196,12 +196,12 @@ class NodeLeases:
         elif effect.change is NodeChange.UNREACHABLE:
             book.mark_unreachable(key)
         elif effect.change is NodeChange.UP:
-            before = self._incarnations.get(node.name)
-            if before is not None and before != node.incarnation:
-                book.remove((node.name, before))
+            previous = self._incarnations.get(node.name)
+            if previous is not None and previous != node.incarnation:
+                book.remove((node.name, previous))
             self._incarnations[node.name] = node.incarnation
             book.grant(key, self._member.clock.monotonic_ms())
 
 
-def _not_lost(state: State) -> list[Node]:
+def _live_nodes(state: State) -> list[Node]:
     return [node for node in state.nodes.values() if node.health is not Health.LOST]

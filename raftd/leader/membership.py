@@ -5,13 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from raftd.errors import (
-    DeadlinePassed,
-    InvalidChange,
-    NodeNotFound,
-    RaftdError,
-    TransferFailed,
-)
+from raftd.errors import DeadlinePassed, InvalidChange, NodeNotFound, RaftdError, TransferFailed
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import MemberView
@@ -21,18 +15,18 @@ from raftd.transport.channels import RemoteNode
 
 log = logging.getLogger(__name__)
 
-CHECK_S = 0.2
+CHECK_INTERVAL_S = 0.2
 """How often a leader checks its learners.
 
 A learner is promoted when it has all entries that were committed at the previous check. A slower learner would delay
 commits as a voter (thesis §4.2.1).
 """
 
-CHANGE_S = 10.0
-ANSWER_S = 2.0
+CHANGE_TIMEOUT_S = 10.0
+RESPONSE_MARGIN_S = 2.0
 LEADER_CHECK_S = 0.05
 
-COPY_AGAIN_S = 2.0
+DECOMMISSION_RETRY_S = 2.0
 """The pause after the data of a member that is being replaced could not be copied."""
 
 
@@ -43,10 +37,10 @@ class MembershipManager:
         departures: copies the blobs of a member to other nodes before it is removed.
     """
 
-    def __init__(self, member: MemberContext, departures: Decommissioner) -> None:
-        self._node, self._members, self._calls = member.node, member.members, member.client
-        self._departures = departures
-        self._goals: dict[NodeId, int] = {}
+    def __init__(self, member: MemberContext, decommissioner: Decommissioner) -> None:
+        self._node, self._members, self._client = member.node, member.members, member.client
+        self._decommissioner = decommissioner
+        self._target_indexes: dict[NodeId, int] = {}
 
     async def add(
         self,
@@ -77,12 +71,12 @@ class MembershipManager:
             WrongIdentity, PeerUnreachable: that store is not at that address, or belongs to another cluster.
         """
         deadline = asyncio.get_running_loop().time() + timeout
-        known = self._members.by_store_id(store_id)
-        if known is not None and (known.name, known.address) == (name, address):
+        existing = self._members.by_store_id(store_id)
+        if existing is not None and (existing.name, existing.address) == (name, address):
             # The store was added already: this call repeats an earlier one whose answer was lost.
             return await self._node.read_barrier(timeout=timeout)
-        replaced = self._named(replaces).store_id if replaces else 0
-        await self._calls.check_identity(RemoteNode(name, store_id, address), timeout)
+        replaced = self._require_member(replaces).store_id if replaces else 0
+        await self._client.check_identity(RemoteNode(name, store_id, address), timeout)
         change = MembershipChange(
             MembershipChangeKind.ADD_LEARNER, store_id, name, address, not learner, replaced, by
         )
@@ -105,21 +99,21 @@ class MembershipManager:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         while True:
-            member = self._named(name)
+            member = self._require_member(name)
             if member.voter:
                 raise InvalidChange(f"{name} is a voter already")
             if self._has_caught_up(member.store_id):
                 if not force:
                     await self._decommission(member.replaces, name, deadline)
                 return await self._node.change_membership(
-                    self._promotion(member, by), timeout=deadline - loop.time()
+                    self._promotion_changes(member, by), timeout=deadline - loop.time()
                 )
-            if loop.time() + CHECK_S > deadline:
+            if loop.time() + CHECK_INTERVAL_S > deadline:
                 raise DeadlinePassed(
                     f"{name} has not caught up with the log",
                     try_=f"see raftctl raft status, and check that {name} is running",
                 )
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def remove(self, name: str, *, force: bool = False, timeout: float, by: str = "") -> int:
         """Remove a member. Return the index of the entry that removed it. Its store can never join again.
@@ -136,7 +130,7 @@ class MembershipManager:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        member = self._named(name)
+        member = self._require_member(name)
         if not force:
             await self._decommission(member.store_id, "", deadline)
         kind = MembershipChangeKind.REMOVE
@@ -157,19 +151,19 @@ class MembershipManager:
         """
         to = NO_NODE
         if target:
-            member = self._named(target)
+            member = self._require_member(target)
             if not member.voter:
                 raise InvalidChange(
                     f"{target} is a learner: it cannot lead", try_=f"raftctl node promote {target}"
                 )
             to = member.store_id
-        own = self._node.status().id
+        local_id = self._node.status().id
         self._node.transfer_leadership(to)
-        if to == own:
+        if to == local_id:
             return target, self._node.status().term
         try:
             async with asyncio.timeout(timeout):
-                await self._until_handed_over()
+                await self._wait_for_transfer()
         except TimeoutError:
             raise DeadlinePassed("no leader is known yet", try_="see raftctl raft status") from None
         return self._members.name_of(self._node.leader), self._node.status().term
@@ -187,19 +181,19 @@ class MembershipManager:
     async def run(self) -> None:
         """Promote learners while this node leads, until cancelled."""
         while True:
-            learns = any(member.promote and not member.voter for member in self._members.all())
-            if not self._node.is_leader or not learns:
-                self._goals.clear()
+            has_learners = any(member.promote and not member.voter for member in self._members.all())
+            if not self._node.is_leader or not has_learners:
+                self._target_indexes.clear()
                 await self._node.leader_changed()  # this also returns when the members have changed
                 continue
             await self._promote_ready()
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
-    async def _until_handed_over(self) -> None:
-        own = self._node.status().id
-        while (leader := self._node.leader) in (NO_NODE, own):
+    async def _wait_for_transfer(self) -> None:
+        local_id = self._node.status().id
+        while (leader := self._node.leader) in (NO_NODE, local_id):
             status = self._node.status()
-            if leader == own and status.role is Role.LEADER and status.transfer_target == NO_NODE:
+            if leader == local_id and status.role is Role.LEADER and status.transfer_target == NO_NODE:
                 raise TransferFailed(
                     "the target did not take over the leadership within an election timeout",
                     try_="see raftctl raft status: the target may lack entries or be cut off",
@@ -218,11 +212,11 @@ class MembershipManager:
                 await self._decommission(member.replaces, member.name, None)
             except RaftdError as error:
                 log.warning("%s is not promoted yet: %s; try: %s", member.name, error.message, error.try_)
-                await asyncio.sleep(COPY_AGAIN_S)
+                await asyncio.sleep(DECOMMISSION_RETRY_S)
                 continue
             try:
                 index = await self._node.change_membership(
-                    self._promotion(member, member.by), timeout=CHANGE_S
+                    self._promotion_changes(member, member.by), timeout=CHANGE_TIMEOUT_S
                 )
             except RaftdError as error:
                 log.info("%s is not promoted yet: %s", member.name, error.message)
@@ -234,10 +228,10 @@ class MembershipManager:
         self, name: str, successor: str, wait_s: float | None
     ) -> DecommissionProgress:
         """See ``Decommissioner.check``."""
-        # The only voter cannot be removed, and stays if it is replaced (``_promotion``).
-        if [one.name for one in self._members.all() if one.voter] == [name]:
+        # The only voter cannot be removed, and stays if it is replaced (``_promotion_changes``).
+        if [peer.name for peer in self._members.all() if peer.voter] == [name]:
             return DecommissionProgress(True, 0)
-        return await self._departures.check(name, successor, wait_s)
+        return await self._decommissioner.check(name, successor, wait_s)
 
     async def _decommission(self, store_id: NodeId, successor: str, deadline: float | None) -> None:
         """Wait until a member may leave, if there is one. Raises as ``Decommissioner.check``, and ``DeadlinePassed``."""
@@ -245,20 +239,20 @@ class MembershipManager:
             return
         wait_s = None
         if deadline is not None:  # keep some of the time for the change itself and for the answer
-            left_s = deadline - asyncio.get_running_loop().time()
-            wait_s = left_s - min(ANSWER_S, left_s / 2)
+            remaining_s = deadline - asyncio.get_running_loop().time()
+            wait_s = remaining_s - min(RESPONSE_MARGIN_S, remaining_s / 2)
         if not (await self.check_decommission(name, successor, wait_s)).is_done:
             raise DeadlinePassed(
                 f"the blobs or the output of {name} are still being verified and copied",
                 try_="repeat the command with a longer --timeout; the finished copies are kept",
             )
 
-    def _promotion(self, member: MemberView, by: str) -> tuple[MembershipChange, ...]:
+    def _promotion_changes(self, member: MemberView, by: str) -> tuple[MembershipChange, ...]:
         kind = MembershipChangeKind.ADD_VOTER
         promotion = MembershipChange(kind, member.store_id, member.name, member.address, by=by)
         replaced = self._members.by_store_id(member.replaces) if member.replaces else None
         # Only voters get new blobs. So the only voter must stay until there is a second one, which has its blobs.
-        if replaced is None or [one for one in self._members.all() if one.voter] == [replaced]:
+        if replaced is None or [peer for peer in self._members.all() if peer.voter] == [replaced]:
             return (promotion,)
         # Promote one node and remove the other in one step, so that the number of voters stays the same.
         return promotion, MembershipChange(
@@ -272,17 +266,17 @@ class MembershipManager:
         """
         status = self._node.status()
         row = next((row for row in status.progress if row.node == store_id), None)
-        goal = self._goals.get(store_id)
-        self._goals[store_id] = status.commit
+        target = self._target_indexes.get(store_id)
+        self._target_indexes[store_id] = status.commit
         return (
             row is not None
             and row.recent_active
             and row.state == "replicate"
-            and goal is not None
-            and row.match_index >= goal
+            and target is not None
+            and row.match_index >= target
         )
 
-    def _named(self, name: str) -> MemberView:
+    def _require_member(self, name: str) -> MemberView:
         member = self._members.by_name(name)
         if member is None:
             names = ", ".join(member.name for member in self._members.all())

@@ -50,23 +50,23 @@ class LeaderStats:
                 if message.sender == self._member.local.store_id:
                     self._on_heartbeat(message)
             elif type(message) is AppendEntriesReply and message.heartbeat:
-                self._on_answer(message)
+                self._on_reply(message)
 
     def _on_heartbeat(self, message: AppendEntries) -> None:
-        before = self._sent.get(message.receiver)
+        pending = self._sent.get(message.receiver)
         # A heartbeat of an earlier term is never answered if this node has not led in the meantime.
-        if before is None or before[0] != message.term:
+        if pending is None or pending[0] != message.term:
             self._sent[message.receiver] = message.term, self._now_s()
 
-    def _on_answer(self, message: AppendEntriesReply) -> None:
+    def _on_reply(self, message: AppendEntriesReply) -> None:
         term, sent_s = self._sent.get(message.sender, (0, 0.0))
         if term != message.term:
             return
         del self._sent[message.sender]
-        measured = self.round_trips_s.get(message.sender)
-        if measured is None:
-            measured = self.round_trips_s[message.sender] = Histogram(LATENCY_BUCKETS_S)
-        measured.add(self._now_s() - sent_s)
+        histogram = self.round_trips_s.get(message.sender)
+        if histogram is None:
+            histogram = self.round_trips_s[message.sender] = Histogram(LATENCY_BUCKETS_S)
+        histogram.add(self._now_s() - sent_s)
 
     # --- tasks --------------------------------------------------------------------------------------------------
 
@@ -85,7 +85,7 @@ class LeaderStats:
 
     def _on_start(self, task: Task) -> None:
         attempts = task.attempts
-        if len(attempts) > 1 and any(one.occupied_at_ms for one in attempts[:-1]):
+        if len(attempts) > 1 and any(attempt.occupied_at_ms for attempt in attempts[:-1]):
             return  # the task has started before
-        may_start_ms = task.not_before_ms or task.submitted_at_ms
-        self.start_delays_s.add((attempts[-1].occupied_at_ms - may_start_ms) / 1000)
+        eligible_ms = task.not_before_ms or task.submitted_at_ms
+        self.start_delays_s.add((attempts[-1].occupied_at_ms - eligible_ms) / 1000)

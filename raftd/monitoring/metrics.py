@@ -43,11 +43,11 @@ def cap_kinds(known: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]
         known: all kinds, always in the same order, such as ``State.kinds``. The first ones are shown.
         counts: the numbers by kind. Kinds without a number get 0.
     """
-    shown = dict.fromkeys(islice(known, MAX_KIND_LABELS), 0)
+    capped = dict.fromkeys(islice(known, MAX_KIND_LABELS), 0)
     for kind, count in counts.items():
-        name = kind if kind in shown else OTHER
-        shown[name] = shown.get(name, 0) + count
-    return shown
+        name = kind if kind in capped else OTHER
+        capped[name] = capped.get(name, 0) + count
+    return capped
 
 
 def executor_metrics(executor: Executor) -> Iterator[Metric]:
@@ -67,9 +67,9 @@ def executor_metrics(executor: Executor) -> Iterator[Metric]:
         "1 if the leader can give tasks to this node.",
         bool(executor.attach.attached_to),
     )
-    running = Counter(one.kind for one in executor.slots.running() if one.started_at_ms)
-    shown = cap_kinds(config.kinds, running)
-    yield gauges("raftd_running_tasks", "Tasks that run on this node, by kind.", "kind", shown)
+    running = Counter(attempt.kind for attempt in executor.slots.running() if attempt.started_at_ms)
+    capped = cap_kinds(config.kinds, running)
+    yield gauges("raftd_running_tasks", "Tasks that run on this node, by kind.", "kind", capped)
 
 
 def machine_metrics(data_dir: Path, blobs: LocalBlobs, certificate: bytes) -> Iterator[Metric]:
@@ -86,11 +86,11 @@ def machine_metrics(data_dir: Path, blobs: LocalBlobs, certificate: bytes) -> It
 def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
     """Yield when a certificate begins and ends."""
     validity = read_validity(certificate)
-    issued, ends = validity.issued.timestamp(), validity.expires.timestamp()
+    issued, expires = validity.issued.timestamp(), validity.expires.timestamp()
     yield gauge(
         "raftd_certificate_start_timestamp_seconds", "When the certificate of this node was issued.", issued
     )
-    yield gauge("raftd_certificate_end_timestamp_seconds", "When the certificate of this node ends.", ends)
+    yield gauge("raftd_certificate_end_timestamp_seconds", "When the certificate of this node ends.", expires)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ class MemberMetrics:
     member: MemberContext
     storage: StorageThread
     raft_events: RaftEventLog
-    measured: LeaderStats
+    stats: LeaderStats
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics. Only the event loop may call this."""
@@ -157,16 +157,16 @@ class MemberMetrics:
             "follower",
             silences_s,
         )
-        measured = {
+        round_trips = {
             name: times
-            for node, times in self.measured.round_trips_s.items()
+            for node, times in self.stats.round_trips_s.items()
             if (name := self.member.members.name_of(node))
         }
         yield histograms(
             "raftd_raft_round_trip_seconds",
             "Time from a heartbeat of this node until the follower has answered.",
             "follower",
-            measured,
+            round_trips,
         )
 
     def _log(self) -> Iterator[Metric]:
@@ -200,13 +200,13 @@ class MemberMetrics:
             counts = queries.counts(state)
             tasks = {"pending": counts.pending, "running": counts.running}
             ready: Counter[str] = Counter()
-            for wanted, keys in state.indexes.queue.items():
-                ready[wanted.kind] += len(keys)
+            for task_class, keys in state.indexes.queue.items():
+                ready[task_class.kind] += len(keys)
             queued = cap_kinds(state.kinds, ready)
-            found = Counter(node.health_status for node in state.nodes.values())
-            nodes = {word: found[word] for word in ("up", "lost", "unreachable", "stopped")}
-            lacking = blob_health(state, self.member.cluster_clock.now_ms())
-            blobs = {"too_few_copies": lacking.degraded_count, "lost": lacking.lost_count}
+            by_health = Counter(node.health_status for node in state.nodes.values())
+            nodes = {health: by_health[health] for health in ("up", "lost", "unreachable", "stopped")}
+            replication = blob_health(state, self.member.cluster_clock.now_ms())
+            blobs = {"too_few_copies": replication.degraded_count, "lost": replication.lost_count}
         yield gauges("raftd_tasks", "Tasks of the cluster that have not ended, by state.", "state", tasks)
         yield gauges(
             "raftd_queued_tasks",
@@ -217,21 +217,25 @@ class MemberMetrics:
         )
         yield gauges("raftd_nodes", "Nodes of the cluster that run tasks, by health.", "health", nodes)
         yield gauges("raftd_lacking_blobs", "Blobs that are not on a majority of the voters.", "state", blobs)
-        yield self._ended(state)
+        yield self._finished_tasks(state)
         yield histograms(
             "raftd_task_start_delay_seconds",
             "Time from the submission of a task, or from the end of its delay, to its first start. Counted by the "
             "leader.",
             "",
-            {"": self.measured.start_delays_s},
+            {"": self.stats.start_delays_s},
         )
 
-    def _ended(self, state: State) -> Metric:
+    def _finished_tasks(self, state: State) -> Metric:
         metric = CounterMetricFamily(
             "raftd_tasks_ended", "Tasks that have ended. Counted by the leader.", labels=("state", "kind")
         )
-        for end in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED):
-            counts = {kind: count for (kind, found), count in self.measured.finished.items() if found is end}
+        for final_state in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED):
+            counts = {
+                kind: count
+                for (kind, task_state), count in self.stats.finished.items()
+                if task_state is final_state
+            }
             for kind, count in cap_kinds(state.kinds, counts).items():
-                metric.add_metric((end.name.lower(), kind), count)
+                metric.add_metric((final_state.name.lower(), kind), count)
         return metric

@@ -27,49 +27,49 @@ from raftd.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
-REQUEST_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 """How long a client may take to send its request, and then to receive the answer."""
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-REQUEST_BYTES = 64 * 1024
+MAX_REQUEST_BYTES = 64 * 1024
 
-FAILURE_PAUSE_S = 0.1
+ERROR_DELAY_S = 0.1
 """How long to wait after a failure. If too many files are open, every attempt to accept a connection fails."""
 
 Metrics: TypeAlias = Iterable[Metric]
 
 
-def gauge(name: str, text: str, value: float) -> Metric:
-    """Return a metric whose value can rise and fall. ``text`` explains it."""
-    return GaugeMetricFamily(name, text, value=value)
+def gauge(name: str, help_text: str, value: float) -> Metric:
+    """Return a metric whose value can rise and fall. ``help_text`` explains it."""
+    return GaugeMetricFamily(name, help_text, value=value)
 
 
-def gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
+def gauges(name: str, help_text: str, label: str, values: Mapping[str, float]) -> Metric:
     """Return a gauge with one value for each value of a label."""
-    metric = GaugeMetricFamily(name, text, labels=(label,))
+    metric = GaugeMetricFamily(name, help_text, labels=(label,))
     for key, value in values.items():
         metric.add_metric((key,), value)
     return metric
 
 
-def counter(name: str, text: str, value: float) -> Metric:
+def counter(name: str, help_text: str, value: float) -> Metric:
     """Return a metric whose value only rises. Prometheus adds ``_total`` to the name."""
-    return CounterMetricFamily(name, text, value=value)
+    return CounterMetricFamily(name, help_text, value=value)
 
 
-def histograms(name: str, text: str, label: str, values: Mapping[str, Histogram]) -> Metric:
+def histograms(name: str, help_text: str, label: str, values: Mapping[str, Histogram]) -> Metric:
     """Return a histogram for each value of a label. With the empty label, ``values`` has one histogram."""
-    metric = HistogramMetricFamily(name, text, labels=(label,) if label else ())
-    for key, measured in values.items():
-        limits = (*map(str, measured.limits), "+Inf")
-        buckets = list(zip(limits, accumulate(measured.counts), strict=True))
-        metric.add_metric((key,) if label else (), buckets, measured.total)
+    metric = HistogramMetricFamily(name, help_text, labels=(label,) if label else ())
+    for key, histogram in values.items():
+        limits = (*map(str, histogram.limits), "+Inf")
+        buckets = list(zip(limits, accumulate(histogram.counts), strict=True))
+        metric.add_metric((key,) if label else (), buckets, histogram.total)
     return metric
 
 
 @dataclass(frozen=True)
-class _Collected(Collector):
+class _StaticCollector(Collector):
     metrics: Metrics
 
     def collect(self) -> Metrics:
@@ -117,21 +117,21 @@ class MetricsServer:
             try:
                 connection, _ = await asyncio.get_running_loop().sock_accept(self._socket)
                 with connection:
-                    await self._answer(connection)
+                    await self._handle(connection)
             except OSError as error:  # also TimeoutError
                 log.debug("a request for the metrics gets no answer: %r", error)
-                await asyncio.sleep(FAILURE_PAUSE_S)
+                await asyncio.sleep(ERROR_DELAY_S)
 
-    async def _answer(self, connection: socket.socket) -> None:
+    async def _handle(self, connection: socket.socket) -> None:
         loop, request = asyncio.get_running_loop(), b""
-        async with asyncio.timeout(REQUEST_S):
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
             while b"\r\n\r\n" not in request:
-                received = await loop.sock_recv(connection, REQUEST_BYTES)
+                received = await loop.sock_recv(connection, MAX_REQUEST_BYTES)
                 request += received
-                if not received or len(request) > REQUEST_BYTES:
+                if not received or len(request) > MAX_REQUEST_BYTES:
                     return
         try:
-            status, body = "200 OK", await asyncio.to_thread(self._text, list(self._on_loop()))
+            status, body = "200 OK", await asyncio.to_thread(self._render, list(self._on_loop()))
         except Exception:
             log.exception("cannot collect the metrics")
             status, body = (
@@ -139,8 +139,8 @@ class MetricsServer:
                 b"this node cannot collect its metrics; its log has the details\n",
             )
         head = f"HTTP/1.0 {status}\r\nContent-Type: {CONTENT_TYPE}\r\nContent-Length: {len(body)}\r\n\r\n"
-        async with asyncio.timeout(REQUEST_S):
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
             await loop.sock_sendall(connection, head.encode() + body)
 
-    def _text(self, from_loop: Metrics) -> bytes:
-        return generate_latest(_Collected([*self._process.collect(), *from_loop, *self._in_thread()]))
+    def _render(self, from_loop: Metrics) -> bytes:
+        return generate_latest(_StaticCollector([*self._process.collect(), *from_loop, *self._in_thread()]))

@@ -20,7 +20,7 @@ from raftd.raft.ready import Transition
 from raftd.raft.types import NO_NODE, Configuration, Event, NodeId, Role
 from raftd.transport.partitions import Cut
 
-EVENTS_KEPT = 2_000
+MAX_EVENTS = 2_000
 """How many events a node keeps. An election causes about five on each node."""
 
 
@@ -90,7 +90,7 @@ MESSAGE_TEMPLATES: dict[Kind, str] = {
     Kind.HEALED: "{node} is connected to {peers} again",
 }
 
-_OF_CORE = {
+_CORE_EVENTS = {
     Event.STARTED: Kind.STARTED,
     Event.ELECTION_STARTED: Kind.ASKS_FOR_VOTES,
     Event.WON: Kind.LEADS,
@@ -104,7 +104,7 @@ _OF_CORE = {
 }
 """Events of the core that are always recorded."""
 
-_ENDS_LEADERSHIP = {
+_STEP_DOWN_EVENTS = {
     Event.HEARD_LATER_TERM: Kind.HEARD_LATER_TERM,
     Event.NO_QUORUM: Kind.NO_QUORUM,
     Event.DISK_STALLED: Kind.DISK_STALLED,
@@ -112,7 +112,7 @@ _ENDS_LEADERSHIP = {
 }
 """Events of the core that are recorded if this node led before."""
 
-_REPEATED = frozenset({Kind.ASKS_FOR_PRE_VOTES, Kind.PRE_VOTED, Kind.REFUSED_PRE_VOTE, Kind.NOT_ELECTED})
+_DEDUPLICATED = frozenset({Kind.ASKS_FOR_PRE_VOTES, Kind.PRE_VOTED, Kind.REFUSED_PRE_VOTE, Kind.NOT_ELECTED})
 """A node that is cut off asks for pre-votes every few seconds, perhaps for days. So these events are recorded only once
 until something else happens. Otherwise they would displace all others."""
 
@@ -158,7 +158,7 @@ class RaftEventLog:
         *,
         is_first_start: bool,
         now_us: Callable[[], int] = _now_us,
-        events_kept: int = EVENTS_KEPT,
+        events_kept: int = MAX_EVENTS,
     ) -> None:
         self._name_of = name_of
         self._is_first_start = is_first_start
@@ -172,22 +172,22 @@ class RaftEventLog:
 
         The core reports a new member before the state machine has applied the entry that contains its name.
         """
-        self._said: set[tuple[Kind, int, tuple[str, ...]]] = set()
-        """The events of ``_REPEATED`` that were recorded since the last other event."""
-        self._own: NodeId = NO_NODE
+        self._seen: set[tuple[Kind, int, tuple[str, ...]]] = set()
+        """The events of ``_DEDUPLICATED`` that were recorded since the last other event."""
+        self._local_id: NodeId = NO_NODE
         self._term = 0
         self._role = Role.FOLLOWER
         self._leader: NodeId = NO_NODE
         self._configuration: Configuration | None = None
-        self._cuts: frozenset[Cut] = frozenset()
+        self._links: frozenset[Cut] = frozenset()
 
     # --- for clients --------------------------------------------------------------------------------------------
 
     @property
     def since_us(self) -> int:
         """The time of the oldest event that is kept; 0 if there were none before it."""
-        has_all = self._is_first_start and self._count == len(self._events)
-        return 0 if has_all or not self._events else self._events[0].time_us
+        is_complete = self._is_first_start and self._count == len(self._events)
+        return 0 if is_complete or not self._events else self._events[0].time_us
 
     def now_us(self) -> int:
         """Return the time on the clock of the events."""
@@ -195,9 +195,9 @@ class RaftEventLog:
 
     def after(self, number: int) -> list[RaftEvent]:
         """Return the events with a higher number than this one."""
-        wanted = min(self._count - number, len(self._events))
-        self._learn_names()
-        return [self._with_names(event) for event in list(self._events)[len(self._events) - wanted :]]
+        count = min(self._count - number, len(self._events))
+        self._resolve_names()
+        return [self._with_names(event) for event in list(self._events)[len(self._events) - count :]]
 
     async def changed(self) -> None:
         """Wait for the next event. None is missed if there is no ``await`` between a call of ``after`` and this one."""
@@ -205,31 +205,31 @@ class RaftEventLog:
 
     # --- what happens on this node ------------------------------------------------------------------------------
 
-    def on_transition(self, now: Transition) -> None:
+    def on_transition(self, current: Transition) -> None:
         """Record an event of the core, if it matters outside of the core."""
-        led, before = self._role is Role.LEADER, self._configuration
+        was_leader, previous = self._role is Role.LEADER, self._configuration
         leader, term = self._leader, self._term
-        self._role, self._configuration = now.role, now.configuration
-        self._own, self._leader, self._term = now.node, now.leader, now.term
-        if now.event is Event.PRE_VOTE_STARTED:
+        self._role, self._configuration = current.role, current.configuration
+        self._local_id, self._leader, self._term = current.node, current.leader, current.term
+        if current.event is Event.PRE_VOTE_STARTED:
             if leader != NO_NODE:
                 self._add(Kind.LEADER_SILENT, leader)
-            self._add(Kind.ASKS_FOR_PRE_VOTES, term=now.term + 1)
-        elif led and now.event in _ENDS_LEADERSHIP:
-            self._add(_ENDS_LEADERSHIP[now.event])
-        elif now.event in _OF_CORE:
-            index = now.last_index if now.event is Event.SNAPSHOT_RECEIVED else 0
-            self._add(_OF_CORE[now.event], now.transfer_target, index=index)
-        if now.leader not in (NO_NODE, now.node) and (now.leader, now.term) != (leader, term):
-            self._add(Kind.FOLLOWS, now.leader)
-        if before is not None and before != now.configuration:
-            self._compare(before, now.configuration)
+            self._add(Kind.ASKS_FOR_PRE_VOTES, term=current.term + 1)
+        elif was_leader and current.event in _STEP_DOWN_EVENTS:
+            self._add(_STEP_DOWN_EVENTS[current.event])
+        elif current.event in _CORE_EVENTS:
+            index = current.last_index if current.event is Event.SNAPSHOT_RECEIVED else 0
+            self._add(_CORE_EVENTS[current.event], current.transfer_target, index=index)
+        if current.leader not in (NO_NODE, current.node) and (current.leader, current.term) != (leader, term):
+            self._add(Kind.FOLLOWS, current.leader)
+        if previous is not None and previous != current.configuration:
+            self._diff_members(previous, current.configuration)
 
     def on_messages(self, messages: Sequence[Message]) -> None:
         """Record the answers of this node to requests for votes. A vote is on disk when its answer is sent."""
         for message in messages:
-            if type(message) is RequestVoteReply and message.sender == self._own:
-                self._answers(message)
+            if type(message) is RequestVoteReply and message.sender == self._local_id:
+                self._on_vote_reply(message)
 
     def on_new_term(self, term: int, index: int) -> None:
         """Record that this node applies the first entry of a term, which shows that the entry is committed.
@@ -243,39 +243,39 @@ class RaftEventLog:
         """Record that the process of another node has ended."""
         self._add(Kind.PEER_ENDED, store_id)
 
-    def on_partitions(self, local: str, cuts: Iterable[Cut]) -> None:
+    def on_partitions(self, local: str, links: Iterable[Cut]) -> None:
         """Record what has changed in the simulated network failures of this node, whose name is ``local``."""
-        before, self._cuts = self._cuts, frozenset(cuts)
-        healed, cut = before - self._cuts, self._cuts - before
-        sends_to = {receiver for sender, receiver in cut if sender == local}
-        gets_from = {sender for sender, receiver in cut if receiver == local}
+        previous, self._links = self._links, frozenset(links)
+        healed, added = previous - self._links, self._links - previous
+        outbound = {receiver for sender, receiver in added if sender == local}
+        inbound = {sender for sender, receiver in added if receiver == local}
         for kind, peers in (
             (Kind.HEALED, {name for pair in healed for name in pair} - {local}),
-            (Kind.CUT, sends_to & gets_from),
-            (Kind.CUT_TO, sends_to - gets_from),
-            (Kind.CUT_FROM, gets_from - sends_to),
+            (Kind.CUT, outbound & inbound),
+            (Kind.CUT_TO, outbound - inbound),
+            (Kind.CUT_FROM, inbound - outbound),
         ):
             if peers:
                 self._record(kind, self._term, tuple(sorted(peers)), 0)
 
-    def _answers(self, reply: RequestVoteReply) -> None:
+    def _on_vote_reply(self, reply: RequestVoteReply) -> None:
         if reply.pre_vote:
             kind = Kind.PRE_VOTED if reply.granted else Kind.REFUSED_PRE_VOTE
         else:
             kind = Kind.VOTED if reply.granted else Kind.REFUSED_VOTE
         self._add(kind, reply.receiver, term=reply.term)
 
-    def _compare(self, before: Configuration, now: Configuration) -> None:
-        for node in sorted({*before.members(), *now.members()}):
-            if now.is_voter(node) and not before.is_voter(node):
+    def _diff_members(self, previous: Configuration, current: Configuration) -> None:
+        for node in sorted({*previous.members(), *current.members()}):
+            if current.is_voter(node) and not previous.is_voter(node):
                 self._add(Kind.VOTER_ADDED, node)
-            elif node in now.learners and node not in before.learners:
+            elif node in current.learners and node not in previous.learners:
                 self._add(Kind.LEARNER_ADDED, node)
-            elif node not in now.members():
+            elif node not in current.members():
                 self._add(Kind.MEMBER_REMOVED, node)
 
     def _add(self, kind: Kind, peer: NodeId = NO_NODE, *, term: int | None = None, index: int = 0) -> None:
-        self._learn_names()
+        self._resolve_names()
         peers: tuple[str, ...] = ()
         if peer != NO_NODE:
             store_id = f"{peer:016x}"
@@ -284,7 +284,7 @@ class RaftEventLog:
                 self._late_names.setdefault(store_id, "")
         self._record(kind, self._term if term is None else term, peers, index)
 
-    def _learn_names(self) -> None:
+    def _resolve_names(self) -> None:
         for store_id, name in self._late_names.items():
             self._late_names[store_id] = name or self._name_of(int(store_id, 16))
 
@@ -294,12 +294,12 @@ class RaftEventLog:
         return event if peers == event.peers else replace(event, peers=peers)
 
     def _record(self, kind: Kind, term: int, peers: tuple[str, ...], index: int) -> None:
-        if kind in _REPEATED:
-            if (kind, term, peers) in self._said:
+        if kind in _DEDUPLICATED:
+            if (kind, term, peers) in self._seen:
                 return
-            self._said.add((kind, term, peers))
+            self._seen.add((kind, term, peers))
         else:
-            self._said.clear()
+            self._seen.clear()
         self._count += 1
         self.counts[kind] += 1
         self._events.append(RaftEvent(self._count, self._now_us(), term, kind, peers, index))

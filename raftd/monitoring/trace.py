@@ -45,11 +45,11 @@ class TraceWriter(RotatingFileHandler):
 
     def on_transition(self, transition: Transition) -> None:
         """Write one event as a line of JSON."""
-        before = self._failure_count
-        self.emit(logging.makeLogRecord({"msg": json.dumps(self._words(transition))}))
-        if before and self._failure_count == before:
+        failures = self._failure_count
+        self.emit(logging.makeLogRecord({"msg": json.dumps(self._to_dict(transition))}))
+        if failures and self._failure_count == failures:
             log.info(
-                "writing to the trace %s works again; up to %d lines are missing", self.baseFilename, before
+                "writing to the trace %s works again; up to %d lines are missing", self.baseFilename, failures
             )
             self._failure_count = 0
 
@@ -66,35 +66,35 @@ class TraceWriter(RotatingFileHandler):
         with suppress(OSError):  # a line is still in the buffer, and `handleError` has logged why
             super().close()
 
-    def _words(self, transition: Transition) -> dict[str, object]:
+    def _to_dict(self, transition: Transition) -> dict[str, object]:
         configuration, message = transition.configuration, transition.message
-        words: dict[str, object] = {
+        fields: dict[str, object] = {
             "time_ms": time.time_ns() // 1_000_000,
-            "node": self._shown(transition.node),
+            "node": self._store_name(transition.node),
             "event": transition.event,
             "role": transition.role,
             "term": transition.term,
-            "vote": self._shown(transition.vote),
-            "leader": self._shown(transition.leader),
+            "vote": self._store_name(transition.vote),
+            "leader": self._store_name(transition.leader),
             "last_index": transition.last_index,
             "commit_index": transition.commit,
             "message": "",
             "voters": self._names(configuration.voters),
         }
         if message is not None:
-            kind, sender = type(message).__name__, self._shown(message.sender)
-            words["message"] = f"{kind} of term {message.term} from {sender}"
+            kind, sender = type(message).__name__, self._store_name(message.sender)
+            fields["message"] = f"{kind} of term {message.term} from {sender}"
         # These fields are rarely set. Leave them out if they are empty.
         if configuration.outgoing:
-            words["outgoing"] = self._names(configuration.outgoing)
+            fields["outgoing"] = self._names(configuration.outgoing)
         if configuration.learners:
-            words["learners"] = self._names(configuration.learners)
+            fields["learners"] = self._names(configuration.learners)
         if transition.transfer_target:
-            words["transfer_target"] = self._shown(transition.transfer_target)
-        return words
+            fields["transfer_target"] = self._store_name(transition.transfer_target)
+        return fields
 
     def _names(self, store_ids: tuple[NodeId, ...]) -> list[str]:
-        return [self._shown(store_id) for store_id in store_ids]
+        return [self._store_name(store_id) for store_id in store_ids]
 
-    def _shown(self, store_id: NodeId) -> str:
+    def _store_name(self, store_id: NodeId) -> str:
         return self._name_of(store_id) or (f"{store_id:016x}" if store_id else "")

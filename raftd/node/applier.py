@@ -68,8 +68,8 @@ class Applier:
         self.machine = machine
         self._clock = clock
         self._listeners: list[EffectsListener] = []
-        self._restored: list[Callable[[], None]] = []
-        self._new_term: list[Callable[[int, int], None]] = []
+        self._restore_listeners: list[Callable[[], None]] = []
+        self._term_listeners: list[Callable[[int, int], None]] = []
         self._core: ConfigurationCore | None = None
         self.last_applied, self.last_applied_term = applied
         clock.observe(machine.state.cluster_time_ms)
@@ -87,11 +87,11 @@ class Applier:
 
         Listeners of ``on_effects`` are not told about the changes in a snapshot.
         """
-        self._restored.append(listener)
+        self._restore_listeners.append(listener)
 
     def on_new_term(self, listener: Callable[[int, int], None]) -> None:
         """Call ``listener`` after the first entry of each term, with the term and the index of this entry."""
-        self._new_term.append(listener)
+        self._term_listeners.append(listener)
 
     def restore(self, state: State, index: int, term: int) -> None:
         """Replace the applied state by that of a snapshot."""
@@ -99,7 +99,7 @@ class Applier:
         self._clock.observe(state.cluster_time_ms)
         self.last_applied = index
         self.last_applied_term = term
-        for listener in self._restored:
+        for listener in self._restore_listeners:
             listener()
 
     def apply(self, entry: Entry) -> tuple[Reply, ...]:
@@ -136,8 +136,8 @@ class Applier:
         self.last_applied = entry.index
         if entry.term != self.last_applied_term:
             self.last_applied_term = entry.term
-            for began in self._new_term:
-                began(entry.term, entry.index)
+            for term_listener in self._term_listeners:
+                term_listener(entry.term, entry.index)
         if effects:
             for listener in self._listeners:
                 listener(entry.index, effects)
@@ -155,9 +155,13 @@ class Applier:
         changes = decode_conf_change(entry.data) if entry.data else ()
         if self._core is None:
             raise RuntimeError("a change of the membership was committed, but the applier has no core")
-        now = self._core.apply_conf_change(to_core(changes) if changes else LEAVE_JOINT)
+        config = self._core.apply_conf_change(to_core(changes) if changes else LEAVE_JOINT)
         outcome = self.machine.apply_conf_change(
-            entry.index, changes, frozenset(now.voters), frozenset(now.learners), frozenset(now.outgoing)
+            entry.index,
+            changes,
+            frozenset(config.voters),
+            frozenset(config.learners),
+            frozenset(config.outgoing),
         )
         return outcome.effects
 
@@ -166,7 +170,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Applied:
+class ApplyResult:
     """The result of ``ApplyQueue.apply``.
 
     Attributes:
@@ -195,35 +199,35 @@ class ApplyQueue:
         self._applier = applier
         self._proposer = proposer
         self._clock = clock
-        self._waiting: deque[Entry | ReceivedSnapshot] = deque()
+        self._pending: deque[Entry | ReceivedSnapshot] = deque()
 
     def __bool__(self) -> bool:
-        return bool(self._waiting)
+        return bool(self._pending)
 
     def add(self, items: Iterable[Entry | ReceivedSnapshot]) -> None:
         """Add entries and snapshots to the end of the queue."""
-        self._waiting.extend(items)
+        self._pending.extend(items)
 
-    def apply(self, until_ms: int) -> Applied:
+    def apply(self, until_ms: int) -> ApplyResult:
         """Apply entries in order until the time ``until_ms``, but at least one entry.
 
         One entry may take long, for example if it creates an array of many tasks. Messages and ticks must not wait for
         several such entries.
         """
-        done = Applied()
-        while self._waiting and (not done.index or self._clock.monotonic_ms() < until_ms):
-            item = self._waiting.popleft()
+        result = ApplyResult()
+        while self._pending and (not result.index or self._clock.monotonic_ms() < until_ms):
+            item = self._pending.popleft()
             if isinstance(item, ReceivedSnapshot):
                 self._restore(item)
-                done.index = item.announcement.snapshot.index
+                result.index = item.announcement.snapshot.index
                 continue
             self._proposer.applied(item, self._applier.apply(item))
-            done.index = item.index
-            done.entries += 1
-            done.size_bytes += entry_bytes(item)
-        if done.index:
-            self._raw.applied(done.index)
-        return done
+            result.index = item.index
+            result.entries += 1
+            result.size_bytes += entry_bytes(item)
+        if result.index:
+            self._raw.applied(result.index)
+        return result
 
     def _restore(self, received: ReceivedSnapshot) -> None:
         snapshot = received.announcement.snapshot

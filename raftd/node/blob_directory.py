@@ -19,23 +19,25 @@ from raftd.transport.peer_blobs import GrpcPeerBlobs
 
 REQUEST_TIMEOUT_S = 5.0
 
-SELECTED_AT_ONCE = 500
+SCAN_BATCH_SIZE = 500
 """About how many blobs are copied or forgotten together."""
 
 T = TypeVar("T")
 
 
-async def select(state: State, is_wanted: Callable[[BlobRecord], bool]) -> AsyncIterator[list[BlobRecord]]:
+async def scan_blobs(
+    state: State, predicate: Callable[[BlobRecord], bool]
+) -> AsyncIterator[list[BlobRecord]]:
     """Yield the wanted ones of the present records in parts, and let the event loop do other work in between."""
-    part: list[BlobRecord] = []
+    batch: list[BlobRecord] = []
     for chunk in state.blobs.freeze():
-        part += filter(is_wanted, chunk.values())
-        if len(part) >= SELECTED_AT_ONCE:
-            yield part
-            part = []
+        batch += filter(predicate, chunk.values())
+        if len(batch) >= SCAN_BATCH_SIZE:
+            yield batch
+            batch = []
         await asyncio.sleep(0)
-    if part:
-        yield part
+    if batch:
+        yield batch
 
 
 class AppliedDirectory:
@@ -73,16 +75,16 @@ class AppliedDirectory:
 
     def is_up(self, node: str) -> bool:
         """Return whether the node is up, as far as the cluster knows. A node that has never registered counts as up."""
-        known = self._machine.state.nodes.get(node)
-        return known is None or known.health is Health.UP
+        record = self._machine.state.nodes.get(node)
+        return record is None or record.health is Health.UP
 
 
 class RemoteDirectory:
     """The blob directory for a worker, which has no log: every question goes to a member."""
 
-    def __init__(self, known: LeaderDiscovery, calls: GrpcPeerBlobs) -> None:
-        self._members = known
-        self._calls = calls
+    def __init__(self, discovery: LeaderDiscovery, client: GrpcPeerBlobs) -> None:
+        self._members = discovery
+        self._client = client
         self._next_voters: Sequence[str] = ()
 
     def record(self, digest: str) -> BlobRecord | None:
@@ -96,17 +98,17 @@ class RemoteDirectory:
             RaftdError: no member could answer.
         """
         try:
-            return await self._first_voter(lambda name: self._calls.record(name, digest, REQUEST_TIMEOUT_S))
+            return await self._try_voters(lambda name: self._client.record(name, digest, REQUEST_TIMEOUT_S))
         except BlobNotFound:
             return None
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.cluster.Enter``."""
-        self._next_voters = await self._first_voter(
-            lambda name: self._calls.enter(name, ref, holders, task_id, REQUEST_TIMEOUT_S)
+        self._next_voters = await self._try_voters(
+            lambda name: self._client.enter(name, ref, holders, task_id, REQUEST_TIMEOUT_S)
         )
 
-    async def _first_voter(self, ask: Callable[[str], Awaitable[T]]) -> T:
+    async def _try_voters(self, request: Callable[[str], Awaitable[T]]) -> T:
         """Ask the leader, then the other voters, until one answers."""
         leader = self._members.leader_name
         voters = [leader] if leader else []
@@ -114,7 +116,7 @@ class RemoteDirectory:
         failure: RaftdError = PeerUnreachable("no voter is known")
         for name in voters:
             try:
-                return await ask(name)
+                return await request(name)
             except BlobNotFound:
                 # Only the leader can say that a blob does not exist, and its state is up to date. Do not ask other
                 # voters.

@@ -21,7 +21,7 @@ from contextlib import suppress
 from raftd.base.backoff import until_next_multiple_s
 from raftd.blobs.local import LocalBlobs, ReplicaVersion, split_groups
 from raftd.errors import RaftdError
-from raftd.node.blob_directory import REQUEST_TIMEOUT_S, select
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, scan_blobs
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads.blob_replication import live_voters, under_replicated
 from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
@@ -36,7 +36,7 @@ INTERVAL_S = 30.0
 FILE_CHECKS = 6
 """How often in this time it looks for files to delete. An operator may be waiting for their space."""
 
-DAMAGE_CHECKS = 30
+CORRUPTION_CHECKS = 30
 """How often in this time it looks whether a read has found a damaged copy."""
 
 GRACE_S = 60.0
@@ -48,7 +48,7 @@ UNRECORDED_MS = 30_000
 IDLE_MS = 600_000
 """How long after its last use to keep any other file that is not needed. A task may still open its path."""
 
-CHECKED_AT_ONCE = 1000
+YIELD_EVERY = 1000
 """After checking this many copies, let the event loop do other work."""
 
 
@@ -76,29 +76,29 @@ class BlobGarbageCollector:
         self._grace_s = grace_s
         self._unrecorded_ms = unrecorded_ms
         self._idle_ms = idle_ms
-        self._damage_count: int | None = 0
+        self._corruption_count: int | None = 0
         """``LocalBlobs.bad_replica_count`` at the last search for missing copies; None if the next one is due."""
-        self._deleting = asyncio.Lock()
+        self._delete_lock = asyncio.Lock()
         self._unneeded: set[ReplicaVersion] = set()
         """The small copies that were not needed at the last check."""
         self._unneeded_at_s = 0.0
 
     async def run(self) -> None:
         """Clean up until cancelled."""
-        tick_s = self._interval_s / DAMAGE_CHECKS
+        tick_s = self._interval_s / CORRUPTION_CHECKS
 
-        async def repeat(work: Callable[[], Awaitable[None]], count: int) -> None:
+        async def repeat(step: Callable[[], Awaitable[None]], count: int) -> None:
             while True:
                 await asyncio.sleep(self._interval_s / count - tick_s + until_next_multiple_s(tick_s))
                 # This fails while there is no leader. The next round tries again.
                 with suppress(RaftdError):
-                    await work()
+                    await step()
 
         # Each has its own loop: verifying or fetching a large blob can take minutes.
         await asyncio.gather(
             repeat(self.clean, 1),
             repeat(self.delete_files, FILE_CHECKS),
-            repeat(self.restore_missing, DAMAGE_CHECKS),
+            repeat(self.restore_missing, CORRUPTION_CHECKS),
         )
 
     async def clean(self) -> None:
@@ -108,50 +108,52 @@ class BlobGarbageCollector:
             RaftdError: no leader answered in time, or the disk failed.
         """
         await self._local.scrub_next()
-        self._damage_count = None
+        self._corruption_count = None
         if self._member.node.is_leader:
-            await self._forget_unused()
-        await self._delete(await self._old_copies())
+            await self._drop_unreferenced()
+        await self._delete(await self._expired_replicas())
 
     async def delete_files(self) -> None:
         """Delete the files that this node need not keep. Raises like ``clean``."""
-        unneeded = await self._unneeded_of(self._local.disk.idle(self._unrecorded_ms))
+        unneeded = await self._filter_unneeded(self._local.disk.idle(self._unrecorded_ms))
         idle = set(self._local.disk.idle(self._idle_ms) if unneeded else ())
-        if old := [copy for copy in unneeded if copy in idle or self._member.state.blob(copy[0]) is None]:
-            await self._delete(old)
+        if garbage := [
+            replica for replica in unneeded if replica in idle or self._member.state.blob(replica[0]) is None
+        ]:
+            await self._delete(garbage)
 
-    async def _forget_unused(self) -> None:
+    async def _drop_unreferenced(self) -> None:
         """Remove the blobs to which nothing refers from the blob directory."""
         state, count = self._member.state, 0
-        async for unused in select(state, lambda record: is_unused(state, record, state.cluster_time_ms)):
+        async for unused in scan_blobs(state, lambda record: is_unused(state, record, state.cluster_time_ms)):
             command = ForgetBlobs(tuple(record.ref.digest for record in unused))
             await self._member.node.propose([command], timeout=REQUEST_TIMEOUT_S)
             count += len(unused)
         if count:
             log.info("deleting %d blobs that no task or name refers to", count)
 
-    async def _delete(self, old: Sequence[ReplicaVersion]) -> None:
+    async def _delete(self, garbage: Sequence[ReplicaVersion]) -> None:
         """Delete copies, except those that are needed or stored again in the meantime."""
-        if old:
+        if garbage:
             await self._write_barrier()
-        async with self._deleting:  # two threads must not remove the same pack
-            await self._local.delete(await self._unneeded_of(old))
+        async with self._delete_lock:  # two threads must not remove the same pack
+            await self._local.delete(await self._filter_unneeded(garbage))
 
-    async def _old_copies(self) -> list[ReplicaVersion]:
+    async def _expired_replicas(self) -> list[ReplicaVersion]:
         """Return the small copies that were neither needed nor stored again since the last check."""
         loop = asyncio.get_running_loop()
         if self._unneeded and loop.time() - self._unneeded_at_s < self._grace_s:
             return []
-        unneeded = await self._unneeded_of(self._local.packs.entries())
-        before, self._unneeded, self._unneeded_at_s = self._unneeded, set(unneeded), loop.time()
-        return [copy for copy in unneeded if copy in before]
+        unneeded = await self._filter_unneeded(self._local.packs.entries())
+        previous, self._unneeded, self._unneeded_at_s = self._unneeded, set(unneeded), loop.time()
+        return [replica for replica in unneeded if replica in previous]
 
-    async def _unneeded_of(self, copies: Iterable[ReplicaVersion]) -> list[ReplicaVersion]:
+    async def _filter_unneeded(self, replicas: Iterable[ReplicaVersion]) -> list[ReplicaVersion]:
         unneeded = []
-        for number, copy in enumerate(copies):
-            if not self._is_needed(copy[0]):
-                unneeded.append(copy)
-            if number % CHECKED_AT_ONCE == 0:
+        for number, replica in enumerate(replicas):
+            if not self._is_needed(replica[0]):
+                unneeded.append(replica)
+            if number % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
         return unneeded
 
@@ -168,14 +170,14 @@ class BlobGarbageCollector:
 
     async def restore_missing(self) -> None:
         """Fetch blobs that this node should have and does not have. If that fails, take it off their holders."""
-        if self._damage_count == self._local.bad_replica_count:
+        if self._corruption_count == self._local.bad_replica_count:
             return
-        self._damage_count = self._local.bad_replica_count
+        self._corruption_count = self._local.bad_replica_count
 
         def is_missing(record: BlobRecord) -> bool:
             return self._member.local.name in record.holders and self._local.stat(record.ref.digest) is None
 
-        async for missing in select(self._member.state, is_missing):
+        async for missing in scan_blobs(self._member.state, is_missing):
             log.warning("%d blobs are damaged or missing on this node; copying them again", len(missing))
             for group in split_groups(missing):
                 await self._member.blobs.hold(group)
@@ -208,6 +210,6 @@ class WorkerGarbageCollector:
         """Delete the files that were idle at the last check, if the attempts of that time have ended."""
         running = self._running()
         if running.isdisjoint(self._readers):
-            old, self._idle, self._readers = self._idle, list(self._local.disk.idle(IDLE_MS)), running
-            if old:
-                await self._local.delete(old)
+            garbage, self._idle, self._readers = self._idle, list(self._local.disk.idle(IDLE_MS)), running
+            if garbage:
+                await self._local.delete(garbage)

@@ -29,7 +29,7 @@ from raftd.scheduler.state.replies import (
 )
 from raftd.scheduler.state.sizes import records_bytes
 
-DEFAULT_CHANGES_KEPT = 20_000
+DEFAULT_MAX_CHANGES = 20_000
 KEPT_BYTES = 32 * 1024 * 1024
 """The maximum size of the ended tasks in the changes that are kept. The state may have deleted their records."""
 
@@ -62,8 +62,8 @@ def change_topics(change: Change) -> tuple[Topic, ...]:
         task = change.task
         if task.counts_in and task.state.terminal:
             # If the record of such a job was deleted, nothing else would wake a client that waits for it.
-            own = () if task.job_id is None else (job_tasks_topic(task.job_id),)
-            return ALL_CHANGES, task_topic(task.id), *own, *map(job_topic, task.counts_in)
+            job_topics = () if task.job_id is None else (job_tasks_topic(task.job_id),)
+            return ALL_CHANGES, task_topic(task.id), *job_topics, *map(job_topic, task.counts_in)
         if task.job_id is None:
             return ALL_CHANGES, task_topic(task.id)
         return ALL_CHANGES, task_topic(task.id), job_tasks_topic(task.job_id)
@@ -92,13 +92,13 @@ class Subscriber:
 
     def __init__(self) -> None:
         self._index = 0
-        self._woken = asyncio.Event()
+        self._event = asyncio.Event()
 
     def notify(self, index: int) -> None:
         """Wake the caller of ``changed``, because the entry with this index has changed something."""
-        if not self._woken.is_set():
+        if not self._event.is_set():
             self._index = index
-            self._woken.set()
+            self._event.set()
 
     async def changed(self) -> int:
         """Wait for the next change. Return the index from which to read the changes.
@@ -106,8 +106,8 @@ class Subscriber:
         First read all changes that are there. There must be no ``await`` between that and this call. Otherwise a change
         in between would be missed.
         """
-        self._woken.clear()
-        await self._woken.wait()
+        self._event.clear()
+        await self._event.wait()
         return self._index
 
 
@@ -118,10 +118,10 @@ class ChangeFeed:
         changes_kept: if there are more changes than this, the oldest entries are dropped.
     """
 
-    def __init__(self, changes_kept: int = DEFAULT_CHANGES_KEPT) -> None:
-        self._kept = changes_kept
+    def __init__(self, changes_kept: int = DEFAULT_MAX_CHANGES) -> None:
+        self._max_changes = changes_kept
         self._entries: deque[tuple[int, tuple[Change, ...], int]] = deque()
-        """The index, the changes and the ``_ended_bytes`` of each entry."""
+        """The index, the changes and the ``_finished_bytes`` of each entry."""
         self._count = self._size_bytes = 0
         self._floor = 1
         self._last_index = 0
@@ -145,19 +145,19 @@ class ChangeFeed:
         if not changes:
             return
         self._last_index = index
-        self._entries.append((index, changes, size_bytes := _ended_bytes(changes)))
+        self._entries.append((index, changes, size_bytes := _finished_bytes(changes)))
         self._count += len(changes)
         self._size_bytes += size_bytes
-        while (self._count > self._kept or self._size_bytes > KEPT_BYTES) and len(self._entries) > 1:
+        while (self._count > self._max_changes or self._size_bytes > KEPT_BYTES) and len(self._entries) > 1:
             oldest, dropped, size_bytes = self._entries.popleft()
             self._count -= len(dropped)
             self._size_bytes -= size_bytes
             self._floor = oldest + 1
         if self._subscribers:
             for change in changes:
-                for subject in change_topics(change):
-                    for follower in self._subscribers.get(subject, ()):
-                        follower.notify(index)
+                for topic in change_topics(change):
+                    for subscriber in self._subscribers.get(topic, ()):
+                        subscriber.notify(index)
 
     def restart(self, index: int) -> None:
         """Drop all changes, because a snapshot that ends at ``index`` has replaced the state."""
@@ -165,34 +165,34 @@ class ChangeFeed:
         self._count = self._size_bytes = 0
         self._floor = index + 1
         self._last_index = index
-        for followers in self._subscribers.values():
-            for follower in followers:
-                follower.notify(index)
+        for subscribers in self._subscribers.values():
+            for subscriber in subscribers:
+                subscriber.notify(index)
 
     def page(self, from_index: int, limit: int) -> Page:
         """Return changes with an index >= ``from_index``: whole entries, until there are at least ``limit`` changes."""
-        taken: list[Change] = []
+        batch: list[Change] = []
         position = self._position(from_index)
         for index, changes, _ in islice(self._entries, position, None):
-            taken.extend(changes)
-            if len(taken) >= limit:
-                return Page(tuple(taken), index + 1, from_index < self._floor)
-        return Page(tuple(taken), max(from_index, self.next_index), from_index < self._floor)
+            batch.extend(changes)
+            if len(batch) >= limit:
+                return Page(tuple(batch), index + 1, from_index < self._floor)
+        return Page(tuple(batch), max(from_index, self.next_index), from_index < self._floor)
 
     @contextmanager
-    def subscribe(self, subjects: Collection[Topic]) -> Iterator[Subscriber]:
+    def subscribe(self, topics: Collection[Topic]) -> Iterator[Subscriber]:
         """Return an object that waits for changes of these subjects, until the block ends."""
-        follower = Subscriber()
-        for subject in subjects:
-            self._subscribers.setdefault(subject, set()).add(follower)
+        subscriber = Subscriber()
+        for topic in topics:
+            self._subscribers.setdefault(topic, set()).add(subscriber)
         try:
-            yield follower
+            yield subscriber
         finally:
-            for subject in subjects:
-                followers = self._subscribers[subject]
-                followers.discard(follower)
-                if not followers:
-                    del self._subscribers[subject]
+            for topic in topics:
+                subscribers = self._subscribers[topic]
+                subscribers.discard(subscriber)
+                if not subscribers:
+                    del self._subscribers[topic]
 
     def _position(self, from_index: int) -> int:
         """Return the position of the first entry with an index >= ``from_index``.
@@ -207,7 +207,7 @@ class ChangeFeed:
         return position
 
 
-def _ended_bytes(changes: Sequence[Change]) -> int:
+def _finished_bytes(changes: Sequence[Change]) -> int:
     """Return the size of the tasks and jobs that have ended in these changes. The state limits all others."""
     tasks, size_bytes = [], 0
     for change in changes:
@@ -219,7 +219,7 @@ def _ended_bytes(changes: Sequence[Change]) -> int:
     return size_bytes + records_bytes(tasks) if tasks else size_bytes
 
 
-class Waiter(Protocol):
+class TaskWaiter(Protocol):
     """Is notified when certain tasks start or end. Its methods must return at once."""
 
     def started(self, task: Task) -> None:
@@ -239,16 +239,16 @@ class TaskNotifier:
     """
 
     def __init__(self, applier: Applier) -> None:
-        self._waiters: dict[str, Waiter] = {}
+        self._waiters: dict[str, TaskWaiter] = {}
         applier.on_effects(self._on_effects)
         applier.on_restored(self.restart)
 
-    def add(self, request_ids: Iterable[str], waiter: Waiter) -> None:
+    def add(self, request_ids: Iterable[str], waiter: TaskWaiter) -> None:
         """Call ``waiter`` when the tasks of these requests start or end. Each task has only one waiter, the latest."""
         for request_id in request_ids:
             self._waiters[request_id] = waiter
 
-    def remove(self, request_ids: Iterable[str], waiter: Waiter) -> None:
+    def remove(self, request_ids: Iterable[str], waiter: TaskWaiter) -> None:
         """Stop calling ``waiter`` for these tasks. Other waiters are not affected."""
         for request_id in request_ids:
             if self._waiters.get(request_id) is waiter:

@@ -58,7 +58,7 @@ class ClusterClock:
         self._last_ms = 0
         """The cluster time at the monotonic time ``_seen_at_ms``; 0 if no entry with a time is known yet."""
         self._seen_at_ms = clock.monotonic_ms()
-        self._runs = False
+        self._running = False
 
     def run(self) -> None:
         """Let the time advance from now on, because this node knows a leader for the first time. Idempotent.
@@ -66,8 +66,8 @@ class ClusterClock:
         Until then, this node may have waited for hours for a majority. This time does not count, because the cluster
         did not run.
         """
-        if not self._runs:
-            self._runs = True
+        if not self._running:
+            self._running = True
             self._last_ms = self._last_ms or START_MS
             self._seen_at_ms = self._clock.monotonic_ms()
 
@@ -90,7 +90,7 @@ class ClusterClock:
         return self._clock.wall_ms()
 
 
-TICKS_AT_ONCE = 2
+MAX_CATCH_UP_TICKS = 2
 """After a delay, the event loop advances Raft's clock by at most this many ticks (docs/internals/decisions/raft.md)."""
 
 WINDOW_S = 10.0
@@ -101,21 +101,21 @@ class LoopLag:
 
     def __init__(self) -> None:
         self._window = 0
-        self._largest_s = (0.0, 0.0)
+        self._max_s = (0.0, 0.0)
         """The maximum delay in seconds: first in the current window of ``WINDOW_S``, then in the previous window."""
 
     def record(self, due_s: float, now_s: float) -> None:
         """Record a delay: the event loop should have run a callback at ``due_s``, and runs it at ``now_s``."""
         window = int(now_s // WINDOW_S)
         if window != self._window:
-            before = self._largest_s[0] if window == self._window + 1 else 0.0
-            self._window, self._largest_s = window, (0.0, before)
-        self._largest_s = (max(self._largest_s[0], now_s - due_s), self._largest_s[1])
+            previous = self._max_s[0] if window == self._window + 1 else 0.0
+            self._window, self._max_s = window, (0.0, previous)
+        self._max_s = (max(self._max_s[0], now_s - due_s), self._max_s[1])
 
     @property
     def max_ms(self) -> float:
         """The maximum delay of the event loop, in milliseconds."""
-        return 1000 * max(self._largest_s)
+        return 1000 * max(self._max_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,9 +159,9 @@ class Ticker:
         self._due_ms = 0
         """The time of the next tick at which the core may have something to do."""
         self._timer: asyncio.TimerHandle | None = None
-        self._rings_ms = 0
+        self._timer_ms = 0
         """The monotonic time at which ``_timer`` fires."""
-        self._tick_passed = False
+        self._tick_elapsed = False
         """Whether a tick had passed at the last call of ``take``."""
         self.last_ms = self.now_ms = clock.monotonic_ms()
 
@@ -173,34 +173,34 @@ class Ticker:
     def take(self) -> ElapsedTicks:
         """Return the ticks that have passed since the last call."""
         self.now_ms = self._clock.monotonic_ms()
-        passed = (self.now_ms - self.last_ms) // self._tick_ms
-        self._tick_passed = passed > 0
-        if not self._tick_passed:
-            return _NONE
-        self.last_ms += passed * self._tick_ms
+        elapsed = (self.now_ms - self.last_ms) // self._tick_ms
+        self._tick_elapsed = elapsed > 0
+        if not self._tick_elapsed:
+            return _NO_TICKS
+        self.last_ms += elapsed * self._tick_ms
         quiet, self._quiet = self._quiet, 0
-        if passed > quiet + TICKS_AT_ONCE:
-            return ElapsedTicks(0, TICKS_AT_ONCE, (passed - TICKS_AT_ONCE) * self._tick_ms)
-        quiet = min(passed, quiet)
-        return ElapsedTicks(quiet, passed - quiet, 0)
+        if elapsed > quiet + MAX_CATCH_UP_TICKS:
+            return ElapsedTicks(0, MAX_CATCH_UP_TICKS, (elapsed - MAX_CATCH_UP_TICKS) * self._tick_ms)
+        quiet = min(elapsed, quiet)
+        return ElapsedTicks(quiet, elapsed - quiet, 0)
 
     def sleep(self, quiet: int) -> None:
         """Do not wake the loop for the next ``quiet`` ticks: the core has nothing to do. Other events still wake it."""
         self._quiet = quiet
         self._due_ms = self.last_ms + (quiet + 1) * self._tick_ms
         if self._timer is not None:
-            if self._rings_ms == self._due_ms or (self._rings_ms < self._due_ms and not self._tick_passed):
-                # Keep a timer that fires too early: `_ring` then sets another one. That is cheaper than a new timer at
+            if self._timer_ms == self._due_ms or (self._timer_ms < self._due_ms and not self._tick_elapsed):
+                # Keep a timer that fires too early: `_on_timer` then sets another one. That is cheaper than a new timer at
                 # every call. But replace it if a tick has passed: an early timer would wake an idle node for nothing.
                 return
             self._timer.cancel()
             # After a delay, another event may run the loop before the timer does.
             self.lag.record(self._timer.when(), self._loop.time())
-        self._rings_ms = self._due_ms
+        self._timer_ms = self._due_ms
         due_s = self._loop.time() + max(0, self._due_ms - self._clock.monotonic_ms()) / 1000
-        self._timer = self._loop.call_at(due_s, self._ring, due_s)
+        self._timer = self._loop.call_at(due_s, self._on_timer, due_s)
 
-    def _ring(self, due_s: float) -> None:
+    def _on_timer(self, due_s: float) -> None:
         self.lag.record(due_s, self._loop.time())
         self._timer = None
         if self._clock.monotonic_ms() < self._due_ms:
@@ -209,4 +209,4 @@ class Ticker:
             self._wake()
 
 
-_NONE = ElapsedTicks(0, 0, 0)
+_NO_TICKS = ElapsedTicks(0, 0, 0)

@@ -29,12 +29,12 @@ from raftd.storage.errors import StateDiverged
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 0.01
+CHUNK_DELAY_S = 0.01
 """The pause between two parts of the state. Each part takes about 1 ms, so most of the time is left for other work."""
 
-CALL_TIMEOUT_S = 5.0
+RPC_TIMEOUT_S = 5.0
 
-EXIT_S = 0.5
+EXIT_DELAY_S = 0.5
 """How long the process keeps running after the node has noticed that its state is wrong.
 
 During this time, the other nodes get its digest. So they know why it has ended, and can tell the operator.
@@ -72,7 +72,7 @@ class ConsistencyChecker:
         self._digests: dict[NodeId, StateDigest] = {}
         self._configuration = Configuration(())
         self._is_computing = False
-        self._has_ended = False
+        self._is_halting = False
         self.diverged: set[NodeId] = set()
         member.applier.on_effects(self._on_effects)
 
@@ -85,7 +85,7 @@ class ConsistencyChecker:
             if self._is_computing:
                 continue  # the next comparison would end this one, and none would ever be complete
             try:
-                await self._member.node.propose((CompareStates(),), timeout=CALL_TIMEOUT_S)
+                await self._member.node.propose((CompareStates(),), timeout=RPC_TIMEOUT_S)
             except RaftdError as error:
                 log.info("the nodes do not compare their states now: %s", error.message)
 
@@ -93,76 +93,76 @@ class ConsistencyChecker:
         if ComparisonDue not in map(type, effects):
             return
         # Freeze the state here, because the next entry can be applied right after this call.
-        parts = encode_snapshot(self._member.state.freeze())
-        self._due.put_nowait((index, self._member.node.loop.configuration, parts))
+        chunks = encode_snapshot(self._member.state.freeze())
+        self._due.put_nowait((index, self._member.node.loop.configuration, chunks))
 
     async def run(self) -> None:
         """Compute the digest of this node when it is due, and exchange it with all members, until cancelled."""
         while True:
-            index, configuration, parts = await self._due.get()
+            index, configuration, chunks = await self._due.get()
             self._is_computing = True
-            digest = await self._compute(parts)
+            digest = await self._compute(chunks)
             self._is_computing = False
             if digest is None or index < self._index:
                 continue  # there is a later comparison
             own = StateDigest(index, self._version, digest)
             self._configuration = configuration
-            self._take(self._member.local.store_id, own)
-            others = [
+            self._add_digest(self._member.local.store_id, own)
+            peers = [
                 store_id for store_id in configuration.members() if store_id != self._member.local.store_id
             ]
-            await asyncio.gather(*[self._exchange(store_id, own) for store_id in others])
+            await asyncio.gather(*[self._exchange(store_id, own) for store_id in peers])
 
-    async def _compute(self, parts: Iterator[bytes]) -> bytes | None:
+    async def _compute(self, chunks: Iterator[bytes]) -> bytes | None:
         """Return the digest of a state; None if the next comparison is due before the digest is complete."""
         digest = blake2b(digest_size=16)
-        for part in parts:
-            digest.update(part)
-            await asyncio.sleep(PAUSE_S)
+        for chunk in chunks:
+            digest.update(chunk)
+            await asyncio.sleep(CHUNK_DELAY_S)
             if not self._due.empty():
                 return None
         return digest.digest()
 
     async def _exchange(self, store_id: NodeId, own: StateDigest) -> None:
         try:
-            self._take(store_id, await self._member.client.exchange(store_id, own, CALL_TIMEOUT_S))
+            self._add_digest(store_id, await self._member.client.exchange(store_id, own, RPC_TIMEOUT_S))
         except RaftdError as error:
             # If the member is down, it will apply the entry after its next start, and then call this node.
             log.debug("the state was not compared with that of store %016x: %s", store_id, error.message)
 
     def receive(self, store_id: NodeId, digest: StateDigest) -> StateDigest:
         """Take the digest of another member, and return that of this node for the same entry, if there is one."""
-        self._take(store_id, digest)
+        self._add_digest(store_id, digest)
         return self._digests.get(self._member.local.store_id, StateDigest())
 
-    def _take(self, store_id: NodeId, digest: StateDigest) -> None:
+    def _add_digest(self, store_id: NodeId, digest: StateDigest) -> None:
         if digest.index > self._index:
             self._index = digest.index
             self._digests.clear()
         if digest.index == self._index and digest.index:
             self._digests[store_id] = digest
-            self._judge()
+            self._check_divergence()
 
-    def _judge(self) -> None:
+    def _check_divergence(self) -> None:
         """Compare the digests that are there. End this node if it differs from a majority."""
         own = self._digests.get(self._member.local.store_id)
-        if own is None or self._has_ended:
+        if own is None or self._is_halting:
             return
-        agreeing: dict[bytes, list[NodeId]] = {}
-        for store_id, one in self._digests.items():
-            if one.version != own.version:
+        by_digest: dict[bytes, list[NodeId]] = {}
+        for store_id, other in self._digests.items():
+            if other.version != own.version:
                 continue
-            agreeing.setdefault(one.digest, []).append(store_id)
-            if one == own:
+            by_digest.setdefault(other.digest, []).append(store_id)
+            if other == own:
                 self.diverged.discard(store_id)
             elif store_id not in self.diverged:
                 self.diverged.add(store_id)
                 log.error("after entry %d, store %016x has another state than this node", own.index, store_id)
         majority = [
-            digest for digest, members in agreeing.items() if has_quorum(self._configuration, members)
+            digest for digest, members in by_digest.items() if has_quorum(self._configuration, members)
         ]
         if majority and majority != [own.digest]:
-            self._has_ended = True
+            self._is_halting = True
             asyncio.get_running_loop().call_later(
-                EXIT_S, self._member.node.loop.halt, StateDiverged(own.index)
+                EXIT_DELAY_S, self._member.node.loop.halt, StateDiverged(own.index)
             )

@@ -67,7 +67,7 @@ class LogWriter:
         Returns:
             The last ``Ready.number`` that is on disk now (0 if none is new), and the snapshots to apply now, in order.
         """
-        reached = 0
+        last_number = 0
         installed: list[ReceivedSnapshot] = []
         durable_number = max(self._durable_number, self._unwritten_number)
         while self._writing and self._writing[0][0].number <= durable_number:
@@ -78,8 +78,8 @@ class LogWriter:
                 installed.append(received)
             self._view.append(ready.entries)
             self._send(ready.messages_after_persist)
-            reached = ready.number
-        return reached, installed
+            last_number = ready.number
+        return last_number, installed
 
     @property
     def oldest_ms(self) -> int:

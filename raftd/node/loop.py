@@ -36,10 +36,10 @@ from raftd.storage.writer_thread import LogStore
 log = logging.getLogger(__name__)
 
 
-APPLY_MS_PER_TURN = 20
+APPLY_BUDGET_MS = 20
 """One turn of the loop applies entries for at most this long, plus the time for one entry. The rest waits."""
 
-READIES_PER_TURN = 8
+MAX_READIES = 8
 """One turn handles at most this many outputs of the core. Then other tasks of the event loop can run."""
 
 LOST_ENTRIES_EXIT_S = 0.5
@@ -98,22 +98,22 @@ class RaftLoop:
         self._event_loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
         """The ``contextvars`` of the loop. Otherwise it would run with those of the caller that wakes it."""
-        self._woken = False
+        self._scheduled = False
         """Whether the event loop will soon call ``_run``."""
         self._messages: deque[Message | ReceivedSnapshot] = deque()
-        self._arrived: list[ReceivedSnapshot] = []
+        self._received: list[ReceivedSnapshot] = []
         self._unreachable: set[raft.NodeId] = set()
-        self._ended: set[raft.NodeId] = set()
+        self._exited: set[raft.NodeId] = set()
         self._heard_ms: dict[raft.NodeId, int] = {}
         self.reads = ReadTracker()
-        self._writes = LogWriter(storage, view, self._send, clock.monotonic_ms)
+        self._log_writer = LogWriter(storage, view, self._send, clock.monotonic_ms)
         self._tick_ms = tick_ms
         self._awaits_disk = False
         """Whether the storage thread must wake the loop as soon as a write is on disk."""
         self.ticker = Ticker(clock, tick_ms, self._run_now)
         self._started = False
         self.stopping = False
-        self._ending = False
+        self._halting = False
         """Set when the disk has lost log entries. The process ends ``LOST_ENTRIES_EXIT_S`` later."""
         applier.bind(raw)
 
@@ -160,13 +160,13 @@ class RaftLoop:
 
     def report_exited(self, store_id: raft.NodeId) -> None:
         """Tell the core that the process of another node has ended; see ``RawNode.report_ended``."""
-        self._ended.add(store_id)
+        self._exited.add(store_id)
         self.wake()
 
     def durable(self, number: int) -> None:
         """Record that the core's outputs up to this ``Ready.number`` are on disk. The storage thread calls this."""
         # Record the number in this thread. If the event loop did it and were busy, the disk would seem to be slow.
-        self._writes.durable(number)
+        self._log_writer.durable(number)
         if self._awaits_disk:
             self._event_loop.call_soon_threadsafe(self._run_now)
 
@@ -176,8 +176,8 @@ class RaftLoop:
 
     def wake(self) -> None:
         """Run the loop soon. It then handles everything that has arrived."""
-        if self._started and not self._woken:
-            self._woken = True
+        if self._started and not self._scheduled:
+            self._scheduled = True
             self._event_loop.call_soon(self._run, context=self._context)
 
     @property
@@ -204,59 +204,59 @@ class RaftLoop:
     def snapshot_taken(self, snapshot: raft.Snapshot, kept_entries: int, kept_bytes: int) -> None:
         """See ``raftd.node.snapshots.Core.snapshot_taken``."""
         self.raw.snapshot_taken(snapshot)
-        self._writes.compact(snapshot.index, kept_entries, kept_bytes)
+        self._log_writer.compact(snapshot.index, kept_entries, kept_bytes)
         self.wake()
 
     # --- the loop -----------------------------------------------------------------------------------------------
 
     def _run_now(self) -> None:
         """Run a turn now, unless ``wake`` has scheduled one. ``wake`` takes another iteration of the event loop."""
-        if not self._woken:
+        if not self._scheduled:
             self._run()
 
     def _run(self) -> None:
-        self._woken = False
+        self._scheduled = False
         if self.stopping:
             return
         try:
-            self._turn()
-            if self._writes.in_progress:
+            self._iterate()
+            if self._log_writer.in_progress:
                 self._awaits_disk = self.raw.awaits_disk()
                 # The write may have ended before the line above. Then the storage thread has not woken the loop.
-                if self._awaits_disk and self._writes.has_durable:
+                if self._awaits_disk and self._log_writer.has_durable:
                     self.wake()
         except Exception as error:
             self.stopping = True
             self._on_fatal(error)
 
-    def _turn(self) -> None:
-        passed = self.ticker.take()
-        if passed.quiet:
-            self.raw.skip_ticks(passed.quiet)
-        self._take_durable()
-        self._take_messages()
-        self._end_if_entries_are_lost()
-        self._take_reads()  # before the ticks, whose heartbeats can confirm them
-        self._take_ticks(passed)
-        applied_until_ms = self.ticker.now_ms + APPLY_MS_PER_TURN
+    def _iterate(self) -> None:
+        elapsed = self.ticker.take()
+        if elapsed.quiet:
+            self.raw.skip_ticks(elapsed.quiet)
+        self._process_durable()
+        self._process_messages()
+        self._halt_if_entries_lost()
+        self._process_reads()  # before the ticks, whose heartbeats can confirm them
+        self._process_ticks(elapsed)
+        deadline_ms = self.ticker.now_ms + APPLY_BUDGET_MS
         last_applied = self.applier.last_applied
-        for _ in range(READIES_PER_TURN):
+        for _ in range(MAX_READIES):
             self._planner.propose(self.proposer, self.ticker.last_ms)
             if self.proposer.has_queued:
                 self.proposer.append_queued(self._event_loop.time())
-            self._take_reads()
+            self._process_reads()
             if self.raw.has_ready():
-                if self._carry_out(self.raw.ready(), applied_until_ms):
+                if self._handle_ready(self.raw.ready(), deadline_ms):
                     self._sleep()
                     return
             elif self._apply_queue:
-                self._apply(applied_until_ms)
+                self._apply(deadline_ms)
             elif self.proposer.has_queued and self.proposer.is_due(self._event_loop.time()):
                 break
             else:
                 self._sleep()
                 return
-            if self._clock.monotonic_ms() >= applied_until_ms:
+            if self._clock.monotonic_ms() >= deadline_ms:
                 break
             if self.leadership.is_serving and self.applier.last_applied != last_applied:
                 break  # before the next plan, let the callers continue whose entries were just applied
@@ -276,50 +276,50 @@ class RaftLoop:
             log.warning("the disk is full: submissions are refused" if full else "the disk has room again")
             self.disk_full = full
 
-    def _take_durable(self) -> None:
-        reached, installed = self._writes.take_durable()
-        if reached:
-            self.raw.persisted(reached)
+    def _process_durable(self) -> None:
+        number, installed = self._log_writer.take_durable()
+        if number:
+            self.raw.persisted(number)
             self._apply_queue.add(installed)
 
-    def _take_messages(self) -> None:
+    def _process_messages(self) -> None:
         for peer in self._unreachable:
             self.raw.report_unreachable(peer)
         self._unreachable.clear()
         while self._messages:
             message = self._messages.popleft()
             if isinstance(message, ReceivedSnapshot):
-                self._arrived.append(message)
+                self._received.append(message)
                 message = message.announcement
             self.raw.step(message)
-        while self._ended:
-            self.raw.report_ended(self._ended.pop())
+        while self._exited:
+            self.raw.report_ended(self._exited.pop())
 
-    def _end_if_entries_are_lost(self) -> None:
+    def _halt_if_entries_lost(self) -> None:
         error = self.raw.lost_entries
-        if error is not None and not self._ending:
-            self._ending = True
+        if error is not None and not self._halting:
+            self._halting = True
             self._event_loop.call_later(LOST_ENTRIES_EXIT_S, self._on_fatal, error)
 
-    def _take_ticks(self, passed: ElapsedTicks) -> None:
+    def _process_ticks(self, elapsed: ElapsedTicks) -> None:
         """Count the ticks at which the core may campaign or send heartbeats. Then do what is due at every tick."""
-        if not passed.quiet and not passed.due:
+        if not elapsed.quiet and not elapsed.due:
             return
-        if passed.stalled_ms:
+        if elapsed.stalled_ms:
             # The stall does not count as time (docs/internals/decisions/raft.md), but the followers have heard nothing
             # meanwhile.
             self.raw.send_heartbeats_soon()
             if self.leadership.hooks is not None:
-                self.leadership.hooks.stalled(passed.stalled_ms)
-        for _ in range(passed.due):
+                self.leadership.hooks.stalled(elapsed.stalled_ms)
+        for _ in range(elapsed.due):
             self.raw.tick()
-        self.disk_failover.check(disk_full=self.disk_full, stalled_ms=self._writes.oldest_ms)
-        self._writes.flush_commit()
+        self.disk_failover.check(disk_full=self.disk_full, stalled_ms=self._log_writer.oldest_ms)
+        self._log_writer.flush_commit()
         self._planner.propose(self.proposer, self.ticker.last_ms)
         if self.leadership.is_serving:
             self.proposer.stamp_if_idle()
 
-    def _take_reads(self) -> None:
+    def _process_reads(self) -> None:
         if not self.reads.queued:
             return
         if not self.leadership.is_serving:
@@ -333,27 +333,27 @@ class RaftLoop:
             # The core has just stepped down. The rest of this node learns that from the next ``Ready``.
             self.reads.dropped((context,), self.leadership.not_leader())
 
-    def _carry_out(self, ready: Ready, applied_until_ms: int) -> bool:
+    def _handle_ready(self, ready: Ready, deadline_ms: int) -> bool:
         """Handle the output of the core in the order that ``raftd.raft.ready`` defines.
 
         Returns:
             True if the leader waits until this node has written new entries to its disk. Then the caller must return to
             the event loop at once: the storage thread writes the entries, and needs the interpreter lock (GIL) that
-            this thread holds. Committed entries are applied in the next call of ``_turn``.
+            this thread holds. Committed entries are applied in the next call of ``_iterate``.
         """
         self._send(ready.messages)
-        self._writes.write(ready, self._match_arrived(ready.snapshot))
-        self._take_durable()
+        self._log_writer.write(ready, self._claim_snapshot(ready.snapshot))
+        self._process_durable()
         urgent = bool(ready.entries and ready.messages_after_persist) and not self._apply_queue
         self._apply_queue.add(ready.committed_entries)
         if not urgent:
-            self._apply(applied_until_ms)
+            self._apply(deadline_ms)
         if ready.soft_state is not None:
             if ready.soft_state.leader != raft.NO_NODE:
                 self._cluster_clock.run()
             if self.leadership.update(ready.soft_state):
                 self.proposer.leadership_lost()
-            self._settle_leadership()
+            self._maybe_serve()
         if ready.reads_dropped:
             self.reads.dropped(ready.reads_dropped, self.leadership.not_leader())
         self.reads.confirmed(ready.read_states)
@@ -363,7 +363,7 @@ class RaftLoop:
     def _apply(self, until_ms: int) -> None:
         applied = self._apply_queue.apply(until_ms)
         if applied.index:
-            self._settle_leadership()
+            self._maybe_serve()
             self.reads.applied(applied.index)
             self._snapshots.applied(applied.entries, applied.size_bytes)
 
@@ -381,18 +381,18 @@ class RaftLoop:
         for observer in self._observers:
             observer(messages)
 
-    def _match_arrived(self, snapshot: raft.Snapshot | None) -> ReceivedSnapshot | None:
+    def _claim_snapshot(self, snapshot: raft.Snapshot | None) -> ReceivedSnapshot | None:
         """Return the received snapshot that the core wants to install now, or None. Discard all others."""
-        wanted = None
-        for received in self._arrived:
-            if wanted is None and snapshot is not None and received.announcement.snapshot == snapshot:
-                wanted = received
+        claimed = None
+        for received in self._received:
+            if claimed is None and snapshot is not None and received.announcement.snapshot == snapshot:
+                claimed = received
             else:
                 self._snapshots.discard(received.file)
-        self._arrived.clear()
-        if snapshot is not None and wanted is None:
+        self._received.clear()
+        if snapshot is not None and claimed is None:
             raise raft.InvariantViolation(f"the core installs a snapshot that has not arrived: {snapshot}")
-        return wanted
+        return claimed
 
-    def _settle_leadership(self) -> None:
+    def _maybe_serve(self) -> None:
         self.leadership.maybe_serve(self.raw.state.term, self.applier.last_applied_term)

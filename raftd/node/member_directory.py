@@ -74,11 +74,11 @@ class MemberDirectory:
     def __init__(
         self,
         machine: StateMachine,
-        own: NodeId,
+        local_id: NodeId,
         heard_from: Callable[[NodeId], RemoteNode | None] = lambda _: None,
     ) -> None:
         self._machine = machine
-        self._own = own
+        self._local_id = local_id
         self._heard_from = heard_from
 
     def all(self) -> tuple[MemberView, ...]:
@@ -128,7 +128,7 @@ class MemberDirectory:
 
     def remote(self, store_id: NodeId) -> RemoteNode | None:
         """Return what a call to another member needs; None for this node and for unknown ids."""
-        if store_id == self._own:
+        if store_id == self._local_id:
             return None
         member = self.by_store_id(store_id)
         # If this node is joining or its log is old, the list of members may not contain the leader yet. Then use the

@@ -53,9 +53,9 @@ class MembershipMonitor:
         """Whether the snapshot that this node started from says that the node was removed."""
         if self._was_removed:
             self._mark_removed()
-        self._refusal: StoreRemoved | None = None
-        self._refused_by: set[NodeId] = set()
-        self._has_been_refused = asyncio.Event()
+        self._rejection: StoreRemoved | None = None
+        self._rejected_by: set[NodeId] = set()
+        self._rejected = asyncio.Event()
         member.applier.on_effects(self.on_effects)
         member.applier.on_restored(self.on_restored)
 
@@ -63,7 +63,7 @@ class MembershipMonitor:
         """Wait until this node has learned that it was removed."""
         await self._removed.wait()
 
-    async def wait_for_exit(self, known: int = 0) -> None:
+    async def wait_for_exit(self, startup_commit: int = 0) -> None:
         """Wait until this node was removed from the cluster and may end.
 
         When this node learns about its removal, most other nodes may not know about it yet. If this node ended at once,
@@ -78,33 +78,33 @@ class MembershipMonitor:
             StoreRemoved: this node was removed before it started, or while it did not receive the log.
         """
         await self._removed.wait()
-        await self._wait_until_removal_is_known()
-        if self._refusal is not None and not self.is_removed:
-            raise self._refusal
-        if self._was_removed or 0 < self._removed_at <= known:
+        await self._wait_for_confirmation()
+        if self._rejection is not None and not self.is_removed:
+            raise self._rejection
+        if self._was_removed or 0 < self._removed_at <= startup_commit:
             raise StoreRemoved(
                 f"{self._name}, store {self._store_id:016x}, was removed from its cluster",
                 try_="bring the node back with a new data directory: raftctl node add",
             )
 
-    async def _wait_until_removal_is_known(self) -> None:
+    async def _wait_for_confirmation(self) -> None:
         try:
             async with asyncio.timeout(REMOVAL_WAIT_S):
-                while not self._majority_knows():
-                    await self._next_refusal()
+                while not self._majority_confirmed():
+                    await self._next_rejection()
         except TimeoutError:
-            if not self._refused_by:
-                waits_for = ", ".join(self._voters().values())
+            if not self._rejected_by:
+                voters = ", ".join(self._voters().values())
                 log.warning(
                     "this node was removed, but keeps running until one of %s knows about the removal",
-                    waits_for,
+                    voters,
                 )
-            while not self._refused_by:
-                await self._next_refusal()
+            while not self._rejected_by:
+                await self._next_rejection()
 
-    def _majority_knows(self) -> bool:
+    def _majority_confirmed(self) -> bool:
         voters = self._voters()
-        return not voters or len(voters.keys() & self._refused_by) > len(voters) // 2
+        return not voters or len(voters.keys() & self._rejected_by) > len(voters) // 2
 
     def _voters(self) -> dict[NodeId, str]:
         """Return the store ids and names of the other voters, as far as this node knows."""
@@ -114,9 +114,9 @@ class MembershipMonitor:
             if member.voter and member.store_id != self._store_id
         }
 
-    async def _next_refusal(self) -> None:
-        self._has_been_refused.clear()
-        await self._has_been_refused.wait()
+    async def _next_rejection(self) -> None:
+        self._rejected.clear()
+        await self._rejected.wait()
 
     def on_rejected(self, store_id: NodeId, error: RaftdError) -> None:
         """Handle a peer's refusal of this node's messages.
@@ -129,14 +129,14 @@ class MembershipMonitor:
             self._member.node.loop.halt(error)
         if not isinstance(error, StoreRemoved):
             return
-        self._refused_by.add(store_id)
-        self._has_been_refused.set()
-        if self._refusal is None:
-            self._refusal = error
+        self._rejected_by.add(store_id)
+        self._rejected.set()
+        if self._rejection is None:
+            self._rejection = error
             # Wait a moment: if the removal has just been committed, its entry is still on the way to this node.
-            asyncio.get_running_loop().call_later(REJECTION_GRACE_S, self._accept_refusal, error)
+            asyncio.get_running_loop().call_later(REJECTION_GRACE_S, self._accept_rejection, error)
 
-    def _accept_refusal(self, error: StoreRemoved) -> None:
+    def _accept_rejection(self, error: StoreRemoved) -> None:
         if not self._removed.is_set():
             log.warning("a peer refused this node: %s", error.message)
             self._removed.set()
@@ -186,12 +186,12 @@ class MembershipMonitor:
         if (
             node is not None
             and node.store_id == self._store_id
-            and node.incarnation > (mine := self._directory.incarnation)
+            and node.incarnation > (local := self._directory.incarnation)
         ):
             self._member.node.loop.halt(
                 OldCopy(
                     f"this data directory is an old copy: store {self._store_id:016x} has registered with incarnation "
-                    f"{node.incarnation}, but this directory has only reached {mine}",
+                    f"{node.incarnation}, but this directory has only reached {local}",
                     try_="this copy lacks later changes: remove the node, and let it join with a new directory",
                 )
             )

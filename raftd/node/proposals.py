@@ -63,8 +63,8 @@ MAX_BATCH_BYTES = 768 * 1024
 MAX_INTERNAL_COMMANDS = 128
 """The maximum number of ends and placements in one entry. A single proposal with more commands is allowed."""
 
-MAX_UNAPPLIED_UPKEEP = 128
-MAX_UNAPPLIED_OF_CLIENTS = 1024
+MAX_UNAPPLIED_INTERNAL = 128
+MAX_UNAPPLIED_CLIENT = 1024
 """A queue waits while this many of its commands are in the log and not applied yet.
 
 Commands in the log cannot be overtaken. So if the leader is late, the backlog must stay in the queue. With twice as
@@ -77,7 +77,7 @@ MAX_CLIENT_COMMANDS = 512
 A single call with more commands is allowed.
 """
 
-SHARE_ENTRY_S = 0.01
+LINGER_S = 0.01
 """A proposal that can wait is appended after this time at the latest, or earlier together with others.
 
 Example: thousands of short tasks run. Then everything that starts and ends within 10 ms shares one entry, one write and
@@ -87,7 +87,7 @@ one message to each node. So the number of entries does not grow with the number
 MAX_QUEUED_BYTES = 64 * 1024 * 1024
 """The maximum size of client proposals that are not appended yet."""
 
-UPKEEP = frozenset(
+INTERNAL_COMMANDS = frozenset(
     (
         Vacate,
         RegisterNode,
@@ -119,7 +119,7 @@ class Proposal:
         done: receives one reply per command, or a ``RaftdError``.
         append_at: the loop time until which it can wait for other proposals, to share an entry with them.
         appended: whether it is in the log. Then the next leader may commit it, even if this node loses the leadership.
-        upkeep: whether it is a plan, or has only commands of ``UPKEEP``.
+        upkeep: whether it is a plan, or has only commands of ``INTERNAL_COMMANDS``.
         count: how many commands it has in the queue. Each merged submission counts, because each takes its time.
     """
 
@@ -135,7 +135,7 @@ class Proposal:
     def linger(self, wake: Callable[[], None]) -> None:
         """Wait briefly for other proposals to batch with, then ``wake`` the loop."""
         loop = self.done.get_loop()
-        self.append_at = loop.time() + SHARE_ENTRY_S
+        self.append_at = loop.time() + LINGER_S
         loop.call_at(self.append_at, wake)
 
 
@@ -157,7 +157,7 @@ class ProposedChange:
 
 
 @dataclass(slots=True)
-class _Appended:
+class _PendingEntry:
     term: int
     proposals: list[Proposal] = field(default_factory=list)
 
@@ -183,10 +183,10 @@ class _Queue:
 
     def take(self, batch: list[Proposal], now: float) -> None:
         """Move proposals into the batch of the next entry."""
-        room_bytes, count = MAX_BATCH_BYTES - sum([one.size_bytes for one in batch]), 0
+        free_bytes, count = MAX_BATCH_BYTES - sum([item.size_bytes for item in batch]), 0
         while self.waiting:
             proposal = self.waiting[0]
-            if (batch and proposal.size_bytes > room_bytes) or (
+            if (batch and proposal.size_bytes > free_bytes) or (
                 count and count + proposal.count > self.limit
             ):
                 return
@@ -196,7 +196,7 @@ class _Queue:
                 fail([proposal], DeadlinePassed("the deadline passed before the command was proposed"))
             elif not proposal.done.done():
                 batch.append(proposal)
-                room_bytes -= proposal.size_bytes
+                free_bytes -= proposal.size_bytes
                 count += proposal.count
         self.append_at = math.inf
 
@@ -210,19 +210,19 @@ class ProposalTracker:
     """The proposals that are not applied yet: queued ones, and those that are already in the log."""
 
     def __init__(self) -> None:
-        self._upkeep = _Queue(MAX_INTERNAL_COMMANDS, MAX_UNAPPLIED_UPKEEP)
-        self._clients = _Queue(MAX_CLIENT_COMMANDS, MAX_UNAPPLIED_OF_CLIENTS)
-        self._appended: dict[int, _Appended] = {}
+        self._internal = _Queue(MAX_INTERNAL_COMMANDS, MAX_UNAPPLIED_INTERNAL)
+        self._clients = _Queue(MAX_CLIENT_COMMANDS, MAX_UNAPPLIED_CLIENT)
+        self._appended: dict[int, _PendingEntry] = {}
 
     def __len__(self) -> int:
-        return len(self._upkeep.waiting) + len(self._clients.waiting)
+        return len(self._internal.waiting) + len(self._clients.waiting)
 
     def is_due(self, now: float) -> bool:
         """Return whether a queued proposal may be appended, and should not wait any longer."""
         return any(queue.append_at <= now for queue in self._ready())
 
     def _ready(self) -> list[_Queue]:
-        queues = (self._upkeep, self._clients)
+        queues = (self._internal, self._clients)
         return [queue for queue in queues if queue.waiting and queue.unapplied < queue.max_unapplied]
 
     def add(self, proposal: Proposal) -> None:
@@ -231,8 +231,8 @@ class ProposalTracker:
         Raises:
             TooManyUncommitted: too many client proposals are queued.
         """
-        if proposal.internal or UPKEEP.issuperset(map(type, proposal.commands)):
-            queue, proposal.internal, proposal.count = self._upkeep, True, len(proposal.commands)
+        if proposal.internal or INTERNAL_COMMANDS.issuperset(map(type, proposal.commands)):
+            queue, proposal.internal, proposal.count = self._internal, True, len(proposal.commands)
         else:
             queue, proposal.count = self._clients, sum(map(submission_count, proposal.commands))
             if queue.waiting and queue.size_bytes + proposal.size_bytes > MAX_QUEUED_BYTES:
@@ -257,10 +257,10 @@ class ProposalTracker:
 
     def appended(self, index: int, term: int, proposals: Sequence[Proposal]) -> None:
         """Record that these proposals are in the entry (index, term)."""
-        self._appended[index] = _Appended(term, list(proposals))
+        self._appended[index] = _PendingEntry(term, list(proposals))
         for proposal in proposals:
             proposal.appended = True
-            (self._upkeep if proposal.internal else self._clients).unapplied += proposal.count
+            (self._internal if proposal.internal else self._clients).unapplied += proposal.count
 
     def applied(self, index: int, term: int, replies: Sequence[Reply]) -> None:
         """Give the replies of the applied entry (index, term) to the callers.
@@ -271,7 +271,7 @@ class ProposalTracker:
         if entry is None:
             return
         for proposal in entry.proposals:
-            (self._upkeep if proposal.internal else self._clients).unapplied -= proposal.count
+            (self._internal if proposal.internal else self._clients).unapplied -= proposal.count
         if entry.term != term:
             fail(
                 entry.proposals,
@@ -288,13 +288,13 @@ class ProposalTracker:
     def fail_appended(self, error: RaftdError) -> None:
         """Fail the proposals that are in the log. Their outcome is unknown: the next leader may still commit them."""
         appended, self._appended = self._appended, {}
-        self._upkeep.unapplied = self._clients.unapplied = 0
+        self._internal.unapplied = self._clients.unapplied = 0
         for entry in appended.values():
             fail(entry.proposals, error)
 
     def fail_queued(self, error: RaftdError) -> None:
         """Fail the queued proposals. They were not appended, and never will be."""
-        self._upkeep.fail(error)
+        self._internal.fail(error)
         self._clients.fail(error)
 
 
@@ -357,7 +357,7 @@ class Proposer:
 
     def append_queued(self, now: float) -> None:
         """Append the upkeep that may be appended now, and one batch of the clients' proposals."""
-        self._reserve_for_upkeep()
+        self._shed_client_load()
         more = self._proposals.is_due(now)
         while more and (batch := self._proposals.take(now)):
             more = batch[-1].internal
@@ -394,7 +394,7 @@ class Proposer:
         if stamped_ms and self._cluster_clock.now_ms() - stamped_ms >= TIMESTAMP_INTERVAL_MS:
             self._append([], self._encode([]))
 
-    def _reserve_for_upkeep(self) -> None:
+    def _shed_client_load(self) -> None:
         """Refuse proposals of clients if the uncommitted entries have reached three quarters of their maximum size.
 
         The last quarter is for upkeep, so that tasks can end even if the quorum is slow.
@@ -418,7 +418,7 @@ class Proposer:
         if entry.term == term and entry.type is raft.EntryType.CONF_CHANGE:
             change.done.set_result(entry.index)
         else:
-            change.done.set_exception(_pending())
+            change.done.set_exception(_change_pending_error())
 
     def leadership_lost(self) -> None:
         """Fail all proposals. Those that are already in the log may still be committed by the next leader."""
@@ -449,14 +449,14 @@ class Proposer:
         if change.expires_at <= now:
             raise DeadlinePassed("the deadline passed before the change was proposed")
         if self._raw.state.configuration.outgoing:
-            raise _pending()
-        refusal = validate_changes(self._machine.state, change.changes)
-        if refusal is not None and refusal.retryable:
-            raise ChangePending(refusal.message, try_=refusal.try_)
-        if refusal is not None:
-            raise from_code(refusal.code, refusal.message, refusal.try_)
+            raise _change_pending_error()
+        rejection = validate_changes(self._machine.state, change.changes)
+        if rejection is not None and rejection.retryable:
+            raise ChangePending(rejection.message, try_=rejection.try_)
+        if rejection is not None:
+            raise from_code(rejection.code, rejection.message, rejection.try_)
         try:
-            place = self._raw.propose_conf_change(
+            position = self._raw.propose_conf_change(
                 to_core(change.changes), encode_conf_change(change.changes, self._machine.state.format)
             )
         except InvalidConfChange as error:
@@ -464,10 +464,10 @@ class Proposer:
         except ValueError as error:
             raise InvalidChange(f"the change cannot be written to the log: {error}") from None
         except (raft.NotLeader, raft.ProposalDropped) as error:
-            raise self._refusal(error) from None
+            raise self._translate_error(error) from None
         # If another change is pending, the core has appended an empty entry of type NORMAL instead. Then ``applied``
         # gives the caller an error.
-        self._appended_changes[place.index] = (place.term, change)
+        self._appended_changes[position.index] = (position.term, change)
         change.appended = True
 
     def _append_alone(self, proposal: Proposal) -> None:
@@ -482,14 +482,14 @@ class Proposer:
         commands = tuple(command for proposal in batch for command in proposal.commands)
         self._stamped_ms = self._cluster_clock.now_ms()
         date_ms = max(0, self._cluster_clock.date_ms())
-        used = [command.format for command in commands if isinstance(command, UseFormat)]
-        number = max([self._machine.state.format, *used])
+        formats = [command.format for command in commands if isinstance(command, UseFormat)]
+        number = max([self._machine.state.format, *formats])
         header = Header(self._stamped_ms, self._random_u64(), number, date_ms=date_ms)
         return encode_batch(Batch(header, commands))
 
     def _append(self, batch: Sequence[Proposal], data: bytes) -> None:
         try:
-            place = self._raw.propose(data)
+            position = self._raw.propose(data)
         except raft.EntryTooLarge as error:
             if len(batch) > 1:
                 # The estimated sizes were too low. Append each proposal separately, so that only the one that is too
@@ -499,11 +499,11 @@ class Proposer:
             else:
                 fail(batch, PayloadTooLarge(error.message))
         except (raft.NotLeader, raft.ProposalDropped) as error:
-            fail(batch, self._refusal(error))
+            fail(batch, self._translate_error(error))
         else:
-            self._proposals.appended(place.index, place.term, batch)
+            self._proposals.appended(position.index, position.term, batch)
 
-    def _refusal(self, error: raft.NotLeader | raft.ProposalDropped) -> RaftdError:
+    def _translate_error(self, error: raft.NotLeader | raft.ProposalDropped) -> RaftdError:
         """Return the error for the caller when nothing was appended."""
         match error:
             case raft.NotLeader():
@@ -515,7 +515,7 @@ class Proposer:
         raise error
 
 
-def _pending() -> RaftdError:
+def _change_pending_error() -> RaftdError:
     return ChangePending(
         "another change of the membership is in progress", try_="wait until it is complete, then try again"
     )
@@ -537,7 +537,7 @@ class ReadTracker:
         self._queued: list[Waiter] = []
         self.urgent = False
         """Whether one of the queued reads must not wait for the next heartbeat."""
-        self._asked: dict[ReadContext, list[Waiter]] = {}
+        self._in_flight: dict[ReadContext, list[Waiter]] = {}
         self._confirmed: list[tuple[int, int, list[Waiter]]] = []
         self._order = itertools.count()
 
@@ -554,7 +554,7 @@ class ReadTracker:
     def start_round(self) -> int:
         """Start to confirm all queued reads together, in one round; return the number of the round."""
         context = next(self._contexts)
-        self._asked[context] = self._queued
+        self._in_flight[context] = self._queued
         self._queued = []
         self.urgent = False
         return context
@@ -562,7 +562,7 @@ class ReadTracker:
     def confirmed(self, states: Iterable[ReadState]) -> None:
         """Called when a quorum has confirmed these reads. They now wait until their index is applied."""
         for state in states:
-            waiters = self._asked.pop(state.context, None)
+            waiters = self._in_flight.pop(state.context, None)
             if waiters is not None:
                 self._push(state.index, waiters)
 
@@ -586,12 +586,12 @@ class ReadTracker:
             error: the error for the callers.
         """
         for context in contexts:
-            _fail(self._asked.pop(context, []), error)
+            _fail(self._in_flight.pop(context, []), error)
 
     def fail_all(self, error: RaftdError) -> None:
         """Fail all reads."""
         self.fail_queued(error)
-        self.dropped(tuple(self._asked), error)
+        self.dropped(tuple(self._in_flight), error)
         while self._confirmed:
             _fail(self._confirmed.pop()[2], error)
 

@@ -83,7 +83,7 @@ class RaftNode:
             OutcomeUnknown: the entry was appended, and then the leadership was lost or the time ran out.
             DeadlinePassed: the time ran out before the entry was appended.
         """
-        self._check_leads()
+        self._require_leader()
         if self.loop.disk_full and any(
             isinstance(command, Submit | SubmitGraph | Retry) for command in commands
         ):
@@ -116,7 +116,7 @@ class RaftNode:
                 was changed.
             ChangePending: another change is in progress; nothing was changed.
         """
-        self._check_leads()
+        self._require_leader()
         change = ProposedChange(
             tuple(changes), self._event_loop.time() + timeout, self._event_loop.create_future()
         )
@@ -139,7 +139,7 @@ class RaftNode:
             NotLeader: this node does not lead.
             InvalidChange: ``to`` is not a voter, or no other voter is active.
         """
-        self._check_leads()
+        self._require_leader()
         to = to or self.loop.disk_failover.successor()
         if not to:
             raise InvalidChange("there is no other voter that could lead", try_="start or add a node")
@@ -164,7 +164,7 @@ class RaftNode:
             async with asyncio.timeout(timeout):
                 if self._leadership.is_serving or self.loop.stopping:
                     return await self._read_as_leader()
-                await self._until_applied(await self._leader_reads.read_index(self._known_leader(), timeout))
+                await self._wait_applied(await self._leader_reads.read_index(self._known_leader(), timeout))
                 return self.loop.applier.last_applied
         except TimeoutError:
             raise DeadlinePassed("a majority of the voters did not confirm the read in time") from None
@@ -180,7 +180,7 @@ class RaftNode:
         """
         try:
             async with asyncio.timeout(timeout):
-                await self._until_applied(self._raw.state.log.last_index)
+                await self._wait_applied(self._raw.state.log.last_index)
                 await self._read_as_leader()
         except TimeoutError:
             raise DeadlinePassed("a majority of the voters did not answer in time") from None
@@ -214,15 +214,15 @@ class RaftNode:
         There may be fewer: all of them together have at most ``LAST_ENTRIES_BYTES``, except if the last one is larger.
         """
         log = self._raw.state.log
-        found: list[raft.Entry] = []
+        entries: list[raft.Entry] = []
         size = 0
         for index in range(log.last_index, max(log.first_index, log.last_index - count + 1) - 1, -1):
             (entry,), entry_size = log.slice(index, index + 1, 0)
             size += entry_size
-            if found and size > LAST_ENTRIES_BYTES:
+            if entries and size > LAST_ENTRIES_BYTES:
                 break
-            found.append(entry)
-        return tuple(reversed(found))
+            entries.append(entry)
+        return tuple(reversed(entries))
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -233,13 +233,13 @@ class RaftNode:
         finally:
             self._change_watchers(-1)
 
-    def _change_watchers(self, by: int) -> None:
-        self._watchers += by
+    def _change_watchers(self, delta: int) -> None:
+        self._watchers += delta
         self._raw.watch(self._watchers > 0)
         self.loop.wake()
 
     async def _read_as_leader(self, *, urgent: bool = True) -> int:
-        self._check_leads()
+        self._require_leader()
         waiter: Waiter = self._event_loop.create_future()
         self.loop.reads.add(waiter, urgent=urgent)
         if urgent:
@@ -247,13 +247,13 @@ class RaftNode:
         await waiter
         return self.loop.applier.last_applied
 
-    async def _until_applied(self, index: int) -> None:
+    async def _wait_applied(self, index: int) -> None:
         waiter: Waiter = self._event_loop.create_future()
         self.loop.reads.add_confirmed(index, waiter)
         self.loop.reads.applied(self.loop.applier.last_applied)
         await waiter
 
-    def _check_leads(self) -> None:
+    def _require_leader(self) -> None:
         if self.loop.stopping:
             raise ShuttingDown("this node is shutting down")
         if not self._leadership.is_serving:

@@ -14,7 +14,7 @@ from raftd.raft.raw_node import RawNode
 
 log = logging.getLogger(__name__)
 
-_ELECTION = {
+_ELECTION_MESSAGES = {
     raft.Role.PRE_CANDIDATE: "hears from no leader, and asks the other voters whether they would vote for it",
     raft.Role.CANDIDATE: "starts an election",
 }
@@ -33,8 +33,8 @@ class LeadershipState:
         leading: does the work of the leader; set when the loop starts.
     """
 
-    def __init__(self, own: raft.NodeId) -> None:
-        self._own = own
+    def __init__(self, local_id: raft.NodeId) -> None:
+        self._local_id = local_id
         self.role = raft.Role.FOLLOWER
         self.leader: raft.NodeId = raft.NO_NODE
         self.term = 0
@@ -53,9 +53,9 @@ class LeadershipState:
     def update(self, soft: raft.SoftState) -> bool:
         """Store the new role and leader from the core; return whether this node has just lost the leadership."""
         lost = self.role is raft.Role.LEADER and soft.role is not raft.Role.LEADER
-        if soft.role is not self.role and soft.role in _ELECTION:
-            log.info("this node %s", _ELECTION[soft.role])
-        elif soft.leader not in (self.leader, raft.NO_NODE, self._own):
+        if soft.role is not self.role and soft.role in _ELECTION_MESSAGES:
+            log.info("this node %s", _ELECTION_MESSAGES[soft.role])
+        elif soft.leader not in (self.leader, raft.NO_NODE, self._local_id):
             log.info("this node follows store %016x", soft.leader)
         self.role, self.leader = soft.role, soft.leader
         if lost:
@@ -86,7 +86,7 @@ class LeadershipState:
 
     def not_leader(self) -> RaftdError:
         """Return the error for a call that only the leader can answer, because this node does not lead."""
-        if self.leader in (raft.NO_NODE, self._own):
+        if self.leader in (raft.NO_NODE, self._local_id):
             return no_leader()
         return NotLeader(f"this node does not lead; store {self.leader:016x} does")
 
@@ -111,7 +111,7 @@ The target may have failed, so the next transfer goes to another node. The pause
 otherwise move in a circle when all disks are full.
 """
 
-LONGEST_RETRY_ELECTIONS = 1_024
+MAX_RETRY_ELECTIONS = 1_024
 
 
 class DiskFailover:
@@ -125,7 +125,7 @@ class DiskFailover:
         self._raw = raw
         self._next_tick = 0
         """Do not transfer the leadership again before this tick of the core."""
-        self._pause_elections = ExponentialBackoff(RETRY_ELECTIONS, LONGEST_RETRY_ELECTIONS)
+        self._backoff = ExponentialBackoff(RETRY_ELECTIONS, MAX_RETRY_ELECTIONS)
         self._tried: set[raft.NodeId] = set()
         """Nodes to which this node has transferred the leadership since its disk became full or slow.
 
@@ -157,13 +157,13 @@ class DiskFailover:
         state = self._raw.state
         if not reason:
             self._next_tick = 0
-            self._pause_elections.reset()
+            self._backoff.reset()
             self._tried.clear()
             return
         if state.ticks < self._next_tick or state.role is not raft.Role.LEADER:
             return
         if successor := self.successor():
-            self._next_tick = state.ticks + self._pause_elections.next_delay() * state.config.election_ticks
+            self._next_tick = state.ticks + self._backoff.next_delay() * state.config.election_ticks
             if successor in self._tried:
                 self._tried.clear()  # Every voter was tried; start again.
             self._tried.add(successor)

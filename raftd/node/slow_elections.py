@@ -26,8 +26,8 @@ class VoteDelayer:
 
     def send(self, messages: Sequence[Message]) -> None:
         """Send the messages of an election later, and all others now."""
-        votes = [one for one in messages if isinstance(one, RequestVote | RequestVoteReply)]
+        votes = [message for message in messages if isinstance(message, RequestVote | RequestVoteReply)]
         if votes:
             asyncio.get_running_loop().call_later(self._delay_ms / 1000, self._peers.send, votes)
-            messages = [one for one in messages if one not in votes]
+            messages = [message for message in messages if message not in votes]
         self._peers.send(messages)

@@ -39,8 +39,8 @@ CHUNK_BYTES = 256 * 1024
 RETRY_ENTRIES = 4_096
 """After a snapshot could not be written (disk full), try again when this many entries were applied."""
 
-RESEND_FIRST_S = 0.2
-RESEND_LONGEST_S = 5.0
+MIN_BACKOFF_S = 0.2
+MAX_BACKOFF_S = 5.0
 """The longest pause between two streams to a follower that cannot receive a snapshot, for example because its disk is
 full.
 
@@ -48,7 +48,7 @@ The pause doubles after each failure. There is no pause after the first failure,
 interrupted only briefly.
 """
 
-CLOSE_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 """The maximum time that a node waits for the disk when it stops."""
 
 ThreadRunner = Callable[..., Awaitable[Any]]
@@ -104,16 +104,16 @@ class SnapshotHost(Protocol):
         """
 
 
-async def _run_to_end(blocking: ThreadRunner, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
+async def _run_shielded(to_thread: ThreadRunner, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Run a blocking function, and wait for its end even if this task is cancelled.
 
     Otherwise a file might be closed while another thread still writes to it.
     """
-    running = asyncio.ensure_future(blocking(work, *args, **named))
+    future = asyncio.ensure_future(to_thread(work, *args, **kwargs))
     try:
-        return await asyncio.shield(running)
+        return await asyncio.shield(future)
     except asyncio.CancelledError:
-        await asyncio.wait((running,))
+        await asyncio.wait((future,))
         raise
 
 
@@ -129,25 +129,25 @@ class SnapshotManager:
         files: SnapshotFiles,
         transport: SnapshotTransport,
         applier: Applier,
-        core: SnapshotHost,
+        host: SnapshotHost,
         config: NodeConfig,
-        blocking: ThreadRunner = asyncio.to_thread,
+        to_thread: ThreadRunner = asyncio.to_thread,
         chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
         self._chunk_bytes = chunk_bytes
         self._files = files
         self._transport = transport
         self._applier = applier
-        self._core = core
+        self._host = host
         self._config = config
-        self._blocking = blocking
+        self._to_thread = to_thread
         self._entries = 0
         self._bytes = 0
         self._taking: asyncio.Task[Snapshot] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._streams: dict[NodeId, tuple[InstallSnapshot, asyncio.Task[None]]] = {}
         """For each follower, the snapshot that is being sent to it. The core waits for the end of the transfer."""
-        self._resend_pauses: dict[NodeId, ExponentialBackoff[float]] = {}
+        self._backoffs: dict[NodeId, ExponentialBackoff[float]] = {}
         """For each follower, how long to wait if the next stream to it fails. Each failure increases this."""
         self._closed = False
 
@@ -197,29 +197,29 @@ class SnapshotManager:
         # Freeze the state here, and not in the asyncio task that writes the snapshot. No entry is applied during this
         # call. So the state and the configuration are those after the same entry.
         frozen = self._applier.machine.state.freeze()
-        place = (self._applier.last_applied, self._applier.last_applied_term, self._core.configuration)
-        task = self._taking = self._spawn(self._take(place, encode_snapshot(frozen)))
-        task.add_done_callback(self._taken)
+        metadata = (self._applier.last_applied, self._applier.last_applied_term, self._host.configuration)
+        task = self._taking = self._spawn(self._take(metadata, encode_snapshot(frozen)))
+        task.add_done_callback(self._on_taken)
         return task
 
-    async def _take(self, place: tuple[int, int, Configuration], slices: Iterator[bytes]) -> Snapshot:
-        index, term, configuration = place
+    async def _take(self, metadata: tuple[int, int, Configuration], slices: Iterator[bytes]) -> Snapshot:
+        index, term, configuration = metadata
         file: SnapshotWriter | None = None
         try:
-            file = await _run_to_end(
-                self._blocking, self._files.begin, index, term, configuration, received=False
+            file = await _run_shielded(
+                self._to_thread, self._files.begin, index, term, configuration, received=False
             )
             chunk = bytearray()
             for piece in slices:
                 chunk += piece
                 if len(chunk) >= self._chunk_bytes:
-                    await _run_to_end(self._blocking, file.write, bytes(chunk))
+                    await _run_shielded(self._to_thread, file.write, bytes(chunk))
                     chunk.clear()
                 else:
                     await asyncio.sleep(0)
-            await _run_to_end(self._blocking, file.write, bytes(chunk))
-            await _run_to_end(self._blocking, file.finish)
-            snapshot: Snapshot = await _run_to_end(self._blocking, self._files.publish, file)
+            await _run_shielded(self._to_thread, file.write, bytes(chunk))
+            await _run_shielded(self._to_thread, file.finish)
+            snapshot: Snapshot = await _run_shielded(self._to_thread, self._files.publish, file)
         except BaseException as error:
             if file is not None:
                 await self._discard(file)
@@ -230,10 +230,10 @@ class SnapshotManager:
                     return newest
             raise
         log.info("took a snapshot up to entry %d (%d bytes)", snapshot.index, snapshot.size_bytes)
-        self._core.snapshot_taken(snapshot, self._config.kept_entries, self._config.snapshot_log_bytes)
+        self._host.snapshot_taken(snapshot, self._config.kept_entries, self._config.snapshot_log_bytes)
         return snapshot
 
-    def _taken(self, task: asyncio.Task[Snapshot]) -> None:
+    def _on_taken(self, task: asyncio.Task[Snapshot]) -> None:
         self._taking = None
         if task.cancelled() or (error := task.exception()) is None:
             return
@@ -254,7 +254,7 @@ class SnapshotManager:
         """
         receiver = announcement.receiver
         if self._closed:
-            self._core.report_snapshot(receiver, False)
+            self._host.report_snapshot(receiver, False)
             return
         if receiver in self._streams:
             self._streams[receiver][1].cancel()
@@ -264,17 +264,17 @@ class SnapshotManager:
         snapshot, receiver = announcement.snapshot, announcement.receiver
         ok = False
         try:
-            reader = await _run_to_end(self._blocking, self._files.open, snapshot)
+            reader = await _run_shielded(self._to_thread, self._files.open, snapshot)
             try:
                 log.info("sending the snapshot of entry %d to store %016x", snapshot.index, receiver)
                 await self._transport.send(announcement, self._chunks(reader))
                 ok = True
-                self._resend_pauses.pop(receiver, None)
+                self._backoffs.pop(receiver, None)
             finally:
-                await _run_to_end(self._blocking, reader.close)
+                await _run_shielded(self._to_thread, reader.close)
         except CorruptStore as error:
             # The snapshot has changed on disk. Other files may be damaged, too, so the node must not continue.
-            self._core.halt(error)
+            self._host.halt(error)
         except RaftdError as error:
             log.warning(
                 "the snapshot of entry %d did not reach store %016x: %s",
@@ -282,18 +282,18 @@ class SnapshotManager:
                 receiver,
                 error.message,
             )
-            if receiver in self._resend_pauses:
-                await asyncio.sleep(self._resend_pauses[receiver].next_delay())
+            if receiver in self._backoffs:
+                await asyncio.sleep(self._backoffs[receiver].next_delay())
             else:  # the first failure is retried at once
-                self._resend_pauses[receiver] = ExponentialBackoff(RESEND_FIRST_S, RESEND_LONGEST_S)
+                self._backoffs[receiver] = ExponentialBackoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         finally:
-            awaited = self._streams.get(receiver)
-            if awaited is not None and awaited[0] is announcement:
+            current = self._streams.get(receiver)
+            if current is not None and current[0] is announcement:
                 del self._streams[receiver]
-                self._core.report_snapshot(receiver, ok)
+                self._host.report_snapshot(receiver, ok)
 
     async def _chunks(self, reader: SnapshotReader) -> AsyncIterator[bytes]:
-        while chunk := await _run_to_end(self._blocking, reader.read, self._chunk_bytes):
+        while chunk := await _run_shielded(self._to_thread, reader.read, self._chunk_bytes):
             yield chunk
 
     # --- receive ------------------------------------------------------------------------------------------------
@@ -306,7 +306,7 @@ class SnapshotManager:
         """
         if self._closed:
             raise ShuttingDown("this node is shutting down")
-        return IncomingSnapshot(self._files, self._core, self._blocking, announcement)
+        return IncomingSnapshot(self._files, self._host, self._to_thread, announcement)
 
     # --- stop ---------------------------------------------------------------------------------------------------
 
@@ -316,7 +316,7 @@ class SnapshotManager:
         for task in tuple(self._tasks):
             task.cancel()
         if self._tasks:
-            await asyncio.wait(tuple(self._tasks), timeout=CLOSE_S)
+            await asyncio.wait(tuple(self._tasks), timeout=CLOSE_TIMEOUT_S)
 
     def discard(self, file: SnapshotWriter) -> None:
         """Delete a file that was not needed."""
@@ -324,7 +324,7 @@ class SnapshotManager:
 
     async def _discard(self, file: SnapshotWriter) -> None:
         try:
-            await _run_to_end(self._blocking, file.abort)
+            await _run_shielded(self._to_thread, file.abort)
         except (OSError, StorageError) as error:
             log.warning("cannot delete a snapshot that is not needed: %s", error)
 
@@ -339,26 +339,26 @@ class IncomingSnapshot:
     """A snapshot that is being received, chunk by chunk."""
 
     def __init__(
-        self, files: SnapshotFiles, core: SnapshotHost, blocking: ThreadRunner, announcement: InstallSnapshot
+        self, files: SnapshotFiles, host: SnapshotHost, to_thread: ThreadRunner, announcement: InstallSnapshot
     ) -> None:
         self._files = files
-        self._core = core
-        self._blocking = blocking
+        self._host = host
+        self._to_thread = to_thread
         self._announcement = announcement
         self._file: SnapshotWriter | None = None
-        self._given_away = False
+        self._handed_off = False
 
     async def write(self, data: bytes) -> None:
         """Write the next bytes. Raises ``StorageError``."""
         if self._file is None:
-            await _run_to_end(self._blocking, self._begin)
+            await _run_shielded(self._to_thread, self._begin)
         assert self._file is not None, "begun"
-        await _run_to_end(self._blocking, self._file.write, data)
+        await _run_shielded(self._to_thread, self._file.write, data)
 
     def _begin(self) -> None:
         """Create the file. Set ``self._file`` here, so that ``abort`` can delete it even if ``write`` is cancelled."""
-        place = self._announcement.snapshot
-        self._file = self._files.begin(place.index, place.term, place.configuration, received=True)
+        metadata = self._announcement.snapshot
+        self._file = self._files.begin(metadata.index, metadata.term, metadata.configuration, received=True)
 
     async def finish(self) -> None:
         """Sync and decode the complete snapshot, and pass it to the core.
@@ -370,21 +370,21 @@ class IncomingSnapshot:
         file = self._file
         if file is None:
             raise StorageError("received an empty snapshot")
-        await _run_to_end(self._blocking, file.finish)
-        state = await _run_to_end(self._blocking, _decode, file.open)
+        await _run_shielded(self._to_thread, file.finish)
+        state = await _run_shielded(self._to_thread, _decode, file.open)
         if state.applied_index != self._announcement.snapshot.index:
             raise StorageError(
                 f"a snapshot of entry {self._announcement.snapshot.index} contains the state after entry "
                 f"{state.applied_index}"
             )
-        self._given_away = True
-        self._core.receive(ReceivedSnapshot(self._announcement, file, state))
+        self._handed_off = True
+        self._host.receive(ReceivedSnapshot(self._announcement, file, state))
 
     async def abort(self) -> None:
         """Delete the file, unless the core has already received the snapshot. Idempotent."""
         file, self._file = self._file, None
-        if file is not None and not self._given_away:
-            await _run_to_end(self._blocking, file.abort)
+        if file is not None and not self._handed_off:
+            await _run_shielded(self._to_thread, file.abort)
 
 
 def _decode(open_file: Callable[[], SnapshotReader]) -> State:
@@ -464,15 +464,15 @@ def registered_incarnations(entries: Iterable[Entry]) -> dict[NodeId, int]:
     The result is known before the log is applied. Entries that are not committed count, too: a node writes each
     incarnation to its own disk before it tells other nodes, so it never uses a lower one afterwards.
     """
-    found: dict[NodeId, int] = {}
+    highest: dict[NodeId, int] = {}
     for entry in entries:
         if entry.type is EntryType.NORMAL and entry.data:
             with suppress(
                 UndecodableEntry
             ):  # if this entry is committed, applying it raises an error with its index
                 for store_id, incarnation in registrations(entry.data):
-                    found[store_id] = max(incarnation, found.get(store_id, 0))
-    return found
+                    highest[store_id] = max(incarnation, highest.get(store_id, 0))
+    return highest
 
 
 def _from_log(directory: DataDirectory) -> InitialState:

@@ -13,7 +13,7 @@ from raftd.raft.types import Config as RaftConfig
 from raftd.storage.directory import DataDirectory
 from raftd.storage.writer_thread import LogStore
 
-APPLY_BYTES_PER_TURN = 256 * 1024
+APPLY_BATCH_BYTES = 256 * 1024
 """Committed entries are applied in portions of this size, so that a long replay does not delay heartbeats."""
 
 DISK_STALL_MS = 2_000
@@ -31,7 +31,7 @@ def load_core(
     on_transition: Callable[[Transition], None],
 ) -> tuple[RawNode, LogStore]:
     """Return the Raft core, and the log in memory that it reads."""
-    view = _log_in_memory(directory, config)
+    view = _load_log(directory, config)
     raw = RawNode(
         RaftConfig(
             id=directory.identity.store_id,
@@ -39,7 +39,7 @@ def load_core(
             election_ticks=config.election_ticks,
             heartbeat_ticks=config.heartbeat_ticks,
             disk_stall_ticks=max(1, DISK_STALL_MS // config.tick_ms),
-            max_committed_bytes_per_ready=APPLY_BYTES_PER_TURN,
+            max_committed_bytes_per_ready=APPLY_BATCH_BYTES,
         ),
         initial.configuration,
         directory.recovered.hard_state,
@@ -51,7 +51,7 @@ def load_core(
     return raw, view
 
 
-def _log_in_memory(directory: DataDirectory, config: NodeConfig) -> LogStore:
+def _load_log(directory: DataDirectory, config: NodeConfig) -> LogStore:
     """Return the log for the Raft core, without old entries that the snapshot contains. They may still be on disk."""
     recovered, snapshot = directory.recovered, directory.snapshots.newest
     view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)

@@ -378,7 +378,7 @@ async def test_executors_of_other_stores_are_refused() -> None:
 async def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(leadership, "SCANS_PER_COOLDOWN_MS", 1)
+    monkeypatch.setattr(leadership, "PROBES_PER_COOLDOWN_MS", 1)
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)

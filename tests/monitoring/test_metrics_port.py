@@ -68,13 +68,15 @@ async def test_each_request_reads_the_current_values() -> None:
 
 
 @pytest.mark.parametrize(
-    "sent", [b"", b"GET /metr", b"x" * (metrics_server.REQUEST_BYTES + 1)], ids=["nothing", "half", "long"]
+    "sent",
+    [b"", b"GET /metr", b"x" * (metrics_server.MAX_REQUEST_BYTES + 1)],
+    ids=["nothing", "half", "long"],
 )
 async def test_a_client_without_a_whole_request_blocks_others_only_for_a_while(
     monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     async with serving(lambda: [gauge("a", "First.", 1)]) as address:
-        monkeypatch.setattr(metrics_server, "REQUEST_S", 0.1)
+        monkeypatch.setattr(metrics_server, "REQUEST_TIMEOUT_S", 0.1)
         reader, writer = await asyncio.open_connection(*address.split(":"))
         writer.write(sent)
         assert await asyncio.wait_for(reader.read(), 30) == b""

@@ -20,8 +20,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/leader/attach/results.py",
-                "one.token == end.token and one.node == name",
-                "one.token == end.token",
+                "a.token == report.token and a.node == name",
+                "a.token == report.token",
             ),
         ),
         checks=(TESTS,),

@@ -28,14 +28,14 @@ MUTANTS = (
         (
             Edit(
                 "raftd/node/loop.py",
-                "        if passed.quiet:\n"
-                "            self.raw.skip_ticks(passed.quiet)\n"
-                "        self._take_durable()\n"
-                "        self._take_messages()\n",
-                "        self._take_durable()\n"
-                "        self._take_messages()\n"
-                "        if passed.quiet:\n"
-                "            self.raw.skip_ticks(passed.quiet)\n",
+                "        if elapsed.quiet:\n"
+                "            self.raw.skip_ticks(elapsed.quiet)\n"
+                "        self._process_durable()\n"
+                "        self._process_messages()\n",
+                "        self._process_durable()\n"
+                "        self._process_messages()\n"
+                "        if elapsed.quiet:\n"
+                "            self.raw.skip_ticks(elapsed.quiet)\n",
             ),
         ),
         checks=(TESTS,),
@@ -309,8 +309,8 @@ MUTANTS = (
         (
             Edit(
                 NODE_SNAPSHOTS,
-                "place = (self._applier.last_applied, ",
-                "place = (self._applier.last_applied + 1, ",
+                "metadata = (self._applier.last_applied, ",
+                "metadata = (self._applier.last_applied + 1, ",
             ),
         ),
         checks=WHERE,
@@ -322,8 +322,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/node/loop.py",
-                "self._writes.compact(snapshot.index, kept_entries, kept_bytes)",
-                "self._writes.compact(snapshot.index + kept_entries, 0, kept_bytes)",
+                "self._log_writer.compact(snapshot.index, kept_entries, kept_bytes)",
+                "self._log_writer.compact(snapshot.index + kept_entries, 0, kept_bytes)",
             ),
         ),
         checks=WHERE,
@@ -335,8 +335,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/node/loop.py",
-                "self._writes.compact(snapshot.index, kept_entries, kept_bytes)",
-                "self._writes.compact(snapshot.index, 0, kept_bytes)",
+                "self._log_writer.compact(snapshot.index, kept_entries, kept_bytes)",
+                "self._log_writer.compact(snapshot.index, 0, kept_bytes)",
             ),
         ),
         checks=WHERE,
@@ -348,7 +348,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/leader/membership.py",
-                "            and goal is not None\n            and row.match_index >= goal\n",
+                "            and target is not None\n            and row.match_index >= target\n",
                 "",
             ),
         ),
@@ -443,7 +443,7 @@ MUTANTS = (
     Mutant(
         "continue to run on an old copy of a directory",
         "a node on a copied or restored directory is detected and stops",
-        (Edit("raftd/node/membership_monitor.py", "and node.incarnation > (mine", "and 0 > (mine"),),
+        (Edit("raftd/node/membership_monitor.py", "and node.incarnation > (local", "and 0 > (local"),),
         checks=WHERE,
         tests=("tests/node/test_own_membership.py",),
     ),

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import (
-    Callable,
-)
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -24,27 +22,14 @@ from raftd.errors import (
     WrongIdentity,
     from_code,
 )
-from raftd.leader.attach.session import (
-    COMMIT_TIMEOUT_S,
-    Session,
-)
+from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session
 from raftd.leader.leases import NodeLeases
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.rules.nodes import MAX_KINDS, MAX_NAME_CHARS, still_leaving_error, validate_registration
-from raftd.scheduler.state.attach import (
-    Hello,
-)
+from raftd.scheduler.state.attach import Hello
 from raftd.scheduler.state.commands import Command, ForgetNode, RegisterNode
-from raftd.scheduler.state.model import (
-    MAX_LABELS,
-    MAX_SLOTS,
-    Health,
-    Node,
-    NodeRole,
-)
-from raftd.scheduler.state.replies import (
-    Rejection,
-)
+from raftd.scheduler.state.model import MAX_LABELS, MAX_SLOTS, Health, Node, NodeRole
+from raftd.scheduler.state.replies import Rejection
 from raftd.security.attempt_tokens import SECRET_BYTES
 
 TIME_LIMIT_DRIFT_MS = 1_000
@@ -76,7 +61,7 @@ class AdmissionControl:
         """Admit an executor, or raise one of the errors listed in ``SessionManager.serve``."""
         _validate_fields(hello)
         self._check_against_state(hello)
-        self._check_process(hello)
+        self._check_duplicate_process(hello)
 
     def _check_against_state(self, hello: Hello) -> None:
         """Refuse an executor whose version, name or incarnation does not fit the replicated state."""
@@ -90,7 +75,7 @@ class AdmissionControl:
             raise StoreRemoved(f"{hello.name}, store {hello.store_id:016x}, was removed from the cluster")
         # A temporary worker can choose another name. So it need not wait for this one, and must not delete the cordon
         # and the labels of a worker that is stopped.
-        stores = {one.store_id for one in self._member.state.members if one.name == hello.name}
+        stores = {member.store_id for member in self._member.state.members if member.name == hello.name}
         node = self._member.state.nodes.get(hello.name)
         if hello.temporary and (stores if node is None else {node.store_id}) - {hello.store_id}:
             raise NameTaken(f"another node has the name {hello.name}", try_="choose another --name")
@@ -103,9 +88,9 @@ class AdmissionControl:
                     f"{member.name} with store {member.store_id:016x}"
                 )
         if node is not None and node.store_id != hello.store_id and node.health is not Health.LOST:
-            raise self._name_in_use(node, hello)
-        same = node is not None and node.store_id == hello.store_id
-        if node is not None and same and node.incarnation > hello.incarnation:
+            raise self._name_conflict_error(node, hello)
+        same_store = node is not None and node.store_id == hello.store_id
+        if node is not None and same_store and node.incarnation > hello.incarnation:
             raise OldCopy(
                 f"the data directory of {hello.name}, store {hello.store_id:016x}, is an old copy: its incarnation is "
                 f"{hello.incarnation}, but the latest incarnation of this store is {node.incarnation}",
@@ -114,11 +99,14 @@ class AdmissionControl:
         if node is not None and node.dismissal and node.incarnation != hello.incarnation:
             raise Unavailable(still_leaving_error(node).message)  # after a Welcome, it would count as ready
         if self._leases.given_up(hello.name, hello.incarnation) or (
-            node is not None and same and node.incarnation == hello.incarnation and node.health is Health.LOST
+            node is not None
+            and same_store
+            and node.incarnation == hello.incarnation
+            and node.health is Health.LOST
         ):
             raise IncarnationLost(f"incarnation {hello.incarnation} of {hello.name} counts as lost")
 
-    def _name_in_use(self, node: Node, hello: Hello) -> RaftdError:
+    def _name_conflict_error(self, node: Node, hello: Hello) -> RaftdError:
         """Return the error for an executor with the name of another one whose lease has not ended.
 
         If the other one is silent, it has probably ended without notice. Then the new executor should try again.
@@ -134,14 +122,14 @@ class AdmissionControl:
             try_=f"wait, or if that node is off: raftctl node declare-dead {node.name}",
         )
 
-    def _check_process(self, hello: Hello) -> None:
+    def _check_duplicate_process(self, hello: Hello) -> None:
         """Refuse a second process with the same store and incarnation.
 
         The second process uses a copy of the first one's data directory. Voters detect such copies from Raft messages.
         Workers send no Raft messages, so check here.
         """
-        first = self.start_nonces.setdefault((hello.store_id, hello.incarnation), hello.start)
-        if first != hello.start:
+        nonce = self.start_nonces.setdefault((hello.store_id, hello.incarnation), hello.start)
+        if nonce != hello.start:
             raise StoreTwice(
                 f"{hello.name} at {hello.address} uses store {hello.store_id:016x} with incarnation "
                 f"{hello.incarnation}, and so does another process: its data directory was copied",
@@ -173,9 +161,9 @@ class AdmissionControl:
     async def register(self, session: Session, *, out_of_memory: bool = False) -> None:
         """Commit the registration. Raises ``RaftdError`` if it is rejected."""
         heard_ms = 0
-        if session.earlier_heard_ms is not None:
+        if session.previous_heard_ms is not None:
             heard_ms = self._member.cluster_clock.now_ms() - (
-                self._member.clock.monotonic_ms() - session.earlier_heard_ms
+                self._member.clock.monotonic_ms() - session.previous_heard_ms
             )
         command = replace(
             register_command(session.hello),
@@ -185,10 +173,10 @@ class AdmissionControl:
             ends_at_ms=session.ends_at_ms,
         )
         commands: tuple[Command, ...] = (command,)
-        before = self._member.state.nodes.get(session.hello.name)
-        if before is not None and before.store_id != session.hello.store_id and not command.temporary:
+        previous = self._member.state.nodes.get(session.hello.name)
+        if previous is not None and previous.store_id != session.hello.store_id and not command.temporary:
             # The name belonged to a node that is lost now. If it has come back meanwhile, both commands are refused.
-            commands = (ForgetNode(before.name), *commands)
+            commands = (ForgetNode(previous.name), *commands)
         *_, reply = await self._member.node.propose(commands, timeout=COMMIT_TIMEOUT_S)
         if isinstance(reply, Rejection):
             raise from_code(reply.code, reply.message, reply.try_)

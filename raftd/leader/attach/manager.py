@@ -20,34 +20,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.errors import (
-    IncarnationLost,
-    InvalidRequest,
-    NoLeader,
-    RaftdError,
-    StoreRemoved,
-    Unavailable,
-)
+from raftd.errors import IncarnationLost, InvalidRequest, NoLeader, RaftdError, StoreRemoved, Unavailable
 from raftd.leader.attach.admission import AdmissionControl
-from raftd.leader.attach.results import ResultRecorder, assigned_tokens, in_cluster_time
-from raftd.leader.attach.session import (
-    COMMIT_TIMEOUT_S,
-    MESSAGE_BYTES,
-    Session,
-    assignment_bytes,
-)
+from raftd.leader.attach.results import ResultRecorder, assigned_tokens, to_cluster_time
+from raftd.leader.attach.session import COMMIT_TIMEOUT_S, MESSAGE_BYTES, Session, assignment_bytes
 from raftd.leader.leases import NodeLeases
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads.queries import assignments
-from raftd.scheduler.state.attach import (
-    Assignment,
-    AttachDown,
-    AttachUp,
-    Heartbeat,
-    Renewal,
-    Stop,
-    Welcome,
-)
+from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Heartbeat, Renewal, Stop, Welcome
 from raftd.scheduler.state.capacity import total_capacity
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.file_names import STDIN
@@ -67,7 +47,7 @@ log = logging.getLogger(__name__)
 
 HELLO_TIMEOUT_S = 5.0
 PAYLOADS_TIMEOUT_S = 0.5
-MEMORY_NOTE_MS = 20_000
+OOM_REPORT_INTERVAL_MS = 20_000
 """While an executor's machine is out of memory, the leader records that in the log at this interval."""
 
 
@@ -115,7 +95,7 @@ class SessionManager:
     def heard_ms(self, node: Node) -> int:
         """Return the cluster time at which this node was last heard; 0 if it has sent nothing to this process."""
         silences_ms = (self.silence_ms(node.name), self._member.node.loop.silence_ms(node.store_id))
-        known_ms = [one for one in silences_ms if one is not None]
+        known_ms = [ms for ms in silences_ms if ms is not None]
         return self._member.cluster_clock.now_ms() - min(known_ms) if known_ms else 0
 
     def newest_format(self) -> int:
@@ -126,9 +106,9 @@ class SessionManager:
         moment and does not know the new format, it would be refused afterwards, and would end with its tasks.
         """
         state = self._member.state
-        awaited = {member.store_id for member in state.members}
-        awaited |= {node.store_id for node in state.nodes.values() if node.health is not Health.LOST}
-        if not awaited <= {session.hello.store_id for session in self._sessions.values()}:
+        required = {member.store_id for member in state.members}
+        required |= {node.store_id for node in state.nodes.values() if node.health is not Health.LOST}
+        if not required <= {session.hello.store_id for session in self._sessions.values()}:
             return 0
         return min((session.hello.format for session in self._sessions.values()), default=0)
 
@@ -167,11 +147,11 @@ class SessionManager:
             # node could not stop.
             raise await session.wait_closed()
         finally:
-            for task in (reader, writer, *session.work):
+            for task in (reader, writer, *session.handlers):
                 task.cancel()
             if self._sessions.get(name) is session:
-                self._forget(name, session)
-            self._report_attached()
+                self._remove_session(name, session)
+            self._update_attached()
 
     def on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
         """Send the changes of an applied entry to the executors that they concern."""
@@ -180,19 +160,19 @@ class SessionManager:
         for effect in effects:
             match effect:
                 case Assigned():
-                    session = self._registered(effect.node, effect.incarnation)
+                    session = self._registered_session(effect.node, effect.incarnation)
                     if session is not None:
                         starts.setdefault(session, []).append(self._assignment(session, effect.task))
                 case StopRequested():
-                    session = self._registered(effect.node, effect.incarnation)
+                    session = self._registered_session(effect.node, effect.incarnation)
                     if session is not None:
                         stops.append((session, Stop(effect.token, effect.reason)))
                 case NodeChanged():
                     self._on_node(effect)
                 case MembersChanged():
                     self._on_removed({member.store_id for member in effect.removed})
-        for session, assigned_now in starts.items():
-            session.push_starts(assigned_now)
+        for session, batch in starts.items():
+            session.push_starts(batch)
         # Send stops after starts, because the same entry may have placed and cancelled a task.
         for session, stop in stops:
             session.push(AttachDown(stop=(stop,)))
@@ -225,47 +205,49 @@ class SessionManager:
             raise NoLeader("this node does not lead")
         self._admission.admit(hello)
         session = Session(hello)
-        before = self._sessions.get(hello.name)
-        session.earlier_heard_ms = self._heard_ms.get(hello.name) if before is None else before.last_heard_ms
-        if before is not None:
-            before.close(Unavailable("the executor has opened another stream"))
+        previous = self._sessions.get(hello.name)
+        session.previous_heard_ms = (
+            self._heard_ms.get(hello.name) if previous is None else previous.last_heard_ms
+        )
+        if previous is not None:
+            previous.close(Unavailable("the executor has opened another stream"))
         self._sessions[hello.name] = session
         if hello.left_ms:
             session.ends_at_ms = self._member.cluster_clock.now_ms() + min(hello.left_ms, MAX_DURATION_MS)
         session.registered = self._admission.is_registered(hello)
         session.last_heard_ms = self._member.clock.monotonic_ms()
-        self._welcome(session)
+        self._send_welcome(session)
         return session
 
-    def _welcome(self, session: Session) -> None:
+    def _send_welcome(self, session: Session) -> None:
         """Send the Welcome (the leader's first message), with the attempts that the executor should be running.
 
         The executor kills every attempt that is not in the Welcome. So the Welcome must contain all attempts that are
         already running; their ids are enough. New attempts that do not fit into the Welcome follow in later messages.
         """
         running = frozenset(session.hello.running)
-        first_message: list[Assignment] = []
-        later: list[Assignment] = []
+        initial: list[Assignment] = []
+        overflow: list[Assignment] = []
         size = 0
-        for wanted in self._desired(session):
-            if wanted.token in running:
-                ids = wanted.task_id, wanted.attempt, wanted.token, wanted.slot
-                first_message.append(Assignment(*ids, wanted.kind, (), stop=wanted.stop))
+        for assignment in self._desired_assignments(session):
+            if assignment.token in running:
+                ids = assignment.task_id, assignment.attempt, assignment.token, assignment.slot
+                initial.append(Assignment(*ids, assignment.kind, (), stop=assignment.stop))
                 continue
-            size += assignment_bytes(wanted)
-            (first_message if size <= MESSAGE_BYTES else later).append(wanted)
+            size += assignment_bytes(assignment)
+            (initial if size <= MESSAGE_BYTES else overflow).append(assignment)
         leases = self._leases
-        welcome = Welcome(leases.lease_ms, leases.heartbeat_ms, tuple(first_message), self._member.local.name)
+        welcome = Welcome(leases.lease_ms, leases.heartbeat_ms, tuple(initial), self._member.local.name)
         session.push(AttachDown(welcome=welcome))
-        session.push_starts(later)
+        session.push_starts(overflow)
 
-    def _forget(self, name: str, session: Session) -> None:
+    def _remove_session(self, name: str, session: Session) -> None:
         """Remove a session. Remember the time of the executor's last message as long as this node leads."""
         del self._sessions[name]
         if name in self._member.state.nodes and not isinstance(session.error, NoLeader):
             self._heard_ms[name] = session.last_heard_ms
 
-    def _desired(self, session: Session) -> tuple[Assignment, ...]:
+    def _desired_assignments(self, session: Session) -> tuple[Assignment, ...]:
         # A node that was unreachable must register again, but it keeps its attempts.
         known = self._admission.live_record(session.hello) is not None
         return (
@@ -275,9 +257,13 @@ class SessionManager:
         )
 
     def _assignment(self, session: Session, task: Task) -> Assignment:
-        made = session.assignment(task)
-        node = self._member.state.nodes.get(session.hello.name) if made.memory_bytes else None
-        return made if node is None else replace(made, node_memory_bytes=total_capacity(node)[0] * MIB)
+        assignment = session.assignment(task)
+        node = self._member.state.nodes.get(session.hello.name) if assignment.memory_bytes else None
+        return (
+            assignment
+            if node is None
+            else replace(assignment, node_memory_bytes=total_capacity(node)[0] * MIB)
+        )
 
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
         """Handle the executor's messages until the stream ends."""
@@ -289,13 +275,13 @@ class SessionManager:
                         await self._admission.register(session)
                     session.confirmed = True
                     session.leaving = message.leaving
-                    self._report_attached()
+                    self._update_attached()
                 elif message.leaving and not session.leaving:
                     session.leaving = True
-                    self._report_attached()
+                    self._update_attached()
                 now_ms = self._member.cluster_clock.now_ms()
-                own = self.results.accept(session, message)
-                ended = [in_cluster_time(end, message.clock_ms, now_ms) for end in own]
+                reports = self.results.accept(session, message)
+                ended = [to_cluster_time(end, message.clock_ms, now_ms) for end in reports]
                 if message.waiting is not None:
                     self._spawn(session, self.results.record_waiting(session, message.waiting, ended))
                 elif ended:
@@ -303,12 +289,12 @@ class SessionManager:
                 if message.heartbeat is not None:
                     self._spawn(session, self._renew(session, message.heartbeat, received_ms))
                     if message.heartbeat.out_of_memory:
-                        self._note_memory(session, received_ms)
+                        self._report_oom(session, received_ms)
                 if message.stopped and session.leaving and session.hello.role == "worker":
                     stopped = NodeLost(session.hello.name, session.hello.incarnation, stopped=True)
                     await self._member.node.propose((stopped,), timeout=COMMIT_TIMEOUT_S)
                     raise IncarnationLost(f"{session.hello.name} has stopped")
-                await session.room()
+                await session.wait_for_capacity()
             session.close(Unavailable("the executor has closed its stream"))
         except Exception as error:
             self._fail(session, error)
@@ -317,18 +303,18 @@ class SessionManager:
         """Send the queued messages to the executor."""
         try:
             while (message := await session.next()) is not None:
-                await write(await self._with_payloads(message))
+                await write(await self._inline_payloads(message))
         except Exception as error:
             self._fail(session, error)
 
-    async def _with_payloads(self, message: AttachDown) -> AttachDown:
+    async def _inline_payloads(self, message: AttachDown) -> AttachDown:
         """Replace references to payloads by the bytes, so that the executor need not ask for each of them.
 
         If a payload cannot be read at once, the task gets it as a blob (``STDIN``).
         """
         welcome = message.welcome
-        wanted = (*message.start, *(welcome.desired if welcome is not None else ()))
-        digests = {one.payload_ref.digest for one in wanted if one.payload_ref is not None}
+        starts = (*message.start, *(welcome.desired if welcome is not None else ()))
+        digests = {start.payload_ref.digest for start in starts if start.payload_ref is not None}
         if not digests:
             return message
         payloads: dict[str, bytes] = {}
@@ -337,17 +323,17 @@ class SessionManager:
             async with asyncio.timeout(PAYLOADS_TIMEOUT_S):
                 payloads = await self._member.blobs.read(digests)
 
-        def filled(one: Assignment) -> Assignment:
-            if one.payload_ref is None:
-                return one
-            digest = one.payload_ref.digest
+        def inline(start: Assignment) -> Assignment:
+            if start.payload_ref is None:
+                return start
+            digest = start.payload_ref.digest
             if digest in payloads:
-                return replace(one, payload=payloads[digest], payload_ref=None)
-            return replace(one, files={**one.files, STDIN: digest}, payload_ref=None)
+                return replace(start, payload=payloads[digest], payload_ref=None)
+            return replace(start, files={**start.files, STDIN: digest}, payload_ref=None)
 
-        message = replace(message, start=tuple(map(filled, message.start)))
+        message = replace(message, start=tuple(map(inline, message.start)))
         if welcome is not None:
-            message = replace(message, welcome=replace(welcome, desired=tuple(map(filled, welcome.desired))))
+            message = replace(message, welcome=replace(welcome, desired=tuple(map(inline, welcome.desired))))
         return message
 
     def _fail(self, session: Session, error: BaseException) -> None:
@@ -358,15 +344,15 @@ class SessionManager:
         log.error("the stream of executor %s has failed", session.hello.name, exc_info=error)
         session.close(Unavailable(f"the stream to {session.hello.name} failed: {type(error).__name__}"))
 
-    def _note_memory(self, session: Session, now_ms: int) -> None:
+    def _report_oom(self, session: Session, now_ms: int) -> None:
         """Record that the executor's machine is out of memory. This can explain why the node is lost soon after."""
-        if session.memory_noted_ms is None or now_ms - session.memory_noted_ms >= MEMORY_NOTE_MS:
-            session.memory_noted_ms = now_ms
+        if session.oom_reported_ms is None or now_ms - session.oom_reported_ms >= OOM_REPORT_INTERVAL_MS:
+            session.oom_reported_ms = now_ms
             self._spawn(session, self._admission.register(session, out_of_memory=True))
 
     async def _renew(self, session: Session, heartbeat: Heartbeat, received_ms: int) -> None:
         """Renew the lease, after a quorum has confirmed that this node still leads."""
-        session.progressed(assigned_tokens(self._member.state, session.hello.name), heartbeat.progress)
+        session.update_progress(assigned_tokens(self._member.state, session.hello.name), heartbeat.progress)
         # ``read_index`` confirms that this node itself leads; ``read_barrier`` would accept another leader. The
         # confirmation can wait for Raft's next heartbeat. This delay does not extend the lease: it begins when the
         # executor's message arrived, and not when the confirmation does. It does not delay the first task of a new
@@ -378,12 +364,12 @@ class SessionManager:
         if attempts is not None:
             session.push(AttachDown(renewal=Renewal(heartbeat.sequence, attempts)))
 
-    def _spawn(self, session: Session, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        session.work.add(task)
+    def _spawn(self, session: Session, handler: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(handler)
+        session.handlers.add(task)
 
         def on_done(done: asyncio.Task[None]) -> None:
-            session.work.discard(done)
+            session.handlers.discard(done)
             if not done.cancelled() and (error := done.exception()) is not None:
                 self._fail(session, error)
 
@@ -413,13 +399,13 @@ class SessionManager:
         elif effect.node.incarnation == incarnation:
             session.registered = True
 
-    def _registered(self, name: str, incarnation: int) -> Session | None:
+    def _registered_session(self, name: str, incarnation: int) -> Session | None:
         session = self._sessions.get(name)
         if session is not None and session.registered and session.hello.incarnation == incarnation:
             return session
         return None
 
-    def _report_attached(self) -> None:
+    def _update_attached(self) -> None:
         if self._leases.active:
             self.attached = frozenset(name for name, session in self._sessions.items() if session.attached)
             self._plan_soon()

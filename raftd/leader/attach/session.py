@@ -9,11 +9,7 @@ from collections.abc import Collection, Iterable
 from raftd.errors import RaftdError, Unavailable
 from raftd.scheduler.reads.queries import assignment
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptProgress, Hello
-from raftd.scheduler.state.model import (
-    FencingToken,
-    Task,
-    encoded_bytes,
-)
+from raftd.scheduler.state.model import FencingToken, Task, encoded_bytes
 from raftd.security.attempt_tokens import derive_token
 
 COMMIT_TIMEOUT_S = 30.0
@@ -51,10 +47,10 @@ class Session:
         error: the reason why the stream ends; None while it is open.
         progress: the last reported progress of the attempts that it runs.
         waiting: the attempts that wait for other tasks.
-        setting_waiting: a lock, which is held while ``waiting`` is written to the log.
+        waiting_lock: a lock, which is held while ``waiting`` is written to the log.
         last_heard_ms: monotonic time of its last message.
-        earlier_heard_ms: the same for the earlier session of this node; None if this leader knows of none.
-        memory_noted_ms: monotonic time at which the leader last wrote to the log that the executor's machine is out of
+        previous_heard_ms: the same for the earlier session of this node; None if this leader knows of none.
+        oom_reported_ms: monotonic time at which the leader last wrote to the log that the executor's machine is out of
             memory; None if never.
         work: the asyncio tasks that handle the executor's messages.
     """
@@ -69,14 +65,14 @@ class Session:
         self.error: RaftdError | None = None
         self.progress: dict[FencingToken, AttemptProgress] = {}
         self.waiting: tuple[FencingToken, ...] = ()
-        self.setting_waiting = asyncio.Lock()
+        self.waiting_lock = asyncio.Lock()
         self.last_heard_ms = 0
-        self.earlier_heard_ms: int | None = None
-        self.memory_noted_ms: int | None = None
-        self.work: set[asyncio.Task[None]] = set()
+        self.previous_heard_ms: int | None = None
+        self.oom_reported_ms: int | None = None
+        self.handlers: set[asyncio.Task[None]] = set()
         self._queue: deque[AttachDown] = deque()
         self._wake = asyncio.Event()
-        self._ended = asyncio.Event()
+        self._closed = asyncio.Event()
 
     @property
     def attached(self) -> bool:
@@ -98,17 +94,17 @@ class Session:
 
     def push_starts(self, assignments: Iterable[Assignment]) -> None:
         """Queue new attempts, in messages of limited size."""
-        part: list[Assignment] = []
+        batch: list[Assignment] = []
         size = 0
-        for wanted in assignments:
-            more = assignment_bytes(wanted)
-            if part and (len(part) == MAX_PER_MESSAGE or size + more > MESSAGE_BYTES):
-                self.push(AttachDown(start=tuple(part)))
-                part, size = [], 0
-            part.append(wanted)
-            size += more
-        if part:
-            self.push(AttachDown(start=tuple(part)))
+        for start in assignments:
+            item_bytes = assignment_bytes(start)
+            if batch and (len(batch) == MAX_PER_MESSAGE or size + item_bytes > MESSAGE_BYTES):
+                self.push(AttachDown(start=tuple(batch)))
+                batch, size = [], 0
+            batch.append(start)
+            size += item_bytes
+        if batch:
+            self.push(AttachDown(start=tuple(batch)))
 
     async def next(self) -> AttachDown | None:
         """Wait for the next message; return None when the session has ended.
@@ -118,37 +114,37 @@ class Session:
         while not self._queue and self.error is None:
             self._wake.clear()
             await self._wake.wait()
-        return self._take() if self.error is None else None
+        return self._coalesce() if self.error is None else None
 
     def close(self, error: RaftdError) -> None:
         """End the stream with this error. Only the first error counts."""
         if self.error is None:
             self.error = error
-            self._ended.set()
+            self._closed.set()
             self._wake.set()
 
     async def wait_closed(self) -> RaftdError:
         """Wait for the end of the stream; return the reason."""
-        await self._ended.wait()
+        await self._closed.wait()
         assert self.error is not None, "set before the event"
         return self.error
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Wait until fewer than ``MAX_HANDLERS`` messages are being handled."""
-        while len(self.work) >= MAX_HANDLERS:
-            await asyncio.wait(tuple(self.work), return_when=asyncio.FIRST_COMPLETED)
+        while len(self.handlers) >= MAX_HANDLERS:
+            await asyncio.wait(tuple(self.handlers), return_when=asyncio.FIRST_COMPLETED)
 
-    def progressed(self, current: Collection[FencingToken], progress: Iterable[AttemptProgress]) -> None:
+    def update_progress(self, current: Collection[FencingToken], progress: Iterable[AttemptProgress]) -> None:
         """Replace the progress of the attempts. Attempts that are not in ``current`` are ignored."""
         self.progress = {
-            said.token: AttemptProgress(
-                said.token, _fraction(said.fraction), said.message[:MAX_PROGRESS_CHARS]
+            report.token: AttemptProgress(
+                report.token, _clamp_fraction(report.fraction), report.message[:MAX_PROGRESS_CHARS]
             )
-            for said in progress
-            if said.token in current
+            for report in progress
+            if report.token in current
         }
 
-    def _take(self) -> AttachDown:
+    def _coalesce(self) -> AttachDown:
         message = self._queue.popleft()
         size = message_bytes(message)
         while (
@@ -185,8 +181,8 @@ def message_bytes(message: AttachDown) -> int:
     return 64 + sum(map(assignment_bytes, assignments)) + 32 * (len(message.recorded) + len(message.stop))
 
 
-def _fraction(said: float) -> float:
+def _clamp_fraction(fraction: float) -> float:
     """Return the reported progress, limited to the range from 0 to 1; -1 for unknown progress (negative or NaN)."""
-    if said > 1:
+    if fraction > 1:
         return 1.0
-    return said if said >= 0 else -1.0
+    return fraction if fraction >= 0 else -1.0
