@@ -204,10 +204,13 @@ class BlobRepairer:
         if failed := new & self._tried:
             digest = f"{min(failed):064x}"
             log.warning(
-                "%d blobs lack copies, for example %s: %s", len(failed), digest[:12], repair.reason(digest)
+                "%d blobs are under-replicated, such as %s: %s",
+                len(failed),
+                digest[:12],
+                repair.reason(digest),
             )
         else:
-            log.info("%d blobs have enough copies again", len(new))
+            log.info("repaired %d under-replicated blobs", len(new))
 
     def _new_pass(self, nodes: Sequence[str], target_count: int) -> RepairPass:
         repair = RepairPass(self._member, nodes, target_count, {})

@@ -171,7 +171,7 @@ class _Check:
                 leaving.remote, voters, quorum_size(self._voters), is_repeated=before is not None
             )
         except RaftdError as error:
-            log.warning("%s has not handed over its output: %s", name, error.message)
+            log.warning("output handoff from %s failed: %s", name, error.message)
             return
         if count != before:
             await member.node.propose(

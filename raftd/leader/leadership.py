@@ -98,14 +98,14 @@ class Leadership:
         self.last_plan = PlannerState()
         self.sessions.results.missing = self.last_plan.missing
         self._plan_soon()
-        log.info("this node leads in term %d", term)
+        log.info("became leader in term %d", term)
 
     def end(self) -> None:
         """Stop leading, and end the sessions, so that executors look for the next leader."""
         self.leases.end()
         self._in_flight = InFlight()
         self.sessions.close_all(NoLeader("this node no longer leads"))
-        log.info("this node no longer leads")
+        log.info("stepped down as leader")
 
     def plan(self, now_ms: int) -> Sequence[Command]:
         """Return commands to propose now; see ``LeaderHooks.plan``."""

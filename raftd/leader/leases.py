@@ -105,12 +105,10 @@ class NodeLeases:
             self._book.revoke(key, command.kept)
         if command.kept:
             count = len(command.kept)
-            log.warning(
-                "node %s (incarnation %d) is unreachable; %d attempts still have a lease", *key, count
-            )
+            log.warning("node %s (incarnation %d) is unreachable; %d attempts still hold leases", *key, count)
         else:
             self._given_up.add(key)
-            log.warning("node %s (incarnation %d) is lost: its lease has ended", *key)
+            log.warning("node %s (incarnation %d) is lost: lease expired", *key)
 
     @property
     def active(self) -> bool:

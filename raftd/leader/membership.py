@@ -174,9 +174,9 @@ class MembershipManager:
             return
         try:
             leader, term = await self.transfer("", timeout=timeout)
-            log.info("transferred the leadership to %s in term %d", leader, term)
+            log.info("transferred leadership to %s in term %d", leader, term)
         except RaftdError as error:
-            log.info("no other node took over the leadership before this node stops: %s", error.message)
+            log.info("failed to transfer leadership before shutdown: %s", error.message)
 
     async def run(self) -> None:
         """Promote learners while this node leads, until cancelled."""
@@ -211,7 +211,7 @@ class MembershipManager:
             try:
                 await self._decommission(member.replaces, member.name, None)
             except RaftdError as error:
-                log.warning("%s is not promoted yet: %s; try: %s", member.name, error.message, error.try_)
+                log.warning("cannot promote %s yet: %s; try: %s", member.name, error.message, error.try_)
                 await asyncio.sleep(DECOMMISSION_RETRY_S)
                 continue
             try:
@@ -219,9 +219,9 @@ class MembershipManager:
                     self._promotion_changes(member, member.by), timeout=CHANGE_TIMEOUT_S
                 )
             except RaftdError as error:
-                log.info("%s is not promoted yet: %s", member.name, error.message)
+                log.info("cannot promote %s yet: %s", member.name, error.message)
             else:
-                log.info("%s has caught up and became a voter in entry %d", member.name, index)
+                log.info("promoted %s to voter at index %d", member.name, index)
             return
 
     async def check_decommission(

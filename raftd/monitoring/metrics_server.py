@@ -119,7 +119,7 @@ class MetricsServer:
                 with connection:
                     await self._handle(connection)
             except OSError as error:  # also TimeoutError
-                log.debug("a request for the metrics gets no answer: %r", error)
+                log.debug("metrics request failed: %r", error)
                 await asyncio.sleep(ERROR_DELAY_S)
 
     async def _handle(self, connection: socket.socket) -> None:
@@ -133,7 +133,7 @@ class MetricsServer:
         try:
             status, body = "200 OK", await asyncio.to_thread(self._render, list(self._on_loop()))
         except Exception:
-            log.exception("cannot collect the metrics")
+            log.exception("failed to collect metrics")
             status, body = (
                 "503 Service Unavailable",
                 b"this node cannot collect its metrics; its log has the details\n",

@@ -49,16 +49,14 @@ class TraceWriter(RotatingFileHandler):
         self.emit(logging.makeLogRecord({"msg": json.dumps(self._to_dict(transition))}))
         if failures and self._failure_count == failures:
             log.info(
-                "writing to the trace %s works again; up to %d lines are missing", self.baseFilename, failures
+                "trace file %s is writable again; up to %d lines are missing", self.baseFilename, failures
             )
             self._failure_count = 0
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa:N802  # the name in the base class
         """Log the first of a series of failures. The base class would print a traceback for each line."""
         if not self._failure_count:
-            log.error(
-                "cannot write to the trace %s, so lines are missing: %s", self.baseFilename, sys.exception()
-            )
+            log.error("failed to write trace file %s, dropping lines: %s", self.baseFilename, sys.exception())
         self._failure_count += 1
 
     def close(self) -> None:

@@ -234,7 +234,7 @@ class ApplyQueue:
         if snapshot.index > self._applier.last_applied:
             self._applier.restore(received.state, snapshot.index, snapshot.term)
             log.info(
-                "the snapshot of entry %d from store %016x has replaced the log",
+                "installed snapshot at index %d from store %016x",
                 snapshot.index,
                 received.announcement.sender,
             )

@@ -130,7 +130,7 @@ class BlobGarbageCollector:
             await self._member.node.propose([command], timeout=REQUEST_TIMEOUT_S)
             count += len(unused)
         if count:
-            log.info("deleting %d blobs that no task or name refers to", count)
+            log.info("deleting %d unreferenced blobs", count)
 
     async def _delete(self, garbage: Sequence[ReplicaVersion]) -> None:
         """Delete copies, except those that are needed or stored again in the meantime."""
@@ -178,7 +178,7 @@ class BlobGarbageCollector:
             return self._member.local.name in record.holders and self._local.stat(record.ref.digest) is None
 
         async for missing in scan_blobs(self._member.state, is_missing):
-            log.warning("%d blobs are damaged or missing on this node; copying them again", len(missing))
+            log.warning("refetching %d corrupt or missing replicas", len(missing))
             for group in split_groups(missing):
                 await self._member.blobs.hold(group)
 
@@ -204,7 +204,7 @@ class WorkerGarbageCollector:
             try:
                 await self.clean()
             except RaftdError as error:
-                log.warning("cannot delete unused copies of files: %s", error.message)
+                log.warning("failed to evict cached blobs: %s", error.message)
 
     async def clean(self) -> None:
         """Delete the files that were idle at the last check, if the attempts of that time have ended."""

@@ -87,7 +87,7 @@ class ConsistencyChecker:
             try:
                 await self._member.node.propose((CompareStates(),), timeout=RPC_TIMEOUT_S)
             except RaftdError as error:
-                log.info("the nodes do not compare their states now: %s", error.message)
+                log.info("skipping consistency check: %s", error.message)
 
     def _on_effects(self, index: int, effects: Sequence[Effect]) -> None:
         if ComparisonDue not in map(type, effects):
@@ -128,7 +128,7 @@ class ConsistencyChecker:
             self._add_digest(store_id, await self._member.client.exchange(store_id, own, RPC_TIMEOUT_S))
         except RaftdError as error:
             # If the member is down, it will apply the entry after its next start, and then call this node.
-            log.debug("the state was not compared with that of store %016x: %s", store_id, error.message)
+            log.debug("failed to exchange state digests with store %016x: %s", store_id, error.message)
 
     def receive(self, store_id: NodeId, digest: StateDigest) -> StateDigest:
         """Take the digest of another member, and return that of this node for the same entry, if there is one."""
@@ -157,7 +157,7 @@ class ConsistencyChecker:
                 self.diverged.discard(store_id)
             elif store_id not in self.diverged:
                 self.diverged.add(store_id)
-                log.error("after entry %d, store %016x has another state than this node", own.index, store_id)
+                log.error("state digest mismatch at index %d with store %016x", own.index, store_id)
         majority = [
             digest for digest, members in by_digest.items() if has_quorum(self._configuration, members)
         ]

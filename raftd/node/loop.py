@@ -273,7 +273,7 @@ class RaftLoop:
 
     def _on_storage_full(self, full: bool) -> None:
         if full != self.disk_full:
-            log.warning("the disk is full: submissions are refused" if full else "the disk has room again")
+            log.warning("disk is full; rejecting submissions" if full else "disk is no longer full")
             self.disk_full = full
 
     def _process_durable(self) -> None:

@@ -96,7 +96,7 @@ class MembershipMonitor:
             if not self._rejected_by:
                 voters = ", ".join(self._voters().values())
                 log.warning(
-                    "this node was removed, but keeps running until one of %s knows about the removal",
+                    "removed from the cluster; waiting for one of %s to confirm",
                     voters,
                 )
             while not self._rejected_by:
@@ -138,7 +138,7 @@ class MembershipMonitor:
 
     def _accept_rejection(self, error: StoreRemoved) -> None:
         if not self._removed.is_set():
-            log.warning("a peer refused this node: %s", error.message)
+            log.warning("rejected by a peer: %s", error.message)
             self._removed.set()
 
     @property

@@ -15,8 +15,8 @@ from raftd.raft.raw_node import RawNode
 log = logging.getLogger(__name__)
 
 _ELECTION_MESSAGES = {
-    raft.Role.PRE_CANDIDATE: "hears from no leader, and asks the other voters whether they would vote for it",
-    raft.Role.CANDIDATE: "starts an election",
+    raft.Role.PRE_CANDIDATE: "no contact with a leader; starting a pre-vote",
+    raft.Role.CANDIDATE: "starting an election",
 }
 
 
@@ -54,9 +54,9 @@ class LeadershipState:
         """Store the new role and leader from the core; return whether this node has just lost the leadership."""
         lost = self.role is raft.Role.LEADER and soft.role is not raft.Role.LEADER
         if soft.role is not self.role and soft.role in _ELECTION_MESSAGES:
-            log.info("this node %s", _ELECTION_MESSAGES[soft.role])
+            log.info(_ELECTION_MESSAGES[soft.role])
         elif soft.leader not in (self.leader, raft.NO_NODE, self._local_id):
-            log.info("this node follows store %016x", soft.leader)
+            log.info("following store %016x", soft.leader)
         self.role, self.leader = soft.role, soft.leader
         if lost:
             self.end()
@@ -167,5 +167,5 @@ class DiskFailover:
             if successor in self._tried:
                 self._tried.clear()  # Every voter was tried; start again.
             self._tried.add(successor)
-            log.warning("transferring the leadership to store %016x, because %s", successor, reason)
+            log.warning("transferring leadership to store %016x: %s", successor, reason)
             self._raw.transfer_leadership(successor)

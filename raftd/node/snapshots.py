@@ -229,7 +229,7 @@ class SnapshotManager:
                 if newest is not None and newest.index >= index:
                     return newest
             raise
-        log.info("took a snapshot up to entry %d (%d bytes)", snapshot.index, snapshot.size_bytes)
+        log.info("saved snapshot at index %d (%d bytes)", snapshot.index, snapshot.size_bytes)
         self._host.snapshot_taken(snapshot, self._config.kept_entries, self._config.snapshot_log_bytes)
         return snapshot
 
@@ -240,9 +240,9 @@ class SnapshotManager:
         # The log still works without the snapshot. Try again after some more entries.
         self._entries = max(0, self._config.snapshot_entries - RETRY_ENTRIES)
         if isinstance(error, StorageError):
-            log.error("no snapshot could be taken: %s", error.message)
+            log.error("failed to save snapshot: %s", error.message)
         else:
-            log.error("no snapshot could be taken", exc_info=error)
+            log.error("failed to save snapshot", exc_info=error)
 
     # --- send ---------------------------------------------------------------------------------------------------
 
@@ -266,7 +266,7 @@ class SnapshotManager:
         try:
             reader = await _run_shielded(self._to_thread, self._files.open, snapshot)
             try:
-                log.info("sending the snapshot of entry %d to store %016x", snapshot.index, receiver)
+                log.info("sending snapshot at index %d to store %016x", snapshot.index, receiver)
                 await self._transport.send(announcement, self._chunks(reader))
                 ok = True
                 self._backoffs.pop(receiver, None)
@@ -277,7 +277,7 @@ class SnapshotManager:
             self._host.halt(error)
         except RaftdError as error:
             log.warning(
-                "the snapshot of entry %d did not reach store %016x: %s",
+                "failed to send snapshot at index %d to store %016x: %s",
                 snapshot.index,
                 receiver,
                 error.message,
@@ -326,7 +326,7 @@ class SnapshotManager:
         try:
             await _run_shielded(self._to_thread, file.abort)
         except (OSError, StorageError) as error:
-            log.warning("cannot delete a snapshot that is not needed: %s", error)
+            log.warning("failed to delete unused snapshot: %s", error)
 
     def _spawn(self, work: Any) -> asyncio.Task[Any]:
         task: asyncio.Task[Any] = asyncio.ensure_future(work)

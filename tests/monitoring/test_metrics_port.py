@@ -94,7 +94,7 @@ async def test_an_error_is_logged_and_the_next_request_works(
             await scrape(address)
         caught.value.close()
         assert "\na 1.0\n" in await scrape(address)
-    assert "cannot collect the metrics" in caplog.text
+    assert "failed to collect metrics" in caplog.text
     assert "KeyError" in caplog.text
     assert capfd.readouterr().err == ""
 

@@ -122,6 +122,6 @@ def test_on_a_full_disk_whole_lines_are_dropped_and_this_is_logged_once(
     terms = [json.loads(line)["term"] for line in file.read_text().splitlines()]
     assert (terms[0], terms[-1]) == (1, 3)
     assert [record.getMessage().partition(":")[0] for record in caplog.records] == [
-        f"cannot write to the trace {file}, so lines are missing",
-        f"writing to the trace {file} works again; up to 100 lines are missing",
+        f"failed to write trace file {file}, dropping lines",
+        f"trace file {file} is writable again; up to 100 lines are missing",
     ]

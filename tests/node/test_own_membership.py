@@ -198,9 +198,7 @@ async def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(
     watched = Watched()
     watched.apply("n2", "n3", removed=frozenset({1}))
     removed = asyncio.ensure_future(watched.own_membership.wait_for_exit())
-    await eventually(
-        lambda: "keeps running until one of n2, n3" in caplog.text, 10, "the log names the other voters"
-    )
+    await eventually(lambda: "waiting for one of n2, n3" in caplog.text, 10, "the log names the other voters")
     assert not removed.done()
     watched.refuse(3)
     await asyncio.wait_for(removed, 10)

@@ -341,7 +341,7 @@ class SessionManager:
         if isinstance(error, RaftdError):
             session.close(error)
             return
-        log.error("the stream of executor %s has failed", session.hello.name, exc_info=error)
+        log.error("Attach stream from %s failed", session.hello.name, exc_info=error)
         session.close(Unavailable(f"the stream to {session.hello.name} failed: {type(error).__name__}"))
 
     def _report_oom(self, session: Session, now_ms: int) -> None:

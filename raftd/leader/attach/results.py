@@ -44,9 +44,7 @@ class ResultRecorder:
             else:
                 unknown.append(report.token)
         if unknown:
-            log.warning(
-                "%s reports the end of %d attempts that it does not have: ignored", name, len(unknown)
-            )
+            log.warning("%s reported %d attempts not assigned to it; ignoring them", name, len(unknown))
             # Answer anyway. An honest node gets here if the record of its task was deleted, and would repeat the end.
             session.push(AttachDown(recorded=tuple(unknown)))
         return accepted
@@ -75,7 +73,7 @@ class ResultRecorder:
                 session.progress.pop(report.token, None)
                 if isinstance(reply, Rejection):
                     log.info(
-                        "t%d: the end of attempt %d (token %s) was refused: %s",
+                        "t%d: rejected result of attempt %d (token %s): %s",
                         report.task_id,
                         report.attempt,
                         report.token,
@@ -98,7 +96,7 @@ class ResultRecorder:
         try:
             refs, holders = await self._member.blobs.store(results.values())
         except RaftdError as error:
-            log.warning("%d results cannot be stored now: %s", len(results), error.message)
+            log.warning("failed to store %d results: %s", len(results), error.message)
             return [report for report in ended if report.token not in results]
         stored = dict(zip(results, refs, strict=True))
         return [
