@@ -42,33 +42,33 @@ GENESIS_TERM = 1
 
 
 def open_member(
-    config: NodeConfig, joined: JoinFile, runner: asyncio.Runner, *, moved: bool
+    config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner, *, moved: bool
 ) -> DataDirectory:
     """Open the data directory of a member. This waits for the other members if it founds the cluster, or was moved."""
-    path, cluster_id = str(config.data_dir), int(joined.cluster_id, 16)
-    if config.name != joined.name:
+    path, cluster_id = str(config.data_dir), int(join_file.cluster_id, 16)
+    if config.name != join_file.name:
         raise ConfigError(
-            f"{config.join_file} is the join file of {joined.name}, not of {config.name}",
+            f"{config.join_file} is the join file of {join_file.name}, not of {config.name}",
             try_="leave out --name: only workers can choose their names",
         )
     if config.idle_timeout or config.time_limit:
         raise ConfigError(
-            f"{joined.name} is a member, and only workers can end by themselves",
+            f"{join_file.name} is a member, and only workers can end by themselves",
             try_="leave out --idle-timeout and --time-limit",
         )
-    is_founder = not joined.address
+    is_initial = not join_file.address
     if not has_store(path):
-        if is_founder:
-            _found(config, joined, runner)
+        if is_initial:
+            _bootstrap(config, join_file, runner)
         else:
             create_joining_dir(
-                config.data_dir, Identity(cluster_id, new_store_id(), joined.name), config.segment_bytes
+                config.data_dir, Identity(cluster_id, new_store_id(), join_file.name), config.segment_bytes
             )
     directory = DataDirectory.open(
         path,
-        name=joined.name,
+        name=join_file.name,
         cluster_id=cluster_id,
-        store_id=joined.store_id if is_founder else None,
+        store_id=join_file.store_id if is_initial else None,
         segment_bytes=config.segment_bytes,
         kept_entries=config.kept_entries,
         kept_bytes=config.snapshot_log_bytes,
@@ -92,17 +92,17 @@ def open_member(
 
 
 async def open_worker(
-    config: NodeConfig, joined: JoinFile, until_ms: float, *, moved: bool
+    config: NodeConfig, join_file: JoinFile, until_ms: float, *, moved: bool
 ) -> WorkerDirectory:
     """Open the data directory of a worker. If it has no valid certificate, ask the members until ``until_ms``."""
-    path, cluster_id = str(config.data_dir), int(joined.cluster_id, 16)
+    path, cluster_id = str(config.data_dir), int(join_file.cluster_id, 16)
     if not has_store(path):
         store_id = create_worker_dir(config.data_dir, config.name, cluster_id)
         log.info("created the data directory %s of worker %s, store id %016x", path, config.name, store_id)
     directory = WorkerDirectory.open(path, name=config.name, cluster_id=cluster_id, moved=moved)
     try:
         await retry_until(
-            lambda: accept_invitation(path, reread(config.join_file, joined), wait_ms=0), until_ms
+            lambda: accept_invitation(path, reread(config.join_file, join_file), wait_ms=0), until_ms
         )
     except BaseException:
         directory.close()
@@ -110,28 +110,28 @@ async def open_worker(
     return directory
 
 
-def _found(config: NodeConfig, joined: JoinFile, runner: asyncio.Runner) -> None:
+def _bootstrap(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner) -> None:
     """Create the data directory of a founding member, after all members have confirmed that it never had another."""
     from raftd.app.first_start import confirm_first_start  # slow to import, and few starts need it
 
     # If the directory or the backup cannot be used, report this now, and not when all members are up. The others wait
     # for this member, so no member begins before all of them have the right backup.
-    _founders(joined.members)
+    _parse_members(join_file.members)
     ensure_empty_directory(str(config.data_dir))
-    backup = _checked_backup(config, joined) if joined.backup else None
-    runner.run(confirm_first_start(config, joined))
+    backup = _verify_backup(config, join_file) if join_file.backup else None
+    runner.run(confirm_first_start(config, join_file))
     log.info("all members are up: creating the data directory %s of %s", config.data_dir, config.name)
     create_bootstrap_dir(
-        config.data_dir, joined.name, joined.cluster_id, joined.members, config.segment_bytes, backup
+        config.data_dir, join_file.name, join_file.cluster_id, join_file.members, config.segment_bytes, backup
     )
 
 
-def _checked_backup(config: NodeConfig, joined: JoinFile) -> RestoreSource:
+def _verify_backup(config: NodeConfig, join_file: JoinFile) -> RestoreSource:
     """Return the backup from which the cluster is made, after reading all of it."""
     from raftd.backup.archive import RestoreSource  # slow to import, and few starts need them
     from raftd.backup.restore import check_restorable
 
-    backup = RestoreSource.parse(joined.backup, config.join_file.parent)
+    backup = RestoreSource.parse(join_file.backup, config.join_file.parent)
     log.info("reading the backup %s", backup.path)
     next(backup.members())  # this refuses a missing file, and another backup
     check_restorable(backup.path, accept_loss=backup.accept_loss)
@@ -152,7 +152,7 @@ def create_bootstrap_dir(
         cluster_id, members: as in a join file. ``name`` must be one of the members.
         backup: contains the first state of the cluster; None for an empty cluster.
     """
-    genesis = Genesis(int(cluster_id, 16), FIRST_EPOCH, _founders(members))
+    genesis = Genesis(int(cluster_id, 16), FIRST_EPOCH, _parse_members(members))
     store_id = next(member.store_id for member in genesis.members if member.name == name)
     path, identity = str(data_dir), Identity(genesis.cluster_id, store_id, name)
     if backup is None:
@@ -187,15 +187,15 @@ def new_store_id() -> int:
     return secrets.randbelow((1 << 64) - 1) + 1
 
 
-def _founders(words: Sequence[str]) -> tuple[Member, ...]:
+def _parse_members(specs: Sequence[str]) -> tuple[Member, ...]:
     """Parse the members of a new cluster. Raises ``ConfigError`` if two share a name, a store id or an address."""
-    members = tuple(Member(*parse_member("members", word), voter=True) for word in words)
-    for what, values in (
+    members = tuple(Member(*parse_member("members", spec), voter=True) for spec in specs)
+    for field, values in (
         ("name", [member.name for member in members]),
         ("store id", [f"{member.store_id:016x}" for member in members]),
         ("address", [member.address for member in members]),
     ):
-        twice = next((value for value in values if values.count(value) > 1), None)
-        if twice is not None:
-            raise ConfigError(f"two members have the {what} {twice}")
+        duplicate = next((value for value in values if values.count(value) > 1), None)
+        if duplicate is not None:
+            raise ConfigError(f"two members have the {field} {duplicate}")
     return members

@@ -82,7 +82,7 @@ def exit_code(error: RaftdError) -> int:
     return 1
 
 
-def say(error: RaftdError) -> None:
+def print_error(error: RaftdError) -> None:
     """Print an error and what to try next."""
     print(f"error: {error.message}", file=sys.stderr)
     if error.try_:
@@ -150,11 +150,11 @@ def run(
     try:
         if join_file is None:
             raise ConfigError("a node needs its join file", try_=JOIN_HINT)
-        joined = read(join_file, verify=True)
-        settings = load(context.obj, os.environ, config, joined.node_settings(join_file), joined.nodes_dir)
+        join = read(join_file, verify=True)
+        settings = load(context.obj, os.environ, config, join.node_settings(join_file), join.nodes_dir)
         from raftd.app.process import serve
 
-        code = serve(replace(settings, error_file=error_file), joined, moved=moved)
+        code = serve(replace(settings, error_file=error_file), join, moved=moved)
     except Exception as error:
         last_error.write(error_file, error)
         raise
@@ -193,15 +193,15 @@ def recover(
     """
     if output not in ("plain", "json"):
         raise ConfigError(f"--output must be plain or json, not {output}")
-    from raftd.backup.recover import recover as read_remains
+    from raftd.backup.recover import recover as recover_stores
 
     try:
-        found = read_remains(directories, None if dry_run else into, accept_loss=accept_loss, force=force)
+        report = recover_stores(directories, None if dry_run else into, accept_loss=accept_loss, force=force)
     except RaftdError as error:
         if output == "json":
             typer.echo(last_error.encode(error))
         raise
-    typer.echo(json.dumps(found.to_json()) if output == "json" else found.text())
+    typer.echo(json.dumps(report.to_json()) if output == "json" else report.text())
 
 
 @app.command()
@@ -211,18 +211,18 @@ def version() -> None:
     typer.echo(f"raftd {__version__}")
 
 
-def _words(words: list[str]) -> list[str]:
+def _with_default_command(argv: list[str]) -> list[str]:
     """Insert ``run`` if the command is missing: ``raftd --join-file FILE``."""
-    return ["run", *words] if words and words[0].startswith("--") and words[0] != "--help" else words
+    return ["run", *argv] if argv and argv[0].startswith("--") and argv[0] != "--help" else argv
 
 
 def main() -> NoReturn:
     """Run the command ``raftd``. The installed script calls this function."""
     gc.set_threshold(GC_THRESHOLD, 5, 400)
     try:
-        code = app(_words(sys.argv[1:]), standalone_mode=False)
+        code = app(_with_default_command(sys.argv[1:]), standalone_mode=False)
     except RaftdError as error:
-        say(error)
+        print_error(error)
         sys.exit(exit_code(error))
     except KeyboardInterrupt:
         sys.exit(130)

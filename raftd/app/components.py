@@ -61,23 +61,22 @@ class NodeComponents:
         self.config = config
         self.directory = directory
         self.fatal = fatal
-        self.started = AsyncExitStack()
+        self.exit_stack = AsyncExitStack()
         self.started_at_ms = time.time_ns() // 1_000_000
         self.local = (worker_node if identity.worker else member_node)(config, identity, directory.start)
         self.registry = registry.load()
         self._allow = self.registry.opt_in_kinds if ALLOW_ALL in config.allow else config.allow
         self.registry.check_allowed(self._allow)
-        for name, why in self.registry.broken.items():
-            log.warning("ignoring the entry point %s in %s: %s", name, registry.GROUP, why)
+        for name, reason in self.registry.broken.items():
+            log.warning("ignoring the entry point %s in %s: %s", name, registry.GROUP, reason)
         self.faults = FaultTable(identity.name, config.cuts_file)
-        self.caller = PeerClient(self.local, self.faults)
+        self.client = PeerClient(self.local, self.faults)
         blobs = config.data_dir / BLOBS_DIRECTORY
-        files = DiskBlobs(
-            blobs, headroom_bytes=0 if identity.worker else HEADROOM_BYTES
-        )  # a worker has no log
+        # Workers have no log to reserve space for.
+        files = DiskBlobs(blobs, headroom_bytes=0 if identity.worker else HEADROOM_BYTES)
         self.blobs = LocalBlobs(files, PackStore(RealFileSystem(), str(blobs / "packs")))
 
-    def executor(self, role: str, leaders: LeaderWatcher, blobs: BlobStore) -> Executor:
+    def create_executor(self, role: str, leaders: LeaderWatcher, blobs: BlobStore) -> Executor:
         """Make the executor, which runs attempts for the current leader."""
         config, local = self.config, self.local
         return Executor(
@@ -95,19 +94,19 @@ class NodeComponents:
             incarnation=self.directory.incarnation,
             next_incarnation=self.next_incarnation,
             leaders=leaders,
-            transport=GrpcAttachTransport(self.caller),
+            transport=GrpcAttachTransport(self.client),
             blobs=blobs,
             fatal=self.halt,
         )
 
     @asynccontextmanager
     async def starting(self) -> AsyncIterator[AsyncExitStack]:
-        """Yield ``started``. If a part fails to start within the block, stop the parts that already run."""
-        async with self.started:
-            self.started.callback(self.directory.close)
-            yield self.started
-            running = self.started.pop_all()
-        self.started = running
+        """Yield ``exit_stack``. If a part fails to start within the block, stop the parts that already run."""
+        async with self.exit_stack:
+            self.exit_stack.callback(self.directory.close)
+            yield self.exit_stack
+            running = self.exit_stack.pop_all()
+        self.exit_stack = running
         log.info(
             "%s (%s, store %016x of cluster %016x, incarnation %d) serves on %s",
             self.local.name,
@@ -120,54 +119,54 @@ class NodeComponents:
 
     async def stop(self) -> None:
         """Stop all parts, and close the data directory."""
-        await self.started.aclose()
+        await self.exit_stack.aclose()
         log.info("%s has stopped", self.local.name)
 
-    def keep_running(self, *works: Coroutine[object, object, None]) -> None:
+    def spawn(self, *coros: Coroutine[object, object, None]) -> None:
         """Run these coroutines until the node stops. If one fails, end the node."""
-        for work in works:
-            task = asyncio.create_task(work)
-            task.add_done_callback(self._on_ended)
-            self.started.push_async_callback(_cancel, task)
+        for coro in coros:
+            task = asyncio.create_task(coro)
+            task.add_done_callback(self._on_task_done)
+            self.exit_stack.push_async_callback(_cancel, task)
 
-    def _on_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fatal(error)
 
     async def serve(
-        self, host: RpcServer, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
+        self, server: RpcServer, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
     ) -> OutputReplicator:
         """Answer calls, and copy the output of this node's attempts to members."""
-        self.started.push_async_callback(host.stop, SERVER_GRACE_S)
-        await host.start()
-        copier = OutputReplicator(
+        self.exit_stack.push_async_callback(server.stop, SERVER_GRACE_S)
+        await server.start()
+        replicator = OutputReplicator(
             Outbox(executor.logs),
-            lambda: [RemoteNode(one.name, one.store_id, one.address) for one in members() if one.voter],
-            self.caller,
+            lambda: [RemoteNode(peer.name, peer.store_id, peer.address) for peer in members() if peer.voter],
+            self.client,
         )
-        self.started.push_async_callback(copier.finish)
-        self.keep_running(copier.run())
-        return copier
+        self.exit_stack.push_async_callback(replicator.finish)
+        self.spawn(replicator.run())
+        return replicator
 
-    async def execute(self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None) -> None:
+    async def run_tasks(self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run the tasks that the leader sends. ``leave``: see ``Executor.stop``."""
-        self.started.push_async_callback(
+        self.exit_stack.push_async_callback(
             executor.stop, max(self.config.stop_grace_ms, SHUTDOWN_MARGIN_MS), leave
         )
         await executor.start()
 
-    def serve_metrics(self, executor: Executor, of_member: Callable[[], Metrics] = lambda: ()) -> None:
+    def serve_metrics(self, executor: Executor, extra: Callable[[], Metrics] = lambda: ()) -> None:
         """Serve metrics on the address of ``--metrics`` until the node stops. Raises ``ConfigError`` if it cannot."""
         from raftd.monitoring.metrics import executor_metrics, machine_metrics
         from raftd.monitoring.metrics_server import MetricsServer  # slow to import
 
         server = MetricsServer(
             self.config.metrics,
-            lambda: (*executor_metrics(executor), *of_member()),
+            lambda: (*executor_metrics(executor), *extra()),
             lambda: machine_metrics(self.config.data_dir, self.blobs, self.local.tls.identity),
         )
-        self.started.callback(server.close)
-        self.keep_running(server.run())
+        self.exit_stack.callback(server.close)
+        self.spawn(server.run())
 
     async def next_incarnation(self) -> int:
         """Increase the incarnation by one, durably, and return it.

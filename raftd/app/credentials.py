@@ -43,10 +43,10 @@ from raftd.transport.peer_client import PeerClient
 
 log = logging.getLogger(__name__)
 
-LONGEST_PAUSE_S = 3600.0
+MAX_SLEEP_S = 3600.0
 """How often to check at least whether the certificate needs a renewal: clocks can be set, and machines can sleep."""
 
-JOIN_MS = 30_000
+JOIN_TIMEOUT_MS = 30_000
 
 
 def member_node(config: NodeConfig, identity: Identity, start: int = 0) -> LocalNode:
@@ -56,14 +56,12 @@ def member_node(config: NodeConfig, identity: Identity, start: int = 0) -> Local
         start: a random number for this start of the process; 0 if others need not notice a restart.
     """
     cluster_id, store_id = identity.cluster_id, identity.store_id
-    joined = read_member_file(config, cluster_id)
-    keys = joined.signer
-    encryption = TlsConfig(
-        keys.certificate, create_identity(config, keys, CertificateSubject(store_id, cluster_id))
-    )
+    join_file = read_member_file(config, cluster_id)
+    keys = join_file.signer
+    tls = TlsConfig(keys.certificate, create_identity(config, keys, CertificateSubject(store_id, cluster_id)))
     tokens = {key_id(key.certificate): key.token for key in keys.keys.values()}
-    tokens[encryption.keys[0]] = joined.token
-    return LocalNode(cluster_id, store_id, identity.name, encryption, tokens, config.address, start)
+    tokens[tls.keys[0]] = join_file.token
+    return LocalNode(cluster_id, store_id, identity.name, tls, tokens, config.address, start)
 
 
 def worker_node(config: NodeConfig, identity: Identity, start: int) -> LocalNode:
@@ -81,13 +79,13 @@ def worker_node(config: NodeConfig, identity: Identity, start: int) -> LocalNode
 
 def read_member_file(config: NodeConfig, cluster_id: int) -> JoinFile:
     """Read the join file of a member again. It may have been replaced while the member has waited for the others."""
-    content = read(config.join_file)
-    if not content.signer.belongs_to(cluster_id):
+    join_file = read(config.join_file)
+    if not join_file.signer.belongs_to(cluster_id):
         raise WrongIdentity(
             f"{config.join_file} does not contain the keys of cluster {hex_id(cluster_id)}",
             try_="start this node with its own join file",
         )
-    return content
+    return join_file
 
 
 def client_variables(config: NodeConfig, local: LocalNode) -> dict[str, str]:
@@ -101,7 +99,7 @@ def client_variables(config: NodeConfig, local: LocalNode) -> dict[str, str]:
     return {"RAFTCTL_OWN_NODE": f"{hex_id(local.store_id)} {local.address} {directory}/{TRUSTED_FILE}"}
 
 
-async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = JOIN_MS) -> None:
+async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = JOIN_TIMEOUT_MS) -> None:
     """Exchange the token of an invitation for a certificate, unless this worker has a valid one of that invitation.
 
     The worker keeps its store. If the cluster knows this store, the invitation may have expired.
@@ -110,34 +108,34 @@ async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = 
         Unavailable: no member has answered for ``wait_ms``.
         RaftdError: a member refuses the invitation or the store.
     """
-    own, trusted = read_certificate(data_dir), invitation.signing_certificates.encode()
+    pem, trusted = read_certificate(data_dir), invitation.signing_certificates.encode()
     # Never go back to the keys of an old file: a removed member may have them.
-    if b"BEGIN CERTIFICATE" in own and not is_newer(trusted, read_trusted(data_dir)):
+    if b"BEGIN CERTIFICATE" in pem and not is_newer(trusted, read_trusted(data_dir)):
         trusted = read_trusted(data_dir)
     token = InvitationToken.read(invitation.token.encode())
     if (
-        is_usable(own, trusted, datetime.now(UTC))
+        is_usable(pem, trusted, datetime.now(UTC))
         and token
-        and read_subject(own).invitation == token.invitation
+        and read_subject(pem).invitation == token.invitation
     ):
         write_trusted(RealFileSystem(), data_dir, trusted)
     else:
         await retry_until(
-            lambda: _join(data_dir, own, invitation, TlsConfig(trusted)), boottime_ms() + wait_ms
+            lambda: _join(data_dir, pem, invitation, TlsConfig(trusted)), boottime_ms() + wait_ms
         )
 
 
-async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: TlsConfig) -> None:
+async def _join(data_dir: str, pem: bytes, invitation: JoinFile, tls: TlsConfig) -> None:
     """Get a certificate for the key in ``identity`` with the token of an invitation, and store it."""
     addresses = [address for _, address in invitation.addresses]
     reason = ""
     for address in addresses:
         try:
-            credentials = await join_cluster(address, encryption, invitation.token, public_key(own))
+            credentials = await join_cluster(address, tls, invitation.token, public_key(pem))
         except Unavailable as error:
             reason = error.message
         else:
-            _store_certificate(data_dir, own, credentials)
+            _store_certificate(data_dir, pem, credentials)
             return
     raise Unavailable(
         f"none of {', '.join(addresses)} answers: {reason}",
@@ -145,50 +143,48 @@ async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: Tls
     )
 
 
-async def renew_worker(data_dir: str, caller: PeerClient, members: Sequence[Member], token: str) -> None:
+async def renew_worker(data_dir: str, client: PeerClient, members: Sequence[Member], token: str) -> None:
     """Let one of these members sign a new certificate for this worker, and use it. ``token`` is of its invitation."""
-    encryption = caller.local.tls
-    if len(encryption.keys) == 1:
+    tls = client.local.tls
+    if len(tls.keys) == 1:
         token = ""  # members need it only while the signing key is replaced
     failure: RaftdError = PeerUnreachable("no member is known")
-    for one in members:
-        remote = RemoteNode(one.name, one.store_id, one.address)
+    for member in members:
+        remote = RemoteNode(member.name, member.store_id, member.address)
         try:
-            credentials = await renew_certificate(caller, remote, public_key(encryption.identity), token)
+            credentials = await renew_certificate(client, remote, public_key(tls.identity), token)
         except RaftdError as error:
             failure = error
         else:
-            encryption.renew(
-                _store_certificate(data_dir, encryption.identity, credentials), credentials.trusted
-            )
+            tls.renew(_store_certificate(data_dir, tls.identity, credentials), credentials.trusted)
             return
     raise failure
 
 
-def _store_certificate(data_dir: str, own: bytes, credentials: WorkerCredentials) -> bytes:
+def _store_certificate(data_dir: str, pem: bytes, credentials: WorkerCredentials) -> bytes:
     """Store the new certificate of a worker. Return it with the private key in ``identity``, as one PEM text."""
-    key = private_key(own)
+    key = private_key(pem)
     write_certificate(RealFileSystem(), data_dir, key, credentials.certificate, credentials.trusted)
     return key + credentials.certificate
 
 
-async def renewal_loop(encryption: TlsConfig, renew: Callable[[], Awaitable[None]]) -> None:
+async def renewal_loop(tls: TlsConfig, renew: Callable[[], Awaitable[None]]) -> None:
     """Call ``renew`` whenever a twelfth of the time of this node's certificate has passed. Runs until cancelled."""
-    failure = ""
+    last_error = ""
     while True:
-        validity = read_validity(encryption.identity)
+        validity = read_validity(tls.identity)
         lifetime, now = validity.expires - validity.issued, datetime.now(UTC)
         if not validity.needs_renewal(now):
             due = validity.issued + lifetime / 12 - now
-            await asyncio.sleep(min(due.total_seconds(), LONGEST_PAUSE_S))
+            await asyncio.sleep(min(due.total_seconds(), MAX_SLEEP_S))
             continue
         try:
             await renew()
-            failure = ""
+            last_error = ""
         except RaftdError as error:
-            if error.message != failure:
+            if error.message != last_error:
                 log.warning(
                     "cannot renew the certificate, which ends at %s: %s", validity.expires, error.message
                 )
-            failure = error.message
-            await asyncio.sleep(min(lifetime.total_seconds() / 100, LONGEST_PAUSE_S))
+            last_error = error.message
+            await asyncio.sleep(min(lifetime.total_seconds() / 100, MAX_SLEEP_S))

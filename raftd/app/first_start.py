@@ -40,7 +40,7 @@ from raftd.transport.channels import RemoteNode
 log = logging.getLogger(__name__)
 
 
-async def confirm_first_start(config: NodeConfig, joined: JoinFile) -> None:
+async def confirm_first_start(config: NodeConfig, join_file: JoinFile) -> None:
     """Return when all members have answered, and none of them knows an earlier start of this node's store.
 
     Raises:
@@ -48,33 +48,33 @@ async def confirm_first_start(config: NodeConfig, joined: JoinFile) -> None:
         StoreRemoved: this store was removed from the cluster.
         ConfigError: the node cannot listen on its address.
     """
-    members = [RemoteNode(*parse_member("members", one)) for one in joined.members]
-    own = Identity(int(joined.cluster_id, 16), joined.store_id, joined.name)
+    members = [RemoteNode(*parse_member("members", spec)) for spec in join_file.members]
+    identity = Identity(int(join_file.cluster_id, 16), join_file.store_id, join_file.name)
     reported: set[str] = set()
 
-    def check(remote: RemoteNode, known: Start, others: Sequence[RemoteNode]) -> None:
-        if known.incarnation:
+    def check(remote: RemoteNode, start: Start, others: Sequence[RemoteNode]) -> None:
+        if start.incarnation:
             raise LostStore(
-                config.data_dir, own.name, f"{remote.name} knows start {known.incarnation} of this node"
+                config.data_dir, identity.name, f"{remote.name} knows start {start.incarnation} of this node"
             )
-        present = {one.store_id for one in others}
-        gone = [one.name for one in members if one.store_id not in present]
-        if present and gone:  # a member that has just started names no members yet
-            raise LostStore(config.data_dir, own.name, f"the cluster has replaced {', '.join(gone)}")
+        present = {member.store_id for member in others}
+        removed = [member.name for member in members if member.store_id not in present]
+        if present and removed:  # a member that has just started names no members yet
+            raise LostStore(config.data_dir, identity.name, f"the cluster has replaced {', '.join(removed)}")
 
     def report(missing: Mapping[str, str]) -> None:
         nonlocal reported
         if missing and missing.keys() != reported:
-            reasons = "; ".join(f"{name}: {why}" for name, why in missing.items())
+            reasons = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
             log.info("the first start waits until all members are up: %s", reasons)
         reported = set(missing)
 
     await poll_members(
         config,
-        member_node(config, own),
+        member_node(config, identity),
         members,
         latest=lambda _: Start(),
-        why="waits until all members of the new cluster are up",
+        reason="waits until all members of the new cluster are up",
         check=check,
         on_missing=report,
     )

@@ -21,7 +21,7 @@ from raftd.monitoring.measurements import LeaderStats
 from raftd.monitoring.raft_events import RaftEventLog
 from raftd.monitoring.trace import TraceWriter
 from raftd.node.applier import Applier
-from raftd.node.blob_directory import REQUEST_TIMEOUT_S, AppliedDirectory
+from raftd.node.catalog import REQUEST_TIMEOUT_S, AppliedDirectory
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.node.change_feed import ChangeFeed, TaskNotifier
 from raftd.node.clock import ClusterClock, SystemClock
@@ -56,13 +56,13 @@ from raftd.transport.network import Network
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 from raftd.transport.snapshot_sender import SnapshotSender
 
-HAND_OVER_S = 2.0
+TRANSFER_TIMEOUT_S = 2.0
 """How long a stopping leader waits for another node to take over. The transfer fails after an election timeout."""
 
-STORAGE_CLOSE_S = 10.0
+FLUSH_TIMEOUT_S = 10.0
 """How long a node waits for its disk when it stops. Data that is not written by then was never acknowledged."""
 
-CONFIRM_REMOVAL_S = 0.2
+REMOVAL_PROBE_S = 0.2
 """How often a removed node contacts the other nodes, to find out whether they know about its removal.
 
 The node waits for that before it ends. A node that knows about the removal refuses the call.
@@ -84,32 +84,32 @@ class MemberServer:
     def __init__(self, config: NodeConfig, directory: DataDirectory, fatal: Fatal) -> None:
         self._config = config
         self._directory = directory
-        self._handing_over = True
-        self._parts = parts = NodeComponents(config, directory, fatal)
+        self._should_hand_over = True
+        self._common = common = NodeComponents(config, directory, fatal)
         self._initial = load_initial_state(directory)
         self._machine = StateMachine(self._initial.state)
         self._network = Network(
-            replace(parts.local, own_starts=directory.starts.own), self._incarnation, parts.faults
+            replace(common.local, own_starts=directory.starts.own), self._incarnation, common.faults
         )
-        self._members = MemberDirectory(self._machine, parts.local.store_id, self._network.remote)
-        self._trace = None if config.trace is None else TraceWriter(config.trace, self._name_of)
-        self._raft_events = RaftEventLog(self._name_of, is_first_start=directory.incarnation == 1)
+        self._members = MemberDirectory(self._machine, common.local.store_id, self._network.remote)
+        self._trace = None if config.trace is None else TraceWriter(config.trace, self._node_name)
+        self._raft_events = RaftEventLog(self._node_name, is_first_start=directory.incarnation == 1)
         self._storage = StorageThread(directory.log, self._on_durable, fatal, on_full=self._on_full)
-        member = self._make_member()
-        self._departures = Decommissioner(member)
-        self._own_membership = MembershipMonitor(member, directory, self._network.set_members)
-        self._measured = LeaderStats(member)
-        self.member: ServingMember = self._add_duties(member)
+        member = self._create_context()
+        self._decommissioner = Decommissioner(member)
+        self._membership_monitor = MembershipMonitor(member, directory, self._network.set_members)
+        self._leader_stats = LeaderStats(member)
+        self.member: ServingMember = self._create_serving_member(member)
         self.executor = self.member.executor
-        self._blob_calls = BlobsService(self.member)
+        self._blob_service = BlobsService(self.member)
         self._subscribe()
-        self._host = RpcServer(config.listen, parts.local, parts.faults, member.node, self._services())
+        self._rpc = RpcServer(config.listen, common.local, common.faults, member.node, self._services())
 
-    def _make_member(self) -> MemberContext:
-        config, parts, members, clock = self._config, self._parts, self._members, SystemClock()
+    def _create_context(self) -> MemberContext:
+        config, common, members, clock = self._config, self._common, self._members, SystemClock()
         cluster_clock = ClusterClock(clock)
         applier = Applier(self._machine, cluster_clock, self._initial.applied)
-        calls = GrpcMemberClient(parts.caller, members.remote)
+        client = GrpcMemberClient(common.client, members.remote)
         raw, view = load_core(config, self._directory, self._initial, self._on_transition)
         loop = RaftLoop(
             raw=raw,
@@ -120,43 +120,43 @@ class MemberServer:
             clock=clock,
             cluster_clock=cluster_clock,
             tick_ms=config.tick_ms,
-            on_fatal=parts.halt,
+            on_fatal=common.halt,
         )
-        node = RaftNode(loop, calls)
-        peer_blobs = GrpcPeerBlobs(parts.caller, members.remote_by_name)
-        blob_directory = AppliedDirectory(self._machine, members, node)
+        node = RaftNode(loop, client)
+        peer_blobs = GrpcPeerBlobs(common.client, members.remote_by_name)
+        catalog = AppliedDirectory(self._machine, members, node)
         return MemberContext(
             config=config,
-            local=parts.local,
+            local=common.local,
             node=node,
             applier=applier,
             members=members,
-            client=calls,
+            client=client,
             blobs=ClusterBlobs(
-                parts.local.name, parts.blobs, peer_blobs, blob_directory, self._enter_blob, self._drop_copies
+                common.local.name, common.blobs, peer_blobs, catalog, self._register_blob, self._drop_replicas
             ),
             clock=clock,
             cluster_clock=cluster_clock,
         )
 
-    def _add_duties(self, member: MemberContext) -> ServingMember:
-        config, parts = self._config, self._parts
-        joined = read_member_file(config, member.local.cluster_id)
+    def _create_serving_member(self, member: MemberContext) -> ServingMember:
+        config, common = self._config, self._common
+        join_file = read_member_file(config, member.local.cluster_id)
         refresh = partial(member.node.read_barrier, timeout=REQUEST_TIMEOUT_S)
-        sender = SnapshotSender(parts.caller, self._incarnation, member.members.remote)
+        sender = SnapshotSender(common.client, self._incarnation, member.members.remote)
         return ServingMember(
             **vars(member),
-            executor=parts.executor("voter", MemberLeaderWatch(member), member.blobs),
-            peer_client=parts.caller,
-            faults=parts.faults,
-            started_at_ms=parts.started_at_ms,
+            executor=common.create_executor("voter", MemberLeaderWatch(member), member.blobs),
+            peer_client=common.client,
+            faults=common.faults,
+            started_at_ms=common.started_at_ms,
             directory=self._directory,
             storage=self._storage,
-            registry=parts.registry,
+            registry=common.registry,
             network=self._network,
-            forwarder=Forwarder(member.node, member.members, parts.caller),
+            forwarder=Forwarder(member.node, member.members, common.client),
             leadership=Leadership(member),
-            membership=MembershipManager(member, self._departures),
+            membership=MembershipManager(member, self._decommissioner),
             consistency=ConsistencyChecker(member),
             snapshots=SnapshotManager(
                 self._directory.snapshots, sender, member.applier, member.node.loop, config
@@ -166,7 +166,7 @@ class MemberServer:
             change_feed=ChangeFeed(),
             awaited=TaskNotifier(member.applier),
             output_replicas=ReplicaStore(config.data_dir / "copies"),
-            signing_keys=SigningKeys(member, joined),
+            signing_keys=SigningKeys(member, join_file),
         )
 
     def _services(self) -> Services:
@@ -174,7 +174,7 @@ class MemberServer:
             scheduler=SchedulerService(self.member),
             admin=AdminService(self.member),
             consensus=ConsensusService(self.member),
-            blobs=self._blob_calls,
+            blobs=self._blob_service,
             stores=self._members,
             callers=MemberVerifier(self.member),
         )
@@ -183,10 +183,10 @@ class MemberServer:
         """Let the network and the applier call the parts that were made after them."""
         member = self.member
         self._network.on_unreachable = member.node.loop.report_unreachable
-        self._network.on_exited = self._on_peer_ended
-        self._network.on_rejected = self._own_membership.on_rejected
-        self._on_cuts()
-        member.faults.on_change(self._on_cuts)
+        self._network.on_exited = self._on_peer_exited
+        self._network.on_rejected = self._membership_monitor.on_rejected
+        self._on_partitions()
+        member.faults.on_change(self._on_partitions)
         member.applier.on_new_term(self._raft_events.on_new_term)
         member.node.loop.on_messages(self._raft_events.on_messages)
         member.change_feed.listen_to(member.applier)
@@ -195,25 +195,25 @@ class MemberServer:
 
     async def start(self) -> None:
         """Start all parts. If a part fails to start, stop the parts that already run."""
-        member, parts, network = self.member, self._parts, self._network
-        async with parts.starting() as started:
+        member, common, network = self.member, self._common, self._network
+        async with common.starting() as stack:
             if self._trace is not None:
-                started.callback(self._trace.close)
-            started.push_async_callback(self._close_storage)
+                stack.callback(self._trace.close)
+            stack.push_async_callback(self._close_storage)
             self._storage.start()
-            started.push_async_callback(parts.caller.close)
-            started.push_async_callback(network.close)
-            await network.set_members(one.remote for one in self._initial.members)
-            started.push_async_callback(member.node.loop.stop)
-            started.push_async_callback(member.snapshots.close)
+            stack.push_async_callback(common.client.close)
+            stack.push_async_callback(network.close)
+            await network.set_members(peer.remote for peer in self._initial.members)
+            stack.push_async_callback(member.node.loop.stop)
+            stack.push_async_callback(member.snapshots.close)
             member.node.loop.start(member.leadership, member.snapshots)
-            moved = [RemoteNode(*parse_member("peers", word)) for word in self._config.peers]
-            parts.keep_running(
-                self._own_membership.run(),
+            moved = [RemoteNode(*parse_member("peers", peer)) for peer in self._config.peers]
+            common.spawn(
+                self._membership_monitor.run(),
                 member.membership.run(),
-                self._departures.run(),
+                self._decommissioner.run(),
                 BlobRepairer(member).run(),
-                BlobGarbageCollector(member, self._blob_calls.write_barrier).run(),
+                BlobGarbageCollector(member, self._blob_service.write_barrier).run(),
                 member.consistency.run(),
                 member.consistency.propose(),
                 network.probe_relocated(moved, lambda: not member.node.leader),
@@ -222,15 +222,15 @@ class MemberServer:
                 self._confirm_removal(),
             )
             member.output_replicas.load()
-            await parts.serve(self._host, member.executor, member.members.all)
+            await common.serve(self._rpc, member.executor, member.members.all)
             # The executor stops before the leadership is transferred, so that it can still report to this node.
-            started.push_async_callback(self._hand_over)
-            await parts.execute(member.executor)
+            stack.push_async_callback(self._hand_over)
+            await common.run_tasks(member.executor)
             if self._config.metrics:
                 from raftd.monitoring.metrics import MemberMetrics  # slow to import
 
-                metrics = MemberMetrics(member, self._storage, self._raft_events, self._measured)
-                parts.serve_metrics(member.executor, metrics.collect)
+                metrics = MemberMetrics(member, self._storage, self._raft_events, self._leader_stats)
+                common.serve_metrics(member.executor, metrics.collect)
 
     async def finished(self) -> str:
         """Wait until this node was removed from the cluster and the other nodes know that. Return why it must stop.
@@ -238,12 +238,12 @@ class MemberServer:
         Raises:
             StoreRemoved: this node was removed before it started, or while it did not receive the log.
         """
-        await self._own_membership.wait_for_exit(self._directory.recovered.hard_state.commit)
+        await self._membership_monitor.wait_for_exit(self._directory.recovered.hard_state.commit)
         return "this node was removed from the cluster"
 
     async def _confirm_removal(self) -> None:
-        await self._own_membership.wait_for_removal()
-        await self._network.probe_peers_while(lambda: True, CONFIRM_REMOVAL_S)
+        await self._membership_monitor.wait_for_removal()
+        await self._network.probe_peers_while(lambda: True, REMOVAL_PROBE_S)
 
     async def stop(self, *, hand_over: bool = True) -> None:
         """Stop all parts, report finished attempts, flush, and close the data directory. Every step has a time limit.
@@ -251,16 +251,16 @@ class MemberServer:
         Args:
             hand_over: if this node leads, transfer the leadership first.
         """
-        self._handing_over = hand_over
-        await self._parts.stop()
+        self._should_hand_over = hand_over
+        await self._common.stop()
 
     async def _hand_over(self) -> None:
-        if self._handing_over:
-            await self.member.membership.step_down(HAND_OVER_S)
+        if self._should_hand_over:
+            await self.member.membership.step_down(TRANSFER_TIMEOUT_S)
 
     async def _close_storage(self) -> None:
-        if await asyncio.to_thread(self._storage.close, STORAGE_CLOSE_S):
-            await self._parts.mark_stopped()
+        if await asyncio.to_thread(self._storage.close, FLUSH_TIMEOUT_S):
+            await self._common.mark_stopped()
 
     # --- callbacks for the parts that are made before `self.member` ---------------------------------------------
 
@@ -270,18 +270,18 @@ class MemberServer:
     def _on_full(self, full: bool) -> None:
         self.member.node.loop.storage_full(full)
 
-    async def _enter_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        await self._blob_calls.enter(ref, holders, task_id)
+    async def _register_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+        await self._blob_service.enter(ref, holders, task_id)
 
-    async def _drop_copies(self, digests: Sequence[str]) -> None:
-        await self._blob_calls.drop(digests)
+    async def _drop_replicas(self, digests: Sequence[str]) -> None:
+        await self._blob_service.drop(digests)
 
-    def _on_peer_ended(self, store_id: NodeId) -> None:
+    def _on_peer_exited(self, store_id: NodeId) -> None:
         self._raft_events.on_peer_exited(store_id)
         self.member.node.loop.report_exited(store_id)
 
-    def _on_cuts(self) -> None:
-        self._raft_events.on_partitions(self._parts.local.name, self._parts.faults.cuts)
+    def _on_partitions(self) -> None:
+        self._raft_events.on_partitions(self._common.local.name, self._common.faults.cuts)
 
     def _on_transition(self, transition: Transition) -> None:
         self._raft_events.on_transition(transition)
@@ -291,8 +291,8 @@ class MemberServer:
     def _incarnation(self) -> int:
         return self._directory.incarnation
 
-    def _name_of(self, store_id: int) -> str:
+    def _node_name(self, store_id: int) -> str:
         """Return the name of a store. If this node has not applied the log yet, use the names in its data directory."""
         known = {member.store_id: member.name for member in self._initial.members}
-        known[self._parts.local.store_id] = self._parts.local.name
+        known[self._common.local.store_id] = self._common.local.name
         return self._members.name_of(store_id) or known.get(store_id, "")

@@ -57,13 +57,13 @@ log = logging.getLogger("raftd")
 FATAL_EXIT_CODE = 1
 STORAGE_EXIT_CODE = 3
 
-WORKER_TRIES = 5
+WORKER_START_ATTEMPTS = 5
 
-SAME_SIGNAL_S = 0.1
+SIGNAL_DEBOUNCE_S = 0.1
 """A signal that comes twice within this time counts once: `timeout` sends it to its child, and then to its group."""
 
 
-def serve(config: NodeConfig, joined: JoinFile, *, moved: bool = False) -> int:
+def serve(config: NodeConfig, join_file: JoinFile, *, moved: bool = False) -> int:
     """Run a node until its process is told to stop, and return the exit code.
 
     After SIGTERM or SIGINT, tasks get their grace, and a leader then transfers its leadership. SIGQUIT skips both.
@@ -75,55 +75,55 @@ def serve(config: NodeConfig, joined: JoinFile, *, moved: bool = False) -> int:
     Raises:
         RaftdError: the node cannot start.
     """
-    _start_logging(config)
-    config = _with_offers(config, is_worker=joined.role == WORKER)
+    _configure_logging(config)
+    config = _with_default_labels(config, is_worker=join_file.role == WORKER)
     raise_limit()
     if config.one_machine:
         exclude_suspend()
     # Use one event loop for everything. gRPC may still have events for a loop that has been closed. In a second loop,
     # it would log them as errors.
     with asyncio.Runner() as runner:
-        if joined.role == WORKER:
-            running = _serve_worker(config, joined, moved)
+        if join_file.role == WORKER:
+            main = _serve_worker(config, join_file, moved)
         else:
-            runner.run(wait_for_network(config, joined))
-            running = _serve(config, open_member(config, joined, runner, moved=moved))
+            runner.run(wait_for_network(config, join_file))
+            main = _serve(config, open_member(config, join_file, runner, moved=moved))
         try:
-            runner.run(running)
+            runner.run(main)
         except RaftdError as error:
             log.error("%s", error.message)
             raise
     return 0
 
 
-async def _serve_worker(given: NodeConfig, joined: JoinFile, moved: bool) -> None:
+async def _serve_worker(base: NodeConfig, join_file: JoinFile, moved: bool) -> None:
     """Run a worker. Begin again if another worker has been faster to take its ports or its name."""
     signals = _Signals()  # before there is a directory to delete
-    name, ends_ms = given.name, worker_defaults.ends_ms(given)
-    until_ms = min(boottime_ms() + (given.idle_timeout or math.inf), ends_ms or math.inf)
-    finding = asyncio.ensure_future(wait_for_network(given, joined, until_ms))
-    if await _is_stopped(finding, signals.first):
+    name, ends_ms = base.name, worker_defaults.ends_ms(base)
+    until_ms = min(boottime_ms() + (base.idle_timeout or math.inf), ends_ms or math.inf)
+    network = asyncio.ensure_future(wait_for_network(base, join_file, until_ms))
+    if await _wait_or_cancel(network, signals.first):
         return
-    for tries_left in reversed(range(WORKER_TRIES)):
-        with worker_defaults.apply_defaults(replace(finding.result(), name=name, ends_ms=ends_ms)) as config:
-            opening = asyncio.ensure_future(open_worker(config, joined, until_ms, moved=moved))
-            if await _is_stopped(opening, signals.first):
+    for retries in reversed(range(WORKER_START_ATTEMPTS)):
+        with worker_defaults.apply_defaults(replace(network.result(), name=name, ends_ms=ends_ms)) as config:
+            directory = asyncio.ensure_future(open_worker(config, join_file, until_ms, moved=moved))
+            if await _wait_or_cancel(directory, signals.first):
                 return
             try:
-                await _serve(config, opening.result(), signals)
+                await _serve(config, directory.result(), signals)
             except PortInUse:
-                if not (config.any_port and tries_left):
+                if not (config.any_port and retries):
                     raise
             except NameTaken as error:
-                if not (config.temporary and tries_left):
+                if not (config.temporary and retries):
                     raise
-                name = worker_defaults.with_suffix(given.name)
+                name = worker_defaults.with_suffix(base.name)
                 log.info("%s, so this one is called %s", error.message, name)
             else:
                 return
 
 
-async def _is_stopped(step: asyncio.Future[Any], stop_requested: asyncio.Future[None]) -> bool:
+async def _wait_or_cancel(step: asyncio.Future[Any], stop_requested: asyncio.Future[None]) -> bool:
     """Wait for a step of the start. If a signal comes first, cancel the step and return True."""
     await asyncio.wait((stop_requested, step), return_when=asyncio.FIRST_COMPLETED)
     if is_cancelled := step.cancel():
@@ -131,7 +131,7 @@ async def _is_stopped(step: asyncio.Future[Any], stop_requested: asyncio.Future[
     return is_cancelled
 
 
-def _with_offers(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
+def _with_default_labels(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
     """Add the labels for the memory, GPUs and Python of a node. Raises ConfigError if given ones are invalid."""
     labels = capacity.with_resource_labels(
         config.labels, capacity.overhead_mib(config.slots, is_worker=is_worker)
@@ -171,19 +171,19 @@ class _Signals:
         self._loop = asyncio.get_running_loop()
         self.first, self.second, self.quit = (asyncio.Future[None]() for _ in range(3))
         self._ignored_until_s: dict[int, float] = {}
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
-            self._loop.add_signal_handler(number, self._receive, number)
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
+            self._loop.add_signal_handler(signum, self._on_signal, signum)
         if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # `nohup` ignores it
-            self._loop.add_signal_handler(signal.SIGHUP, self._receive, signal.SIGHUP)
+            self._loop.add_signal_handler(signal.SIGHUP, self._on_signal, signal.SIGHUP)
 
-    def _receive(self, number: int) -> None:
-        reached = [self.first]
-        if number == signal.SIGQUIT:
-            reached.append(self.quit)
-        elif number != signal.SIGHUP and self._loop.time() >= self._ignored_until_s.get(number, 0):
-            reached += [self.second] if self._ignored_until_s else []
-            self._ignored_until_s[number] = self._loop.time() + SAME_SIGNAL_S
-        for future in reached:
+    def _on_signal(self, signum: int) -> None:
+        futures = [self.first]
+        if signum == signal.SIGQUIT:
+            futures.append(self.quit)
+        elif signum != signal.SIGHUP and self._loop.time() >= self._ignored_until_s.get(signum, 0):
+            futures += [self.second] if self._ignored_until_s else []
+            self._ignored_until_s[signum] = self._loop.time() + SIGNAL_DEBOUNCE_S
+        for future in futures:
             if not future.done():
                 future.set_result(None)
 
@@ -224,7 +224,7 @@ async def _serve(
     finished.cancel()
 
 
-_ending = threading.Lock()
+_abort_lock = threading.Lock()
 
 
 def abort_process(error_file: Path | None, error: BaseException) -> None:
@@ -232,7 +232,7 @@ def abort_process(error_file: Path | None, error: BaseException) -> None:
 
     During a normal exit, other threads could still acknowledge something that is not on the disk.
     """
-    if not _ending.acquire(blocking=False):
+    if not _abort_lock.acquire(blocking=False):
         return  # another thread is already ending the process
     last_error.write(error_file, error)
     is_bug = isinstance(error, EntryFailed) or not isinstance(error, RaftdError)
@@ -250,7 +250,7 @@ def abort_process(error_file: Path | None, error: BaseException) -> None:
     os._exit(STORAGE_EXIT_CODE if unusable else FATAL_EXIT_CODE)
 
 
-def _start_logging(config: NodeConfig) -> None:
+def _configure_logging(config: NodeConfig) -> None:
     """Write log messages as the settings say."""
     handler: logging.Handler = logging.StreamHandler()
     if config.log_file is not None:

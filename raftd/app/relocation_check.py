@@ -44,11 +44,11 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
     missing: Mapping[str, str] = {}
 
     def latest(store_id: int) -> Start:
-        heard = directory.starts.latest(store_id)
+        start = directory.starts.latest(store_id)
         known = [node.incarnation for node in committed.state.nodes.values() if node.store_id == store_id]
-        return Start(max(heard.incarnation, registered.get(store_id, 0), *known), heard.number)
+        return Start(max(start.incarnation, registered.get(store_id, 0), *known), start.number)
 
-    def note_missing(reasons: Mapping[str, str]) -> None:
+    def record_missing(reasons: Mapping[str, str]) -> None:
         nonlocal missing
         missing = reasons
         if reasons:
@@ -59,25 +59,25 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
             await poll_members(
                 config,
                 local,
-                [RemoteNode(one.name, one.store_id, one.address) for one in committed.members],
+                [RemoteNode(member.name, member.store_id, member.address) for member in committed.members],
                 removed_stores=committed.state.removed_stores,
                 latest=latest,
-                why="waits until the other members have confirmed its copied data directory",
-                check=lambda remote, known, _: _check(directory, remote, known),
-                on_missing=note_missing,
+                reason="waits until the other members have confirmed its copied data directory",
+                check=lambda remote, known, _: _check_not_stale(directory, remote, known),
+                on_missing=record_missing,
             )
     except TimeoutError:
-        silent = "; ".join(f"{name}: {why}" for name, why in missing.items())
+        details = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
         raise UnconfirmedCopy(
             f"the data directory of {identity.name} is a copy, and some members have not confirmed that it is "
-            f"complete: {silent}",
+            f"complete: {details}",
             try_=f"start all other members, then {MOVED_HINT} again. If one of them is lost for good, replace that "
             "one first: raftctl node replace NODE. If too few members can start for that: raftd recover",
             remedy=Remedy.MOVE,
         ) from None
 
 
-def _check(directory: DataDirectory, remote: RemoteNode, known: Start) -> None:
+def _check_not_stale(directory: DataDirectory, remote: RemoteNode, known: Start) -> None:
     """Raise ``UnconfirmedCopy`` if a member knows a later start than the copy does."""
     if directory.starts.predates(known):
         raise UnconfirmedCopy(

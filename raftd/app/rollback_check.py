@@ -21,9 +21,9 @@ from raftd.transport.member_client import StartReport, fetch_latest_start
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient
 
-_FIRST_PAUSE_S = 0.02
-_LONGEST_PAUSE_S = 0.3
-_ANSWER_S = 5.0
+_INITIAL_DELAY_S = 0.02
+_MAX_DELAY_S = 0.3
+_RPC_TIMEOUT_S = 5.0
 _GRACE_S = 0.5
 """How long calls may take to end when the server stops. Another member may be waiting for its answer."""
 
@@ -35,7 +35,7 @@ async def poll_members(
     *,
     removed_stores: Iterable[int] = (),
     latest: Callable[[int], Start],
-    why: str,
+    reason: str,
     check: Callable[[RemoteNode, Start, Sequence[RemoteNode]], None],
     on_missing: Callable[[Mapping[str, str]], None],
 ) -> None:
@@ -55,53 +55,53 @@ async def poll_members(
         ConfigError: the node cannot listen on its address.
         StoreRemoved: this store was removed from the cluster.
     """
-    known = {one.store_id: one for one in members}
-    addresses = {store: address for _, store, address in (parse_member("peers", one) for one in config.peers)}
+    known = {peer.store_id: peer for peer in members}
+    addresses = {store: addr for _, store, addr in (parse_member("peers", peer) for peer in config.peers)}
     addresses[local.store_id] = config.address
     removed = set(removed_stores)
     confirmed: set[int] = set()
 
-    def refusal() -> WaitsForMembers:
+    def not_ready() -> WaitsForMembers:
         missing = ", ".join(
-            one.name for store_id, one in known.items() if store_id not in confirmed | removed
+            peer.name for store_id, peer in known.items() if store_id not in confirmed | removed
         )
         return WaitsForMembers(
-            f"{local.name} {why}; missing: {missing or 'none'}",
+            f"{local.name} {reason}; missing: {missing or 'none'}",
             try_=f"start {missing or 'them'}, and check that the members can reach each other's ports",
         )
 
     faults = FaultTable(local.name, config.cuts_file)
     server = StartupServer(
-        config.listen, local, faults, latest, lambda: tuple(known.values()), removed, refusal
+        config.listen, local, faults, latest, lambda: tuple(known.values()), removed, not_ready
     )
-    caller = PeerClient(local, faults)
-    pause_s = _FIRST_PAUSE_S
+    client = PeerClient(local, faults)
+    delay_s = _INITIAL_DELAY_S
     await server.start()
     try:
-        while waiting := [one for store_id, one in known.items() if store_id not in confirmed | removed]:
+        while pending := [peer for store_id, peer in known.items() if store_id not in confirmed | removed]:
             reasons: dict[str, str] = {}
-            for one in waiting:
-                remote = RemoteNode(one.name, one.store_id, addresses.get(one.store_id, one.address))
+            for peer in pending:
+                remote = RemoteNode(peer.name, peer.store_id, addresses.get(peer.store_id, peer.address))
                 try:
-                    answer = await _ask(caller, remote, server)
+                    report = await _query(client, remote, server)
                 except StoreRemoved:
                     raise
                 except RaftdError as error:
-                    reasons[one.name] = error.message
+                    reasons[peer.name] = error.message
                 else:
-                    check(remote, Start(answer.incarnation, answer.start), answer.members)
-                    confirmed.add(one.store_id)
-                    removed |= answer.removed_stores
-                    known |= {new.store_id: new for new in answer.members if new.store_id not in known}
+                    check(remote, Start(report.incarnation, report.start), report.members)
+                    confirmed.add(peer.store_id)
+                    removed |= report.removed_stores
+                    known |= {new.store_id: new for new in report.members if new.store_id not in known}
             on_missing(reasons)
-            await asyncio.sleep(pause_s if reasons else 0)
-            pause_s = min(1.3 * pause_s, _LONGEST_PAUSE_S)
+            await asyncio.sleep(delay_s if reasons else 0)
+            delay_s = min(1.3 * delay_s, _MAX_DELAY_S)
     finally:
         await server.stop(_GRACE_S)
-        await caller.close()
+        await client.close()
 
 
-async def _ask(caller: PeerClient, remote: RemoteNode, server: StartupServer) -> StartReport:
+async def _query(client: PeerClient, remote: RemoteNode, server: StartupServer) -> StartReport:
     """Return the latest start of this node's store that a member knows, and the members that it knows.
 
     Raises:
@@ -109,8 +109,8 @@ async def _ask(caller: PeerClient, remote: RemoteNode, server: StartupServer) ->
     """
     # Ask twice. When the first answer arrives, the member has read the messages that an earlier start of this store had
     # sent to it, even if its machine was suspended until now.
-    await fetch_latest_start(caller, remote, _ANSWER_S)
-    answer = await fetch_latest_start(caller, remote, _ANSWER_S)
-    if remote.store_id == caller.local.store_id and not server.reached_self:
+    await fetch_latest_start(client, remote, _RPC_TIMEOUT_S)
+    report = await fetch_latest_start(client, remote, _RPC_TIMEOUT_S)
+    if remote.store_id == client.local.store_id and not server.reached_self:
         raise WrongIdentity(f"the address of this node, {remote.address}, leads to another process")
-    return answer
+    return report

@@ -41,28 +41,28 @@ async def retry_until(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
         await asyncio.sleep(RETRY_DELAY_S)
 
 
-async def wait_for_network(config: NodeConfig, joined: JoinFile, until_ms: float = math.inf) -> NodeConfig:
+async def wait_for_network(config: NodeConfig, join_file: JoinFile, until_ms: float = math.inf) -> NodeConfig:
     """Wait until this machine has the addresses on which the node listens. Return the settings with them."""
 
-    def look() -> NodeConfig:
+    def resolve() -> NodeConfig:
         for address in filter(None, (config.listen, config.metrics)):
-            _check_own(address)
+            _check_local(address)
         if not config.any_host:
             return config
-        members = [address for _, address in reread(config.join_file, joined).addresses]
-        return replace(config, listen=f"{_own_host(members)}:{DEFAULT_PORT}")
+        members = [address for _, address in reread(config.join_file, join_file).addresses]
+        return replace(config, listen=f"{_source_address(members)}:{DEFAULT_PORT}")
 
-    return await retry_until(lambda: asyncio.to_thread(look), until_ms)
+    return await retry_until(lambda: asyncio.to_thread(resolve), until_ms)
 
 
-def _check_own(address: str) -> None:
+def _check_local(address: str) -> None:
     """Raise ``Unavailable`` if the host of an address is unknown, or is not this machine."""
     host, _ = split_address(address)
     with suppress(socket.gaierror, UnicodeError):
-        for family, kind, protocol, _, found in socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM):
+        for family, kind, proto, _, sockaddr in socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM):
             try:
-                with socket.socket(family, kind, protocol) as probe:
-                    probe.bind(found)
+                with socket.socket(family, kind, proto) as probe:
+                    probe.bind(sockaddr)
             except OSError as error:  # the server reports all other errors when it tries to listen
                 if error.errno == errno.EADDRNOTAVAIL:
                     continue
@@ -72,7 +72,7 @@ def _check_own(address: str) -> None:
     )
 
 
-def _own_host(addresses: Sequence[str]) -> str:
+def _source_address(addresses: Sequence[str]) -> str:
     """Return the IP address from which this machine reaches the members. They reach this machine there, too.
 
     Raises:
@@ -80,11 +80,11 @@ def _own_host(addresses: Sequence[str]) -> str:
     """
     for host, port in map(split_address, addresses):
         with suppress(socket.gaierror):
-            for family, kind, protocol, _, found in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
-                with suppress(OSError), socket.socket(family, kind, protocol) as probe:
-                    probe.connect(found)  # this sends nothing: the kernel only chooses an address
-                    own: str = probe.getsockname()[0]
-                    return f"[{own}]" if ":" in own else own
+            for family, kind, proto, _, sockaddr in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
+                with suppress(OSError), socket.socket(family, kind, proto) as probe:
+                    probe.connect(sockaddr)  # this sends nothing: the kernel only chooses an address
+                    ip: str = probe.getsockname()[0]
+                    return f"[{ip}]" if ":" in ip else ip
     raise Unavailable(
         f"this machine has no way to {', '.join(addresses)}",
         try_="check the names and the network of this machine",

@@ -86,13 +86,13 @@ def _remove_if_unused(directory: Path) -> None:
             remove_tree(directory)
 
 
-def _free_address(usual: str) -> str:
+def _free_address(preferred: str) -> str:
     """Return this address if both of its ports are free, and otherwise one with other ports."""
-    host, first = split_address(usual)
+    host, first = split_address(preferred)
     for port in (first, *random.sample(FALLBACK_PORTS, 100)):
         if not _is_in_use(host, port) and not _is_in_use(host, node_port(port)):
-            return f"{usual.rpartition(':')[0]}:{port}"
-    return usual
+            return f"{preferred.rpartition(':')[0]}:{port}"
+    return preferred
 
 
 def _is_in_use(host: str, port: int) -> bool:
@@ -106,30 +106,30 @@ def _is_in_use(host: str, port: int) -> bool:
 
 def ends_ms(config: NodeConfig) -> int:
     """Return the value of ``NodeConfig.ends_ms``: the end of ``--time-limit`` or of the Slurm job, whichever is first."""
-    ends = [boottime_ms() + config.time_limit] if config.time_limit else []
-    if (left_s := _slurm_left_s()) is not None:
-        ends.append(boottime_ms() + 1000 * max(0, left_s - SLURM_MARGIN_S))
-    return min(ends, default=0)
+    deadlines = [boottime_ms() + config.time_limit] if config.time_limit else []
+    if (left_s := _slurm_remaining_s()) is not None:
+        deadlines.append(boottime_ms() + 1000 * max(0, left_s - SLURM_MARGIN_S))
+    return min(deadlines, default=0)
 
 
-def _slurm_left_s() -> int | None:
+def _slurm_remaining_s() -> int | None:
     """Return how long the Slurm job of this process may still run; None without a job or a limit."""
     if not (job := os.environ.get("SLURM_JOB_ID")):
         return None
     command = ("squeue", "--noheader", f"--jobs={job}", "--format=%A %L")
     try:
-        asked = subprocess.run(command, capture_output=True, text=True, timeout=SLURM_TIMEOUT_S, check=False)
-        answer = asked.stdout + asked.stderr
+        result = subprocess.run(command, capture_output=True, text=True, timeout=SLURM_TIMEOUT_S, check=False)
+        output = result.stdout + result.stderr
     except (OSError, subprocess.TimeoutExpired) as error:
-        answer = str(error)
+        output = str(error)
     # If this is the last job of an array, there is also a line for each of the others.
-    if found := re.search(rf"(?m)^{re.escape(job)} (?:(\d+)-)?(?:(\d+):)?(\d+):(\d+)$", answer):
-        days, hours, minutes, seconds = (int(part or 0) for part in found.groups())
+    if match := re.search(rf"(?m)^{re.escape(job)} (?:(\d+)-)?(?:(\d+):)?(\d+):(\d+)$", output):
+        days, hours, minutes, seconds = (int(part or 0) for part in match.groups())
         return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
-    if f"{job} UNLIMITED" in answer:
+    if f"{job} UNLIMITED" in output:
         return None
     # Newer versions of Slurm set this variable. It is also there in a container without the commands of Slurm.
     if (end := os.environ.get("SLURM_JOB_END_TIME", "")).isdecimal():
         return int(end) - int(time.time())
-    log.warning("squeue does not say when job %s ends, so only --time-limit counts: %s", job, answer.strip())
+    log.warning("squeue does not say when job %s ends, so only --time-limit counts: %s", job, output.strip())
     return None

@@ -35,7 +35,7 @@ from raftd.transport.peer_blobs import GrpcPeerBlobs
 
 log = logging.getLogger(__name__)
 
-CHECK_S = 1.0
+POLL_S = 1.0
 """How often to check the idle timeout and the time limit."""
 
 NO_LEADER_MS = 60_000
@@ -67,46 +67,48 @@ class WorkerServer:
         def fail(error: BaseException) -> None:
             loop.call_soon_threadsafe(self._fail, error)
 
-        self._parts = parts = NodeComponents(config, directory, fail if config.temporary else fatal)
-        self._joined = read(config.join_file)
-        self._token = self._joined.token
+        self._common = common = NodeComponents(config, directory, fail if config.temporary else fatal)
+        self._join_file = read(config.join_file)
+        self._token = self._join_file.token
         """The token of the invitation in its certificate. The file may get another one."""
-        self._has_later_keys = asyncio.Event()
+        self._keys_rotated = asyncio.Event()
         self.members = LeaderDiscovery(
-            partial(watch_members, parts.caller), self._addresses, directory.nodes(), directory.save_nodes
+            partial(watch_members, common.client), self._addresses, directory.nodes(), directory.save_nodes
         )
-        peers = GrpcPeerBlobs(parts.caller, self.members.remote)
-        asked = RemoteDirectory(self.members, peers)
-        self.blobs = ClusterBlobs(parts.local.name, parts.blobs, peers, asked, asked.enter, None)
-        self.executor = parts.executor("worker", self.members, self.blobs)
+        peers = GrpcPeerBlobs(common.client, self.members.remote)
+        catalog = RemoteDirectory(self.members, peers)
+        self.blobs = ClusterBlobs(common.local.name, common.blobs, peers, catalog, catalog.enter, None)
+        self.executor = common.create_executor("worker", self.members, self.blobs)
         self.node = ServingNode(
             config=config,
-            local=parts.local,
+            local=common.local,
             executor=self.executor,
-            peer_client=parts.caller,
-            faults=parts.faults,
-            started_at_ms=parts.started_at_ms,
+            peer_client=common.client,
+            faults=common.faults,
+            started_at_ms=common.started_at_ms,
         )
-        calls = WorkerService(self.node, self.members, self._renew_certificate)
-        services = Services(scheduler=calls, admin=calls, blobs=calls, stores=self.members, callers=calls)
-        self._host = RpcServer(config.listen, parts.local, parts.faults, self.members, services)
+        service = WorkerService(self.node, self.members, self._renew_certificate)
+        services = Services(
+            scheduler=service, admin=service, blobs=service, stores=self.members, callers=service
+        )
+        self._rpc = RpcServer(config.listen, common.local, common.faults, self.members, services)
 
     async def start(self) -> None:
         """Serve, find the leader, and execute tasks. If a part fails to start, stop the parts that already run."""
-        parts = self._parts
-        async with parts.starting() as started:
-            started.push_async_callback(parts.mark_stopped)
-            started.push_async_callback(parts.caller.close)
-            parts.keep_running(
+        common = self._common
+        async with common.starting() as stack:
+            stack.push_async_callback(common.mark_stopped)
+            stack.push_async_callback(common.client.close)
+            common.spawn(
                 self.members.run(),
-                renewal_loop(parts.local.tls, self._renew_certificate),
-                self._follow_file(),
-                WorkerGarbageCollector(parts.blobs, self.executor.slots.tokens).run(),
+                renewal_loop(common.local.tls, self._renew_certificate),
+                self._reload_keys(),
+                WorkerGarbageCollector(common.blobs, self.executor.slots.tokens).run(),
             )
-            self._copier = await parts.serve(self._host, self.executor, self.members.members)
-            await parts.execute(self.executor, self._leave)
+            self._replicator = await common.serve(self._rpc, self.executor, self.members.members)
+            await common.run_tasks(self.executor, self._leave)
             if self._config.metrics:
-                parts.serve_metrics(self.executor)
+                common.serve_metrics(self.executor)
 
     async def finished(self) -> str:
         """Wait until this worker must stop without a signal, and return why.
@@ -114,49 +116,49 @@ class WorkerServer:
         Raises:
             Exception: why a temporary worker cannot continue. Other workers end their process at once.
         """
-        waits = [self._failure]
+        futures = [self._failure]
         if self._config.idle_timeout:
-            waits.append(asyncio.ensure_future(self._until_idle()))
+            futures.append(asyncio.ensure_future(self._wait_until_idle()))
         if self._config.ends_ms:
-            waits.append(asyncio.ensure_future(self._until_time_limit()))
+            futures.append(asyncio.ensure_future(self._wait_for_deadline()))
         try:
-            done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
             return (self._failure if self._failure.done() else done.pop()).result()
         finally:
-            for wait in waits:
-                wait.cancel()
+            for future in futures:
+                future.cancel()
 
     def _fail(self, error: BaseException) -> None:
         """Stop in the usual way, so that the directory can be deleted. A worker has acknowledged nothing."""
         if not self._failure.done():
             self._failure.set_exception(error)
 
-    async def _until_time_limit(self) -> str:
+    async def _wait_for_deadline(self) -> str:
         while (left_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa:ASYNC110  # timers stop during sleep
-            await asyncio.sleep(min(left_ms / 1000, until_next_multiple_s(CHECK_S)))
+            await asyncio.sleep(min(left_ms / 1000, until_next_multiple_s(POLL_S)))
         return "its time limit is reached"
 
-    async def _until_idle(self) -> str:
+    async def _wait_until_idle(self) -> str:
         attach, timeout_ms = self.executor.attach, self._config.idle_timeout
-        seen, since_ms = None, 0
+        last_activity, since_ms = None, 0
         while True:
             # A worker without a leader has had no chance to get a task. Its time begins again when it finds one.
             activity = attach.ended_count, attach.lease_valid
-            if activity != seen or self._is_read or not attach.is_idle:
-                seen, since_ms = activity, boottime_ms()
+            if activity != last_activity or self._has_readers or not attach.is_idle:
+                last_activity, since_ms = activity, boottime_ms()
             elif boottime_ms() - since_ms >= max(timeout_ms, 0 if attach.lease_valid else NO_LEADER_MS):
-                await self._copy_output()
+                await self._replicate_output()
                 if self.executor.slots.is_empty and attach.ended_count == activity[0]:  # none came meanwhile
                     # In this turn of the loop: a task that arrives from now on must not begin.
                     self.executor.slots.shut_down("", 0)
                     return f"it has had no task for {format_duration(timeout_ms)}"
-            await asyncio.sleep(until_next_multiple_s(CHECK_S))
+            await asyncio.sleep(until_next_multiple_s(POLL_S))
 
-    async def _copy_output(self) -> None:
+    async def _replicate_output(self) -> None:
         """Wait until the members have all output. Keep no complete output for clients any more: it is not copied."""
         for output in self.executor.logs.unread:
             output.drop_client()
-        await self._copier.replicate_to_quorum()
+        await self._replicator.replicate_to_quorum()
 
     async def _leave(self) -> None:
         """Copy the output, and then tell the leader that this worker has stopped.
@@ -166,26 +168,26 @@ class WorkerServer:
         if not self.executor.is_attaching:
             return  # the cluster refuses this worker
         if self._config.temporary:
-            await self._save_output()
+            await self._drain_output()
         else:
-            await self._copier.finish()
+            await self._replicator.finish()
         if self._hand_over:
             await self.executor.release_lease()
 
-    async def _save_output(self) -> None:
+    async def _drain_output(self) -> None:
         """Give ``raftctl run`` and the members a last chance to get the output, before the directory is deleted."""
         with suppress(TimeoutError):
             async with asyncio.timeout(OUTPUT_DRAIN_S):
-                while self._is_read:  # noqa:ASYNC110  # this is rare and short
-                    await asyncio.sleep(CHECK_S / 10)
+                while self._has_readers:  # noqa:ASYNC110  # this is rare and short
+                    await asyncio.sleep(POLL_S / 10)
         try:
             async with asyncio.timeout(OUTPUT_DRAIN_S):
-                await self._copy_output()
+                await self._replicate_output()
         except TimeoutError:
             log.warning("the latest output of tasks is not on a majority of the members, and may be lost")
 
     @property
-    def _is_read(self) -> bool:
+    def _has_readers(self) -> bool:
         """Whether ``raftctl run`` still needs output from this worker."""
         return any(output.is_awaited for output in self.executor.logs.unread)
 
@@ -194,28 +196,28 @@ class WorkerServer:
 
         If all members get new addresses at once, only a new file can tell this worker.
         """
-        self._joined = reread(self._config.join_file, self._joined)
-        if is_newer(self._joined.signing_certificates.encode(), self._parts.local.tls.trusted):
-            self._has_later_keys.set()
-        return [address for _, address in self._joined.addresses]
+        self._join_file = reread(self._config.join_file, self._join_file)
+        if is_newer(self._join_file.signing_certificates.encode(), self._common.local.tls.trusted):
+            self._keys_rotated.set()
+        return [address for _, address in self._join_file.addresses]
 
-    async def _follow_file(self) -> None:
+    async def _reload_keys(self) -> None:
         """Take new signing keys from the join file, if this worker was cut off while they were replaced."""
         path, failures = self._directory.path, LogOnce()
-        while await self._has_later_keys.wait():
+        while await self._keys_rotated.wait():
             try:
-                joined = self._joined
-                await accept_invitation(path, joined)
-                self._token = joined.token
-                self._parts.local.tls.renew(read_certificate(path), read_trusted(path))
+                join_file = self._join_file
+                await accept_invitation(path, join_file)
+                self._token = join_file.token
+                self._common.local.tls.renew(read_certificate(path), read_trusted(path))
             except RaftdError as error:
                 failures.once(
                     logging.WARNING, f"cannot get a certificate of the new signing key: {error.message}"
                 )
-            self._has_later_keys.clear()
+            self._keys_rotated.clear()
 
     async def _renew_certificate(self) -> None:
-        await renew_worker(self._directory.path, self._parts.caller, self.members.members(), self._token)
+        await renew_worker(self._directory.path, self._common.client, self.members.members(), self._token)
 
     async def stop(self, *, hand_over: bool = True) -> None:
         """Stop all parts, within a bounded time, and report the outcome of stopped attempts if the leader answers.
@@ -224,4 +226,4 @@ class WorkerServer:
             hand_over: whether the other nodes go on. If not, there is no leader to wait for.
         """
         self._hand_over = hand_over
-        await self._parts.stop()
+        await self._common.stop()

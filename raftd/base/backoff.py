@@ -8,21 +8,21 @@ Time = TypeVar("Time", int, float)
 
 
 class ExponentialBackoff(Generic[Time]):
-    """The pause before the next try. It doubles after each failure, from ``first`` up to ``longest``, in any unit."""
+    """The pause before the next try. It doubles after each failure, from ``initial`` up to ``maximum``, in any unit."""
 
-    def __init__(self, first: Time, longest: Time) -> None:
-        self._first: Time = first
-        self._next: Time = first
-        self._longest: Time = longest
+    def __init__(self, initial: Time, maximum: Time) -> None:
+        self._initial: Time = initial
+        self._next: Time = initial
+        self._maximum: Time = maximum
 
     def next_delay(self) -> Time:
         """Return the pause after this failure."""
-        pause, self._next = self._next, min(2 * self._next, self._longest)
-        return pause
+        delay, self._next = self._next, min(2 * self._next, self._maximum)
+        return delay
 
     def reset(self) -> None:
         """Begin with the first pause again."""
-        self._next = self._first
+        self._next = self._initial
 
 
 def until_next_multiple_s(period_s: float) -> float:

@@ -21,10 +21,10 @@ MAX_TOML_DOTS = 2000
 
 def open_input(path: Path) -> BinaryIO:
     """Open a file for reading. A named pipe without a writer is empty, and does not block. Raises ``OSError``."""
-    return open(path, "rb", opener=_open_at_once)
+    return open(path, "rb", opener=_open_without_waiting)
 
 
-def _open_at_once(path: str, flags: int) -> int:
+def _open_without_waiting(path: str, flags: int) -> int:
     descriptor = os.open(path, flags | os.O_NONBLOCK)
     os.set_blocking(descriptor, True)
     return descriptor

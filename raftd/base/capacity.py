@@ -35,7 +35,7 @@ def cores(root: Path = Path("/")) -> int:
     """Return how many cores this process may use. A part of a core counts as one. Tests pass another ``root``."""
     limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
     for group in _cgroups(root):
-        match _numbers(group / "cpu.max", group / "cpu.cfs_quota_us", group / "cpu.cfs_period_us"):
+        match _read_limits(group / "cpu.max", group / "cpu.cfs_quota_us", group / "cpu.cfs_period_us"):
             case [quota_us, period_us]:
                 limits.append(math.ceil(quota_us / period_us))
     return min(filter(None, (*limits, _slurm_cores())))
@@ -45,20 +45,20 @@ def memory_mib(root: Path = Path("/")) -> int:
     """Return how much memory this process and its children may use."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for group in _cgroups(root):
-        limits += _numbers(group / "memory.max", group / "memory.high", group / "memory.limit_in_bytes")
-    of_slurm = (
-        _variable("SLURM_MEM_PER_NODE")
-        or _variable("SLURM_MEM_PER_CPU") * _slurm_cores()
-        or _variable("SLURM_MEM_PER_GPU") * _variable("SLURM_GPUS_ON_NODE")
+        limits += _read_limits(group / "memory.max", group / "memory.high", group / "memory.limit_in_bytes")
+    slurm_mib = (
+        _env_int("SLURM_MEM_PER_NODE")
+        or _env_int("SLURM_MEM_PER_CPU") * _slurm_cores()
+        or _env_int("SLURM_MEM_PER_GPU") * _env_int("SLURM_GPUS_ON_NODE")
     )
-    return min(min(limits) >> 20, of_slurm or 1 << 64)
+    return min(min(limits) >> 20, slurm_mib or 1 << 64)
 
 
 def gpu_variable() -> str:
     """Return the variable that chooses the GPUs of a process on this machine: ``NVIDIA`` or ``AMD``."""
-    given = [name for name in _DRIVERS if name in os.environ]
-    if len(given) == 1:  # Slurm sets both, whatever the vendor is
-        return given[0]
+    variables = [name for name in _DRIVERS if name in os.environ]
+    if len(variables) == 1:  # Slurm sets both, whatever the vendor is
+        return variables[0]
     return next((name for name, command in _DRIVERS.items() if _is_installed(command[0])), NVIDIA)
 
 
@@ -71,7 +71,7 @@ def gpus() -> tuple[str, ...]:
         return tuple(dict.fromkeys(names))
     if any(name in os.environ for name in _JOB_IDS):
         return ()  # an allocation with GPUs has the variable; the driver would list those of other jobs
-    return _ask_driver(_DRIVERS[variable])
+    return _query_driver(_DRIVERS[variable])
 
 
 def overhead_mib(slots: int, *, is_worker: bool) -> int:
@@ -79,12 +79,12 @@ def overhead_mib(slots: int, *, is_worker: bool) -> int:
     return (50 if is_worker else 100) + 11 * slots
 
 
-def with_resource_labels(labels: Mapping[str, str], kept_mib: int = 0) -> dict[str, str]:
-    """Return the labels of a node, with this machine's ``gpus`` and ``mem`` (less ``kept_mib``) as defaults."""
-    found = {"mem": f"{max(0, memory_mib() - kept_mib)}M", **labels}
+def with_resource_labels(labels: Mapping[str, str], reserved_mib: int = 0) -> dict[str, str]:
+    """Return the labels of a node, with this machine's ``gpus`` and ``mem`` (less ``reserved_mib``) as defaults."""
+    merged = {"mem": f"{max(0, memory_mib() - reserved_mib)}M", **labels}
     if "gpus" not in labels and (names := gpus()):
-        found["gpus"] = _gpu_label(names)
-    return found
+        merged["gpus"] = _gpu_label(names)
+    return merged
 
 
 def _gpu_label(names: tuple[str, ...]) -> str:
@@ -97,14 +97,14 @@ def _gpu_label(names: tuple[str, ...]) -> str:
     return text
 
 
-def _ask_driver(command: tuple[str, ...]) -> tuple[str, ...]:
+def _query_driver(command: tuple[str, ...]) -> tuple[str, ...]:
     if not _is_installed(command[0]):
         return ()
     try:
-        said = _output_of(command)
-        if names := re.findall(r"^(?:card)?([0-9]+)\b", said, re.MULTILINE):
+        output = _run(command)
+        if names := re.findall(r"^(?:card)?([0-9]+)\b", output, re.MULTILINE):
             return tuple(dict.fromkeys(names))
-        problem = f"it said {said.strip()[:200]!r}"
+        problem = f"it said {output.strip()[:200]!r}"
     except OSError as error:
         problem = str(error)
     _warn(
@@ -116,21 +116,21 @@ def _ask_driver(command: tuple[str, ...]) -> tuple[str, ...]:
     return ()
 
 
-def _output_of(command: tuple[str, ...]) -> str:
+def _run(command: tuple[str, ...]) -> str:
     """Run a command, and return what it has printed. Raises OSError if it fails or takes too long."""
     process = subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
     try:
-        said = process.communicate(timeout=DRIVER_TIMEOUT_S)[0].decode(errors="replace")
+        output = process.communicate(timeout=DRIVER_TIMEOUT_S)[0].decode(errors="replace")
     except subprocess.TimeoutExpired:
         process.kill()
         # Do not wait here: a process that hangs in the driver does not even end after SIGKILL.
         threading.Thread(target=process.communicate, daemon=True).start()
         raise TimeoutError(f"it has not answered in {DRIVER_TIMEOUT_S:g} s") from None
     if process.returncode:
-        raise ChildProcessError(f"exit status {process.returncode}, {said.strip()[:200]!r}")
-    return said
+        raise ChildProcessError(f"exit status {process.returncode}, {output.strip()[:200]!r}")
+    return output
 
 
 def _is_installed(program: str) -> bool:
@@ -146,10 +146,10 @@ def _warn(text: str, *values: object) -> None:
 
 
 def _slurm_cores() -> int:
-    return _variable("SLURM_CPUS_ON_NODE") or _variable("SLURM_CPUS_PER_TASK")
+    return _env_int("SLURM_CPUS_ON_NODE") or _env_int("SLURM_CPUS_PER_TASK")
 
 
-def _variable(name: str) -> int:
+def _env_int(name: str) -> int:
     """Return the number in an environment variable, or 0."""
     text = os.environ.get(name, "")
     return int(text) if text.isdecimal() else 0
@@ -162,13 +162,13 @@ def _cgroups(root: Path) -> Iterator[Path]:
     """
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
-        own = Path(path.lstrip("/"))
-        yield from (root / "sys/fs/cgroup" / controllers / one for one in (own, *own.parents))
+        cgroup = Path(path.lstrip("/"))
+        yield from (root / "sys/fs/cgroup" / controllers / group for group in (cgroup, *cgroup.parents))
 
 
-def _numbers(*files: Path) -> list[int]:
+def _read_limits(*files: Path) -> list[int]:
     """Return the numbers in files of a cgroup, without ``max`` and ``-1``, which mean that there is no limit."""
-    return [int(word) for file in files for word in _read(file).split() if word.isdecimal()]
+    return [int(token) for file in files for token in _read(file).split() if token.isdecimal()]
 
 
 def _read(file: Path) -> str:

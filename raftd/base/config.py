@@ -256,30 +256,30 @@ class Setting:
     def parse(self, source: str, value: object) -> object:
         """Convert and check a value. ``source`` names the option, variable or file that it came from, for the error."""
         try:
-            return msgspec.convert(self._split(value), self._field.type, strict=False, dec_hook=_convert)
+            return msgspec.convert(self._normalize(value), self._field.type, strict=False, dec_hook=_convert)
         except (msgspec.ValidationError, ConfigError):
-            shown = " ".join(value) if isinstance(value, tuple) else value  # the words of a repeated option
-            raise ConfigError(f"{source} = {shown!r} must be {self.forms[1]}") from None
+            text = " ".join(value) if isinstance(value, tuple) else value  # the words of a repeated option
+            raise ConfigError(f"{source} = {text!r} must be {self.forms[1]}") from None
 
-    def _split(self, value: object) -> object:
+    def _normalize(self, value: object) -> object:
         """Translate the spellings that msgspec does not know: ``yes``, ``a,b`` and ``key=value``."""
         if self.type is bool and isinstance(value, str):
             return _BOOLEANS.get(value.lower(), value)
         if not self.repeatable or isinstance(value, Mapping):
             return value
         if isinstance(value, str):  # a comma before a GPU belongs to the value: gpus=0,1
-            words = re.split(r"\s+|,(?![0-9]+(?:[\s,]|$)|GPU-|MIG-)", value)
+            items = re.split(r"\s+|,(?![0-9]+(?:[\s,]|$)|GPU-|MIG-)", value)
         else:
-            words = msgspec.convert(value, list[str])
+            items = msgspec.convert(value, list[str])
         if get_origin(self.type) is tuple:
-            return " ".join(words).replace(",", " ").split()
-        pairs = [word.partition("=") for word in words if word]
+            return " ".join(items).replace(",", " ").split()
+        pairs = [item.partition("=") for item in items if item]
         valid = all(key and equals for key, equals, _ in pairs)
         return {key: text for key, _, text in pairs} if valid else value
 
 
-def _convert(wanted: type, value: object) -> Path | Duration:
-    if wanted is Duration:
+def _convert(target: type, value: object) -> Path | Duration:
+    if target is Duration:
         return Duration(parse_duration_ms(str(value)))
     if not isinstance(value, str | Path) or not value or "\0" in str(value):
         raise ValueError("not a path")  # msgspec turns it into a ValidationError
@@ -354,7 +354,7 @@ def parse_member(source: str, text: str) -> tuple[str, int, str]:
     if match is None:
         raise ConfigError(f"{source} {text!r} is not of the form NAME=STORE_ID@HOST:PORT")
     host, _ = split_reachable_address(f"{source} {match['name']}", match["address"])
-    if _is_any_address(host):
+    if _is_wildcard(host):
         raise ConfigError(
             f"{source} {text} does not tell other nodes which address to call",
             try_=f"replace {host} by the name or an address of the machine of {match['name']}",
@@ -372,7 +372,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def _is_any_address(host: str) -> bool:
+def _is_wildcard(host: str) -> bool:
     """Return whether ``host`` stands for all addresses of a machine. Programs can listen on it, but not call it."""
     try:
         return ipaddress.ip_address(host).is_unspecified
@@ -384,7 +384,7 @@ def load(
     flags: Mapping[str, Any],
     environment: Mapping[str, str],
     file: Path | None,
-    joined: Mapping[str, Any],
+    join_settings: Mapping[str, Any],
     nodes_dir: Path,
 ) -> NodeConfig:
     """Combine and check all settings of a node.
@@ -402,24 +402,24 @@ def load(
     values: dict[str, Any] = {}
     sources = {key: f"the default of {key}" for key in SETTINGS}
 
-    def take(key: str, value: object, source: str) -> None:
+    def override(key: str, value: object, source: str) -> None:
         values[key] = SETTINGS[key].parse(source, value) if key in SETTINGS else value
         sources[key] = source
 
-    for key, value in joined.items():
-        take(key, value, f"{key} in the join file")
+    for key, value in join_settings.items():
+        override(key, value, f"{key} in the join file")
     if file is not None:
         for key, value in _read_file(file).items():
             if key not in SETTINGS:
                 raise ConfigError(f"{file}: unknown setting {key!r}", try_=_suggest(key))
-            take(key, value, f"{file}: {key}")
+            override(key, value, f"{file}: {key}")
     for key in SETTINGS:
         variable = ENVIRONMENT_PREFIX + key.upper()
         if variable in environment:
-            take(key, environment[variable], variable)
+            override(key, environment[variable], variable)
     for key, value in flags.items():
         if value not in (None, (), []):
-            take(key, value, SETTINGS[key].option)
+            override(key, value, SETTINGS[key].option)
     if "data_dir" in values:
         values["temporary"] = False
     if "listen" in values:
@@ -428,7 +428,7 @@ def load(
         values["any_port"] = False
     values.setdefault("data_dir", nodes_dir / check_name(sources["name"], values["name"]))
     config = NodeConfig(**values)
-    _check(config, sources)
+    _validate(config, sources)
     return config
 
 
@@ -441,8 +441,8 @@ def read_labels(file: Path) -> dict[str, str]:
 
 def _suggest(key: str) -> str:
     """Return a hint for an unknown setting: the most similar name, if there is one."""
-    close = difflib.get_close_matches(key.lower().replace("-", "_"), SETTINGS, n=1, cutoff=0.75)
-    return f"did you mean {close[0]}?" if close else "raftd run --help-all lists the settings"
+    matches = difflib.get_close_matches(key.lower().replace("-", "_"), SETTINGS, n=1, cutoff=0.75)
+    return f"did you mean {matches[0]}?" if matches else "raftd run --help-all lists the settings"
 
 
 def _read_file(file: Path) -> dict[str, Any]:
@@ -454,13 +454,13 @@ def _read_file(file: Path) -> dict[str, Any]:
         raise ConfigError(f"{file} is not valid TOML: {error}") from None
 
 
-def _check_addresses(config: NodeConfig, sources: Mapping[str, str]) -> None:
+def _validate_addresses(config: NodeConfig, sources: Mapping[str, str]) -> None:
     """Raise ConfigError if others could not reach this node."""
     for key in ("listen", "advertise"):
         if address := getattr(config, key):
             split_reachable_address(sources[key], address)
     host, port = split_address(config.address)
-    if _is_any_address(host):
+    if _is_wildcard(host):
         raise ConfigError(
             f"{sources['advertise' if config.advertise else 'listen']} = {config.address} does not tell other nodes "
             "which address to call",
@@ -468,8 +468,8 @@ def _check_addresses(config: NodeConfig, sources: Mapping[str, str]) -> None:
         )
 
 
-def _check(config: NodeConfig, sources: Mapping[str, str]) -> None:
-    _check_addresses(config, sources)
+def _validate(config: NodeConfig, sources: Mapping[str, str]) -> None:
+    _validate_addresses(config, sources)
     for peer in config.peers:
         parse_member(sources["peers"], peer)
     if config.election_ticks <= 2 * config.heartbeat_ticks:

@@ -13,7 +13,7 @@ from raftd.errors import InvalidRequest
 
 MAX_CHARS = 200
 
-_SHORT_FORMS = {
+_MACROS = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -41,9 +41,9 @@ def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
             "@reboot has no dates, and a schedule does not belong to one machine",
             "put `raftctl run -d PROGRAM` into the crontab of that machine",
         )
-    found = _zone(zone)
+    tz = _load_zone(zone)
     try:
-        for date in CronSim(_SHORT_FORMS.get(cron, cron), datetime.fromtimestamp(after_ms // 1000, found)):
+        for date in CronSim(_MACROS.get(cron, cron), datetime.fromtimestamp(after_ms // 1000, tz)):
             # In the hour that is repeated in autumn, cronsim can return a past date.
             if (date_ms := int(date.timestamp()) * 1000) > after_ms:
                 yield (after_ms := date_ms)
@@ -56,23 +56,23 @@ def format_date(date_ms: int, zone: str) -> str:
     """Return a date like ``2026-01-31 02:30 CET``; in UTC if this machine does not know the zone."""
     date = datetime.fromtimestamp(date_ms // 1000, UTC)
     with suppress(InvalidRequest):
-        date = date.astimezone(_zone(zone))
+        date = date.astimezone(_load_zone(zone))
     return date.strftime("%Y-%m-%d %H:%M:%S %Z" if date.second else "%Y-%m-%d %H:%M %Z")
 
 
 def local_zone() -> str:
     """Return the name of this process's time zone. Raises InvalidRequest if it is not known."""
-    given = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
-    if not given.startswith("/"):
-        return given or "UTC"
-    if found := re.search(r"/zoneinfo[^/]*/(.+)", os.path.realpath(given)):
-        return found[1]
+    setting = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
+    if not setting.startswith("/"):
+        return setting or "UTC"
+    if match := re.search(r"/zoneinfo[^/]*/(.+)", os.path.realpath(setting)):
+        return match[1]
     if time.timezone or time.daylight:
-        raise InvalidRequest(f"{given} does not say which time zone it is", "add --zone Europe/Berlin")
+        raise InvalidRequest(f"{setting} does not say which time zone it is", "add --zone Europe/Berlin")
     return "UTC"
 
 
-def _zone(name: str) -> tzinfo:
+def _load_zone(name: str) -> tzinfo:
     if name in ("", "UTC"):  # also on machines without a database of zones
         return UTC
     from zoneinfo import ZoneInfo

@@ -33,7 +33,7 @@ def digest_of(data: bytes | memoryview) -> str:
 
 def digest_of_file(file: IO[bytes]) -> str:
     """Read a file to its end, and return the digest of what was read."""
-    hashed = Hash()
+    hasher = Hash()
     while data := file.read(READ_BYTES):
-        hashed.update(data)
-    return hashed.digest()
+        hasher.update(data)
+    return hasher.digest()

@@ -26,8 +26,8 @@ fail with descriptors above 1,023."""
 _MACOS_LIMIT = 10_240
 """The highest limit that macOS accepts, although it reports no limit."""
 _MAX_CONNECTIONS = (1 << 31) - 1
-_FIRST_PAUSE_S = 0.01
-_MAX_PAUSE_S = 0.5
+_INITIAL_DELAY_S = 0.01
+_MAX_DELAY_S = 0.5
 
 
 def raise_limit() -> None:
@@ -50,15 +50,15 @@ def is_exhausted(error: OSError) -> bool:
     return error.errno in (errno.EMFILE, errno.ENFILE)
 
 
-def wait_for_descriptor(work: Callable[[], T]) -> T:
-    """Call ``work`` and return its result. If it fails because no descriptor is free, wait and call it again.
+def wait_for_descriptor(operation: Callable[[], T]) -> T:
+    """Call ``operation`` and return its result. If it fails because no descriptor is free, wait and call it again.
 
     Never call this on the event loop: the loop could then not close connections, and no descriptor would become free.
     """
-    pause, has_waited = ExponentialBackoff(_FIRST_PAUSE_S, _MAX_PAUSE_S), False
+    backoff, has_waited = ExponentialBackoff(_INITIAL_DELAY_S, _MAX_DELAY_S), False
     while True:
         try:
-            result = work()
+            result = operation()
         except OSError as error:
             if not is_exhausted(error):
                 raise
@@ -67,7 +67,7 @@ def wait_for_descriptor(work: Callable[[], T]) -> T:
                     "waiting for a free file descriptor: %s; close connections or raise `ulimit -n`", error
                 )
             has_waited = True
-            time.sleep(pause.next_delay())
+            time.sleep(backoff.next_delay())
         else:
             if has_waited:
                 log.warning("file descriptors are free again")

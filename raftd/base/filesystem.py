@@ -228,9 +228,9 @@ class RealFileSystem:
             os.close(fd)
 
     def available_bytes(self, path: str) -> int:
-        found = os.statvfs(path)
+        stats = os.statvfs(path)
         # A file system that reports a size of 0 does not know its free space either.
-        return found.f_bavail * found.f_frsize if found.f_blocks else sys.maxsize
+        return stats.f_bavail * stats.f_frsize if stats.f_blocks else sys.maxsize
 
     def inode(self, path: str) -> Inode:
         fd = _open(path, os.O_RDONLY)
@@ -249,7 +249,7 @@ class RealFileSystem:
 BLOCK_BYTES = 4096
 
 
-_DAMAGE = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
+_CORRUPTION_ERRNOS = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
 """The errors of a damaged disk or file system."""
 
 
@@ -269,7 +269,7 @@ class SalvageFileSystem(RealFileSystem):
         try:
             file = self.open_read(path)
         except OSError as error:
-            if error.errno not in _DAMAGE:
+            if error.errno not in _CORRUPTION_ERRNOS:
                 raise
             return b""
         try:
@@ -277,7 +277,7 @@ class SalvageFileSystem(RealFileSystem):
                 try:
                     blocks.append(file.pread(BLOCK_BYTES, offset))
                 except OSError as error:
-                    if error.errno not in _DAMAGE:
+                    if error.errno not in _CORRUPTION_ERRNOS:
                         raise
                     blocks.append(b"\xff" * BLOCK_BYTES)
         finally:
@@ -344,10 +344,10 @@ def _inode_version(fd: int) -> int:
     if not sys.platform.startswith("linux"):
         return 0
     try:
-        answer = fcntl.ioctl(fd, _FS_IOC_GETVERSION, bytes(8))
+        result = fcntl.ioctl(fd, _FS_IOC_GETVERSION, bytes(8))
     except OSError:
         return 0
-    return int.from_bytes(answer[:4], sys.byteorder)
+    return int.from_bytes(result[:4], sys.byteorder)
 
 
 def _open(path: str, flags: int) -> int:

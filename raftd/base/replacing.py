@@ -37,7 +37,7 @@ def replacing(
     with suppress(OSError):  # usually there is no old file
         mode &= path.stat().st_mode | 0o700
     try:
-        with _locked(partial, mode) as descriptor:
+        with _create_locked(partial, mode) as descriptor:
             # Close a copy before the rename: NFS reports a full disk only then, and the lock must stay.
             with open(partial, "r+b", opener=lambda *_: os.dup(descriptor)) as file:
                 yield file
@@ -62,7 +62,7 @@ def replacing(
 
 
 @contextmanager
-def _locked(partial: Path, mode: int) -> Iterator[int]:
+def _create_locked(partial: Path, mode: int) -> Iterator[int]:
     """Create a file, and yield a descriptor with a lock. The lock tells ``remove_abandoned`` that it is in use."""
     while True:
         descriptor = os.open(partial, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)

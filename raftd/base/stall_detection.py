@@ -27,7 +27,7 @@ _current: ContextVar[_Progress | None] = ContextVar("progress", default=None)
 def record_progress() -> None:
     """Note that the current work has moved on. Any thread may call this."""
     if (progress := _current.get()) is not None:
-        progress.note()
+        progress.record()
 
 
 class _Progress:
@@ -40,29 +40,29 @@ class _Progress:
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self.last_progress_s = now_s()
-        self.waiting: list[_Progress] = []
+        self.waiters: list[_Progress] = []
 
-    def note(self) -> None:
+    def record(self) -> None:
         self.last_progress_s = self._now_s()
-        for waiting in self.waiting:
-            waiting.note()
+        for waiter in self.waiters:
+            waiter.record()
 
 
 class MonitoredTask(Generic[T]):
     """Runs work in a task, and knows when it has last made progress."""
 
-    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+    def __init__(self, coro: Coroutine[Any, Any, T]) -> None:
         self._loop = asyncio.get_running_loop()
         self._progress = _Progress(self._loop.time)
         self.share()
         context = copy_context()
         context.run(_current.set, self._progress)
-        self.task = self._loop.create_task(work, context=context)
+        self.task = self._loop.create_task(coro, context=context)
 
     def share(self) -> None:
         """Let the progress of this work count for the current work, too."""
-        if (waiting := _current.get()) is not None:
-            self._progress.waiting.append(waiting)
+        if (waiter := _current.get()) is not None:
+            self._progress.waiters.append(waiter)
 
     @property
     def last_progress_s(self) -> float:
@@ -74,9 +74,9 @@ class MonitoredTask(Generic[T]):
         """The time since the last progress, or since the start."""
         return self._loop.time() - self.last_progress_s
 
-    async def wait(self, limit_s: float) -> bool:
+    async def wait(self, timeout_s: float) -> bool:
         """Wait for at most this long. Return whether the work has ended."""
-        await asyncio.wait([self.task], timeout=limit_s)
+        await asyncio.wait([self.task], timeout=timeout_s)
         return self.task.done()
 
     async def stop(self) -> None:
@@ -92,51 +92,51 @@ class SharedProgress:
     """
 
     def __init__(self) -> None:
-        self._waiting: list[_Progress | None] = []
+        self._waiters: list[_Progress | None] = []
 
     @contextmanager
     def join(self) -> Iterator[Callable[[], None]]:
         """Let the current work take part within the block. Yield the function that notes progress for all."""
-        self._waiting.append(current := _current.get())
+        self._waiters.append(current := _current.get())
         try:
-            yield self._note
+            yield self._record
         finally:
-            self._waiting.remove(current)
+            self._waiters.remove(current)
 
-    def _note(self) -> None:
-        for waiting in filter(None, self._waiting):
-            waiting.note()
+    def _record(self) -> None:
+        for waiter in filter(None, self._waiters):
+            waiter.record()
 
 
-async def with_stall_timeout(work: Coroutine[Any, Any, T], limit_s: float) -> T:
-    """Return the result of some work. Raises ``TimeoutError`` if it makes no progress for ``limit_s`` seconds."""
-    watched = MonitoredTask(work)
+async def with_stall_timeout(coro: Coroutine[Any, Any, T], timeout_s: float) -> T:
+    """Return the result of some work. Raises ``TimeoutError`` if it makes no progress for ``timeout_s`` seconds."""
+    monitor = MonitoredTask(coro)
     try:
-        while not await watched.wait(limit_s / 4):
-            if watched.idle_s >= limit_s:
+        while not await monitor.wait(timeout_s / 4):
+            if monitor.idle_s >= timeout_s:
                 raise TimeoutError
-        return watched.task.result()
+        return monitor.task.result()
     finally:
-        await watched.stop()
+        await monitor.stop()
 
 
-async def with_keepalives(answers: AsyncGenerator[T, None], report: T) -> AsyncGenerator[T, None]:
-    """Yield the answers to a call. While the next one takes long but makes progress, yield ``report``."""
+async def with_keepalives(responses: AsyncGenerator[T, None], keepalive: T) -> AsyncGenerator[T, None]:
+    """Yield the answers to a call. While the next one takes long but makes progress, yield ``keepalive``."""
 
-    async def next_answer() -> T | None:
-        return await anext(answers, None)
+    async def next_response() -> T | None:
+        return await anext(responses, None)
 
-    async with aclosing(answers):
+    async with aclosing(responses):
         while True:
-            step = MonitoredTask(next_answer())
+            step = MonitoredTask(next_response())
             reported_s = step.last_progress_s
             try:
                 while not await step.wait(KEEPALIVE_S):
                     if step.last_progress_s != reported_s:
                         reported_s = step.last_progress_s
-                        yield report
+                        yield keepalive
             finally:
                 await step.stop()
-            if (answer := step.task.result()) is None:
+            if (response := step.task.result()) is None:
                 return
-            yield answer
+            yield response

@@ -73,10 +73,10 @@ DEMAND = ProtoMapper(Demand, pb.GetDemandResponse)
 REUSED = ProtoMapper(ReusedTask, pb.ReusedTask)
 _ARRAY = ProtoMapper(ArraySpec, pb.Array)
 _BACKOFF = ProtoMapper(Backoff, pb.Backoff)
-_USUAL_BACKOFF = pb.Backoff(first_ms=Backoff().first_ms, max_ms=Backoff().max_ms)
+_DEFAULT_BACKOFF = pb.Backoff(first_ms=Backoff().first_ms, max_ms=Backoff().max_ms)
 _NEEDS = ProtoMapper(Needs, pb.Needs)
 _EDGE = ProtoMapper(GraphEdge, pb.GraphEdge)
-_REFUSAL = ProtoMapper(Rejection, pb.Refusal)
+_REJECTION = ProtoMapper(Rejection, pb.Refusal)
 _JOB = ProtoMapper(
     Job,
     pb.Job,
@@ -179,16 +179,15 @@ def decode_submission(submission: pb.Submission, created_ms: int) -> Submit:
     common.CopyFrom(submission)
     common.request_id, common.request_age_ms, common.payload = "", 0, b""
     common.ClearField("args")
-    spec, identifying, array, after = _decode_common(common.SerializeToString(deterministic=True))
+    spec, digest_spec, array, after = _decode_common(common.SerializeToString(deterministic=True))
     args, payload = tuple(submission.args[:]), submission.payload
-    digest = request_digest(replace(identifying, args=args, payload=payload), array, after)
+    digest = request_digest(replace(digest_spec, args=args, payload=payload), array, after)
     spec = replace(spec, args=args, payload=payload)
     return Submit(submission.request_id, digest, created_ms, spec, array, after, replaces=submission.replace)
 
 
-@lru_cache(
-    maxsize=1
-)  # a client often sends thousands of submissions that differ only in arguments and payloads
+# a client often sends thousands of submissions that differ only in arguments and payloads
+@lru_cache(maxsize=1)
 def _decode_common(data: bytes) -> tuple[TaskSpec, TaskSpec, ArraySpec | None, tuple[Dependency, ...]]:
     """Return the spec of an encoded submission, the part of it that its digest covers, its array and dependencies."""
     submission = pb.Submission.FromString(data)
@@ -270,10 +269,10 @@ def decode_states(numbers: Iterable[int]) -> frozenset[TaskState]:
     Raises:
         InvalidRequest: a number is unknown.
     """
-    named = set(numbers)
-    states = frozenset(state for state in TaskState if state.public_state in named)
-    if named != {state.public_state for state in states}:
-        raise InvalidRequest(f"unknown task state among {sorted(named)}")
+    requested = set(numbers)
+    states = frozenset(state for state in TaskState if state.public_state in requested)
+    if requested != {state.public_state for state in states}:
+        raise InvalidRequest(f"unknown task state among {sorted(requested)}")
     return states
 
 
@@ -287,16 +286,16 @@ def _decode_dependencies(dependencies: Iterable[pb.Dependency]) -> tuple[Depende
     return tuple(
         [
             Dependency(
-                parse_id(one.id, "j" if one.id.startswith("j") else "t"),
-                one.id.startswith("j"),
-                _condition(one.condition),
+                parse_id(dependency.id, "j" if dependency.id.startswith("j") else "t"),
+                dependency.id.startswith("j"),
+                _decode_condition(dependency.condition),
             )
-            for one in dependencies
+            for dependency in dependencies
         ]
     )
 
 
-def _condition(number: int) -> Condition:
+def _decode_condition(number: int) -> Condition:
     try:
         return Condition(number or Condition.OK)
     except ValueError:
@@ -333,20 +332,18 @@ def encode_purge_reply(reply: Reply) -> pb.PurgeResponse:
         raise TypeError(f"unexpected reply to a Purge: {reply!r}")
     return pb.PurgeResponse(
         purged_count=reply.count,
-        refused=[
-            pb.PurgeReply(id=name, refusal=encode_rejection(refused)) for name, refused in reply.refused
-        ],
+        refused=[pb.PurgeReply(id=name, refusal=encode_rejection(reason)) for name, reason in reply.refused],
     )
 
 
-def encode_rejection(refused: Rejection) -> pb.Refusal:
+def encode_rejection(rejection: Rejection) -> pb.Refusal:
     """Return the message for a refusal by the state machine."""
-    return _REFUSAL.to_message(refused)
+    return _REJECTION.to_message(rejection)
 
 
 def encode_task(task: Task, dates: Dates) -> pb.Task:
     """Return the public message of a task."""
-    waits = task.state is TaskState.RESERVED
+    prefetched = task.state is TaskState.RESERVED
     return _TASK.to_message(
         task,
         **_SPEC.values(
@@ -355,7 +352,7 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
             files=files_for(task.spec.files, task.array_index),
             inputs=fill_all(task.spec.inputs, task),
             client=strip_owner(task.spec.client),
-            backoff=_USUAL_BACKOFF if task.spec.backoff is None else _BACKOFF.to_message(task.spec.backoff),
+            backoff=_DEFAULT_BACKOFF if task.spec.backoff is None else _BACKOFF.to_message(task.spec.backoff),
             needs=task.spec.needs and _encode_needs(task.spec.needs),
             stdout=task.spec.stdout and fill_one(task.spec.stdout, task),
             stderr=task.spec.stderr and fill_one(task.spec.stderr, task),
@@ -369,15 +366,16 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
         finished_at_ms=dates.date_ms(task.finished_at_ms),
         not_before_ms=dates.date_ms(task.not_before_ms) if task.state is TaskState.PENDING else 0,
         attempts=[
-            encode_attempt(one, dates, reserved=waits and one is task.current) for one in task.attempts
+            encode_attempt(attempt, dates, reserved=prefetched and attempt is task.current)
+            for attempt in task.attempts
         ],
-        waiting_for=[_encode_dependency(one) for one in task.after if not task.state.terminal],
+        waiting_for=[_encode_dependency(dep) for dep in task.after if not task.state.terminal],
     )
 
 
 def _encode_needs(needs: Needs) -> pb.Needs:
     # 0.4.0 accepted limits above MAX_RUNNING. No cluster can reach either value, so they mean the same.
-    return _NEEDS.to_message(needs, limits={name: min(most, MAX_RUNNING) for name, most in needs.limits})
+    return _NEEDS.to_message(needs, limits={name: min(limit, MAX_RUNNING) for name, limit in needs.limits})
 
 
 def encode_task_end(task: Task, small_blobs: Mapping[str, bytes]) -> pb.TaskEnd:
@@ -412,8 +410,8 @@ def encode_attempt(attempt: Attempt, dates: Dates, *, reserved: bool = False) ->
     # Compute the start from the end and the duration. The clocks of two leaders can show different times, and the
     # duration must be right even if the leader changed during the attempt.
     ended_at_ms = dates.date_ms(attempt.ended_at_ms)
-    took_ms = attempt.ended_at_ms - attempt.started_at_ms
-    started_at_ms = max(1, ended_at_ms - took_ms) if attempt.started_at_ms else 0
+    duration_ms = attempt.ended_at_ms - attempt.started_at_ms
+    started_at_ms = max(1, ended_at_ms - duration_ms) if attempt.started_at_ms else 0
     return _ATTEMPT.to_message(
         attempt,
         **_MEASURED.values(attempt.measured),
@@ -436,14 +434,14 @@ def encode_page(tasks: Iterable[Task], page_bytes: int, dates: Dates) -> tuple[l
 
     The messages have about ``page_bytes`` together. There is always at least one if there are tasks.
     """
-    taken: list[pb.Task] = []
+    page: list[pb.Task] = []
     size = 0
     for task in tasks:
         if size >= page_bytes:
-            return taken, True
-        taken.append(encode_task(task, dates))
-        size += taken[-1].ByteSize()
-    return taken, False
+            return page, True
+        page.append(encode_task(task, dates))
+        size += page[-1].ByteSize()
+    return page, False
 
 
 def encode_job(job: Job, dates: Dates, spec: TaskSpec) -> pb.Job:
@@ -463,11 +461,10 @@ def encode_explanation(explanation: Explanation, read: pb.ReadInfo, dates: Dates
     return _EXPLANATION.to_message(explanation, task=encode_task(explanation.task, dates), read=read)
 
 
-def _node_words(node: Node) -> str:
+def _describe_node(node: Node) -> str:
     """Return the properties of a node that an operator can change, such as ``cordoned, gpu=yes zone=a``."""
-    hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - dict(
-        node.operator_labels
-    ).keys()  # every node has them
+    # every node has them
+    hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - dict(node.operator_labels).keys()
     labels = " ".join(f"{name}={value}" for name, value in node.all_labels if name not in hidden)
     return f"{node.eligibility.name.lower()}, {labels or 'no labels'}"
 
@@ -485,7 +482,7 @@ def encode_change(change: TaskChanged | NodeChanged | JobChanged | ClusterChange
         case NodeChanged():
             message.node = change.node.name
             if change.change is NodeChange.UPDATED:
-                message.message = _node_words(change.node)
+                message.message = _describe_node(change.node)
         case JobChanged():
             message.change = f"job_{change.change}"
             message.message = job_name(change.job.id)

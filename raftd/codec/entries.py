@@ -116,9 +116,9 @@ def decode_genesis(data: bytes) -> Genesis:
     Raises:
         UnknownFormat: another version of raftd wrote the entry, or the data is damaged.
     """
-    found: _Genesis = _decode(_GENESIS, data, "the data of entry 1")
-    check_format("the first entry of the log", found.format, "")
-    return found.genesis
+    record: _Genesis = _decode(_GENESIS, data, "the data of entry 1")
+    check_format("the first entry of the log", record.format, "")
+    return record.genesis
 
 
 def encode_conf_change(changes: Sequence[MembershipChange], number: int = FORMAT) -> bytes:
@@ -147,13 +147,13 @@ def decode_conf_change(data: bytes) -> tuple[MembershipChange, ...]:
     Raises:
         UnknownFormat: another version of raftd wrote the entry, or the data is damaged.
     """
-    found: _Changes = _decode(_CHANGES, data, "the data of a membership change")
-    check_format("a change of the membership", found.format, "")
+    record: _Changes = _decode(_CHANGES, data, "the data of a membership change")
+    check_format("a change of the membership", record.format, "")
     try:
-        _check_changes(found.changes)
+        _check_changes(record.changes)
     except ValueError:
         raise UndecodableEntry("the data of a membership change") from None
-    return found.changes
+    return record.changes
 
 
 def to_core(changes: Sequence[MembershipChange]) -> ConfChange:

@@ -12,7 +12,7 @@ from raftd.scheduler.rules.submit_batching import submission_count
 from raftd.scheduler.state.commands import NameBlob, RemoveBlobName
 
 NO_OP = "no-op"
-NAMED = 3
+MAX_SUBJECTS = 3
 """The content of an entry names at most this many tasks for each command."""
 
 
@@ -22,8 +22,8 @@ def summarize_entry(entry: Entry) -> str:
         return "first members"
     if entry.type is EntryType.CONF_CHANGE:
         changes = decode_conf_change(entry.data) if entry.data else ()
-        words = [f"{one.kind.name.replace('_', ' ').lower()} {one.name}".rstrip() for one in changes]
-        return ", ".join(words) or "end of the change of members"
+        parts = [f"{change.kind.name.replace('_', ' ').lower()} {change.name}".rstrip() for change in changes]
+        return ", ".join(parts) or "end of the change of members"
     if not entry.data:
         return NO_OP
     subjects: defaultdict[str, list[str]] = defaultdict(list)
@@ -32,17 +32,17 @@ def summarize_entry(entry: Entry) -> str:
         if isinstance(command, NameBlob | RemoveBlobName):
             name = ""  # the name of a blob is enough to read it, and all roles may read the log
         subject = f"t{task_id}" if task_id else name
-        subjects[_words(type(command).__name__)] += [subject] * submission_count(command)
-    return ", ".join(_command(verb, named) for verb, named in subjects.items())
+        subjects[_split_camel_case(type(command).__name__)] += [subject] * submission_count(command)
+    return ", ".join(_format_command(verb, names) for verb, names in subjects.items())
 
 
-def _command(verb: str, subjects: Sequence[str]) -> str:
+def _format_command(verb: str, subjects: Sequence[str]) -> str:
     """Return a command with its tasks or names. If there are many, or they have none, return their number instead."""
-    if all(subjects) and len(subjects) <= NAMED:
+    if all(subjects) and len(subjects) <= MAX_SUBJECTS:
         return " ".join((verb, *subjects))
     return verb if len(subjects) == 1 else f"{verb} ({len(subjects)})"
 
 
-def _words(name: str) -> str:
+def _split_camel_case(name: str) -> str:
     """Return the name of a command as words: ``occupy new`` for ``OccupyNew``."""
     return re.sub(r"(?<!^)(?=[A-Z])", " ", name).lower()

@@ -34,7 +34,7 @@ _MAPPERS: dict[str, ProtoMapper[Any, Any]] = {
 }
 """For each field of ``RaftMessage``, what converts its messages."""
 
-_FIELDS = {mirror.record: field for field, mirror in _MAPPERS.items()}
+_FIELDS = {mapper.record: field for field, mapper in _MAPPERS.items()}
 
 
 def encode_message(message: Message) -> pb.RaftMessage:

@@ -22,7 +22,7 @@ from raftd.base.formats import FORMAT
 from raftd.scheduler.state.commands import SetSettings
 from raftd.scheduler.state.model import Settings
 
-_NAMES = Settings.__struct_fields__
+_SETTING_NAMES = Settings.__struct_fields__
 
 DIRECTORY = Path(__file__).parent / "formats"
 
@@ -33,8 +33,8 @@ def released_schema(number: int) -> Mapping[str, Sequence[str]]:
 
     Each field or value is described by a text that begins with its name and a space.
     """
-    found: dict[str, list[str]] = json.loads((DIRECTORY / f"{number}.json").read_text(encoding="utf-8"))
-    return found
+    schema: dict[str, list[str]] = json.loads((DIRECTORY / f"{number}.json").read_text(encoding="utf-8"))
+    return schema
 
 
 def check_compatible(commands: Sequence[object], number: int) -> None:
@@ -57,7 +57,7 @@ def newer_features(value: object, number: int) -> Iterator[str]:
     elif isinstance(value, SetSettings):
         known = _names(Settings, number)
         yield from (
-            f"the setting {name}" for name, _ in value.changes if name in _NAMES and name not in known
+            f"the setting {name}" for name, _ in value.changes if name in _SETTING_NAMES and name not in known
         )
     elif isinstance(value, Enum):
         if value.name not in _names(type(value), number):

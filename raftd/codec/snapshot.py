@@ -36,7 +36,7 @@ from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, pack, pack_
 
 _LENGTH_BYTES = 4
 _MAX_SLICE_BYTES = 1 << 30
-_RECORDS = 512
+_SLICE_RECORDS = 512
 _SLICE_BYTES = 256 * 1024
 _NO_SPEC = TaskSpec("")
 
@@ -93,23 +93,23 @@ def encode_snapshot(frozen: FrozenState) -> Iterator[bytes]:
     """Encode a frozen state (``State.freeze``). Yield the snapshot in small parts."""
     yield _frame((frozen.head.format, __version__))
     yield _frame(Slice(head=frozen.head))
-    for nodes in _portions(frozen.nodes):
+    for nodes in _batches(frozen.nodes):
         yield _frame(Slice(nodes=nodes))
-    for jobs in _portions(chain.from_iterable(chunk.values() for chunk in frozen.jobs)):
+    for jobs in _batches(chain.from_iterable(chunk.values() for chunk in frozen.jobs)):
         yield _frame(Slice(jobs=jobs))
-    numbers: dict[TaskSpec, int] = {}
-    yield from _task_slices(frozen, numbers)
+    spec_ids: dict[TaskSpec, int] = {}
+    yield from _task_slices(frozen, spec_ids)
     requests = chain.from_iterable(chunk.items() for chunk in frozen.requests)
-    for part in _portions(unpack_request(key, data) for key, data in requests):
-        yield _frame(Slice(requests=part))
-    for blobs in _portions(chain.from_iterable(chunk.values() for chunk in frozen.blobs)):
+    for batch in _batches(unpack_request(key, data) for key, data in requests):
+        yield _frame(Slice(requests=batch))
+    for blobs in _batches(chain.from_iterable(chunk.values() for chunk in frozen.blobs)):
         yield _frame(Slice(blobs=blobs))
-    for names in _portions(frozen.blob_names):
+    for names in _batches(frozen.blob_names):
         yield _frame(Slice(blob_names=names))
     for array in frozen.arrays:
         # A large array shares its spec with its tasks, also with those that it will create later.
-        number = numbers.get(array.spec, 0)
-        yield _frame(Slice(arrays=(replace(array, spec=_NO_SPEC) if number else array,), array_spec=number))
+        spec_id = spec_ids.get(array.spec, 0)
+        yield _frame(Slice(arrays=(replace(array, spec=_NO_SPEC) if spec_id else array,), array_spec=spec_id))
     yield _frame(
         Slice(
             counts=Counts(
@@ -125,64 +125,64 @@ def encode_snapshot(frozen: FrozenState) -> Iterator[bytes]:
     )
 
 
-def _portions(records: Iterable[Any]) -> Iterator[tuple[Any, ...]]:
+def _batches(records: Iterable[Any]) -> Iterator[tuple[Any, ...]]:
     remaining = iter(records)
-    while part := tuple(islice(remaining, _RECORDS)):
-        yield part
+    while batch := tuple(islice(remaining, _SLICE_RECORDS)):
+        yield batch
 
 
-def _task_slices(frozen: FrozenState, numbers: dict[TaskSpec, int]) -> Iterator[bytes]:
-    """Encode the tasks. Write equal specs that are stored separately only once, and add them to ``numbers``."""
+def _task_slices(frozen: FrozenState, spec_ids: dict[TaskSpec, int]) -> Iterator[bytes]:
+    """Encode the tasks. Write equal specs that are stored separately only once, and add them to ``spec_ids``."""
     specs: list[tuple[int, TaskSpec]] = []
     tasks: list[StoredTask] = []
     size_bytes = 0
     for record in chain.from_iterable(chunk.values() for chunk in frozen.tasks):
         packed = pack(record) if isinstance(record, Task) else record
         if isinstance(packed, SharedSpecTask):
-            number = numbers.get(packed.spec)
-            if number is None:
-                number = numbers[packed.spec] = len(numbers) + 1
-                specs.append((number, packed.spec))
+            spec_id = spec_ids.get(packed.spec)
+            if spec_id is None:
+                spec_id = spec_ids[packed.spec] = len(spec_ids) + 1
+                specs.append((spec_id, packed.spec))
                 size_bytes += encoded_bytes(packed.spec)
-            tasks.append(StoredTask(packed.data, number, packed.request_id))
+            tasks.append(StoredTask(packed.data, spec_id, packed.request_id))
             size_bytes += len(packed.data)
         else:
             tasks.append(StoredTask(packed))
             size_bytes += len(packed)
-        if len(tasks) == _RECORDS or size_bytes > _SLICE_BYTES:
+        if len(tasks) == _SLICE_RECORDS or size_bytes > _SLICE_BYTES:
             yield _frame(Slice(specs=tuple(specs), tasks=tuple(tasks)))
             specs, tasks, size_bytes = [], [], 0
     if tasks:
         yield _frame(Slice(specs=tuple(specs), tasks=tuple(tasks)))
 
 
-def _frame(piece: Slice | tuple[int, str]) -> bytes:
-    data = encode(piece)
+def _frame(slice_: Slice | tuple[int, str]) -> bytes:
+    data = encode(slice_)
     return len(data).to_bytes(_LENGTH_BYTES, "big") + data
 
 
-def decode_snapshot(parts: Iterable[bytes]) -> State:
-    """Return the state in a snapshot. ``parts`` are its bytes, cut at any places.
+def decode_snapshot(chunks: Iterable[bytes]) -> State:
+    """Return the state in a snapshot. ``chunks`` are its bytes, cut at any places.
 
     Raises:
         UnknownFormat: the snapshot is too old or too new for this version.
         StorageError: the snapshot is damaged or incomplete.
     """
-    return State.thaw(decode_frozen(parts))
+    return State.thaw(decode_frozen(chunks))
 
 
-def decode_frozen(parts: Iterable[bytes]) -> FrozenState:
+def decode_frozen(chunks: Iterable[bytes]) -> FrozenState:
     """Like ``decode_snapshot``, but leave the task records encoded and build no indexes."""
-    frames = _frames(parts)
+    frames = _frames(chunks)
     check_format("a snapshot", *_read_format(next(frames, b"")))
     reader = _Reader()
     for frame in frames:
         if reader.counts is not None:
-            raise _damaged("there is data after its end")
+            raise _corruption_error("there is data after its end")
         try:
-            reader.take(_read_slice(frame))
+            reader.add(_read_slice(frame))
         except msgspec.DecodeError as error:
-            raise _damaged(f"a part of it cannot be decoded: {error}") from None
+            raise _corruption_error(f"a part of it cannot be decoded: {error}") from None
     return reader.frozen()
 
 
@@ -191,7 +191,7 @@ def _read_format(frame: bytes) -> tuple[int, str]:
     try:
         return msgspec.msgpack.decode(frame, type=tuple[int, str])
     except msgspec.DecodeError:
-        raise _damaged("it does not start with its format") from None
+        raise _corruption_error("it does not start with its format") from None
 
 
 class _Reader:
@@ -210,12 +210,12 @@ class _Reader:
         self._arrays: list[LargeArray] = []
         self.counts: Counts | None = None
 
-    def take(self, piece: Slice) -> None:
-        self._head = piece.head or self._head
-        self._specs.update(piece.specs)
-        self._nodes += piece.nodes
-        self._jobs.update((job.id, job) for job in piece.jobs)
-        for task in piece.tasks:
+    def add(self, slice_: Slice) -> None:
+        self._head = slice_.head or self._head
+        self._specs.update(slice_.specs)
+        self._nodes += slice_.nodes
+        self._jobs.update((job.id, job) for job in slice_.jobs)
+        for task in slice_.tasks:
             if not task.spec:
                 self._tasks.append(task.data)
                 continue
@@ -223,33 +223,33 @@ class _Reader:
             # Many tasks share a request id: keep one string for all of them.
             request_id = self._request_ids.setdefault(task.request_id, task.request_id)
             self._tasks.append(SharedSpecTask(spec, request_id, task.data))
-        self._requests.update(map(pack_request, piece.requests))
-        self._blobs.update((int(blob.ref.digest, 16), blob) for blob in piece.blobs)
-        self._blob_names += piece.blob_names
-        for array in piece.arrays:
+        self._requests.update(map(pack_request, slice_.requests))
+        self._blobs.update((int(blob.ref.digest, 16), blob) for blob in slice_.blobs)
+        self._blob_names += slice_.blob_names
+        for array in slice_.arrays:
             self._arrays.append(
-                replace(array, spec=self._spec(piece.array_spec)) if piece.array_spec else array
+                replace(array, spec=self._spec(slice_.array_spec)) if slice_.array_spec else array
             )
-        self.counts = piece.counts
+        self.counts = slice_.counts
 
-    def _spec(self, number: int) -> TaskSpec:
-        spec = self._specs.get(number)
+    def _spec(self, spec_id: int) -> TaskSpec:
+        spec = self._specs.get(spec_id)
         if spec is None:
-            raise _damaged(f"spec {number} is missing")
+            raise _corruption_error(f"spec {spec_id} is missing")
         return spec
 
     def frozen(self) -> FrozenState:
         head = self._head
         if head is None:
-            raise _damaged("its head is missing")
+            raise _corruption_error("its head is missing")
         if self.counts is None:
-            raise _damaged("its end is missing")
+            raise _corruption_error("its end is missing")
         tables = (
             self._nodes, self._jobs, self._tasks, self._requests, self._blobs, self._blob_names, self._arrays,
         )  # fmt: skip
-        found = Counts(*map(len, tables))
-        if found != self.counts:
-            raise _damaged(f"its numbers of records are {found} instead of {self.counts}")
+        actual = Counts(*map(len, tables))
+        if actual != self.counts:
+            raise _corruption_error(f"its numbers of records are {actual} instead of {self.counts}")
         return FrozenState(
             head=head,
             nodes=tuple(self._nodes),
@@ -262,25 +262,25 @@ class _Reader:
         )
 
 
-def _frames(parts: Iterable[bytes]) -> Iterator[bytes]:
-    held = bytearray()
-    for part in parts:
-        held += part
-        while len(held) >= _LENGTH_BYTES:
-            length = int.from_bytes(held[:_LENGTH_BYTES], "big")
+def _frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    buffer = bytearray()
+    for chunk in chunks:
+        buffer += chunk
+        while len(buffer) >= _LENGTH_BYTES:
+            length = int.from_bytes(buffer[:_LENGTH_BYTES], "big")
             if length > _MAX_SLICE_BYTES:
-                raise _damaged(f"the length of a slice is {length} bytes")
+                raise _corruption_error(f"the length of a slice is {length} bytes")
             end = _LENGTH_BYTES + length
-            if len(held) < end:
+            if len(buffer) < end:
                 break
-            yield bytes(held[_LENGTH_BYTES:end])
-            del held[:end]
-    if held:
-        raise _damaged("its last slice is incomplete")
+            yield bytes(buffer[_LENGTH_BYTES:end])
+            del buffer[:end]
+    if buffer:
+        raise _corruption_error("its last slice is incomplete")
 
 
-def _damaged(how: str) -> StorageError:
+def _corruption_error(detail: str) -> StorageError:
     return StorageError(
-        f"the snapshot is damaged: {how}",
+        f"the snapshot is damaged: {detail}",
         try_="delete the snapshot; the node then gets a new one from the leader",
     )

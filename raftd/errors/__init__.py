@@ -450,8 +450,8 @@ class VersionTooOld(UnknownFormat):
 
 def _tree(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
     yield root
-    for branch in root.__subclasses__():
-        yield from _tree(branch)
+    for subclass in root.__subclasses__():
+        yield from _tree(subclass)
 
 
 def from_code(code: str, message: str, try_: str = "") -> RaftdError:

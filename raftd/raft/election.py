@@ -95,10 +95,10 @@ def retry_transfer_campaign(state: RaftState) -> None:
     Called when ``TimeoutNow`` arrives and after each applied entry. If a committed change of the membership is not
     applied yet when the message arrives, the campaign starts after the change is applied.
     """
-    told_at = state.timeout_now_at
-    if told_at is None:
+    received_at = state.timeout_now_at
+    if received_at is None:
         return
-    if state.ticks - told_at >= state.config.election_ticks:
+    if state.ticks - received_at >= state.config.election_ticks:
         # The request is too old: a leader gives up a transfer after one election timeout (``leader.tick_transfer``) and
         # continues to lead.
         state.timeout_now_at = None
@@ -175,8 +175,8 @@ def handle_request_vote(state: RaftState, message: RequestVote) -> None:
     # its vote. If the candidate wins, it commits the entries itself. If it does not win, this node can become the
     # leader. But a node that was removed from the cluster cannot become the leader, and perhaps no other node knows yet
     # that the removal is committed. So a removed node always tells the candidate.
-    silent = granted and state.configuration.is_voter(state.id)
-    shared = 0 if silent else min(message.last_log_index, state.log.commit)
+    omit_commit = granted and state.configuration.is_voter(state.id)
+    shared = 0 if omit_commit else min(message.last_log_index, state.log.commit)
     shared_term = state.log.term(shared)
     if granted and not message.pre_vote and state.vote != message.sender:
         state.vote = message.sender
@@ -211,8 +211,8 @@ def learn_commit(state: RaftState, message: RequestVote | RequestVoteReply) -> N
     """
     log = state.log
     learned = log.matches(message.commit, message.commit_term) and log.commit_to(message.commit)
-    campaigns = state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
-    if learned and campaigns and log.has_unapplied_configuration():
+    campaigning = state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
+    if learned and campaigning and log.has_unapplied_configuration():
         state.become_follower(state.term, NO_NODE, Event.LEARNED_CHANGE)
 
 

@@ -57,9 +57,9 @@ def watch(state: RaftState, watched: bool) -> None:
 
     Every answer to a heartbeat contains this information. So send such an answer without waiting for a heartbeat.
     """
-    begins = watched and not state.watched
+    newly_watched = watched and not state.watched
     state.watched = watched
-    if begins and state.role is Role.FOLLOWER and state.leader != NO_NODE:
+    if newly_watched and state.role is Role.FOLLOWER and state.leader != NO_NODE:
         state.send(_acceptance(state, state.leader, match_index=0, heartbeat=True))
 
 

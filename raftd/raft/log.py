@@ -123,8 +123,8 @@ class Log:
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Return whether a log with this last entry is at least as up-to-date as this one (the paper, §5.4.1)."""
-        mine = self.last_term
-        return last_term > mine or (last_term == mine and last_index >= self.last_index)
+        local_term = self.last_term
+        return last_term > local_term or (last_term == local_term and last_index >= self.last_index)
 
     def last_at_or_below(self, index: int, term: int) -> tuple[int, int]:
         """Return the (index, term) of the last entry up to ``index`` whose term is not higher than ``term``.
@@ -133,8 +133,8 @@ class Log:
         """
         low = self.first_index - 1
         high = max(low, min(index, self.last_index))
-        found = max(low, low - 1 + bisect_right(range(low, high + 1), term, key=self._held_term))
-        return found, self._held_term(found)
+        hint = max(low, low - 1 + bisect_right(range(low, high + 1), term, key=self._held_term))
+        return hint, self._held_term(hint)
 
     def slice(self, low: int, high: int, max_bytes: int) -> tuple[tuple[Entry, ...], int]:
         """Return the entries low <= index < high and their size, limited to ``max_bytes`` but at least one entry."""
@@ -288,10 +288,10 @@ def _cut(
     """
     end = start
     while end < stop:
-        larger = size + len(entries[end].data) + ENTRY_OVERHEAD_BYTES
-        if larger > max_bytes and size:
+        new_size = size + len(entries[end].data) + ENTRY_OVERHEAD_BYTES
+        if new_size > max_bytes and size:
             break
-        size = larger
+        size = new_size
         end += 1
     return tuple(entries[start:end]), size
 

@@ -147,9 +147,9 @@ def apply(state: RaftState, change: ConfChange) -> Configuration:
     """Apply a CONF_CHANGE entry, so that it takes effect on this node."""
     try:
         configuration = next_configuration(state.configuration, change)
-    except InvalidConfChange as refusal:
+    except InvalidConfChange as error:
         raise InvariantViolation(
-            f"a committed change does not fit the configuration {state.configuration}: {refusal}"
+            f"a committed change does not fit the configuration {state.configuration}: {error}"
         ) from None
     install(state, configuration)
     return configuration

@@ -55,10 +55,10 @@ def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> V
 def _majority_result(voters: tuple[NodeId, ...], votes: Mapping[NodeId, bool]) -> VoteResult:
     needed = majority(len(voters))
     granted = sum(1 for voter in voters if votes.get(voter) is True)
-    refused = sum(1 for voter in voters if votes.get(voter) is False)
+    rejected = sum(1 for voter in voters if votes.get(voter) is False)
     if granted >= needed:
         return VoteResult.WON
-    return VoteResult.LOST if len(voters) - refused < needed else VoteResult.PENDING
+    return VoteResult.LOST if len(voters) - rejected < needed else VoteResult.PENDING
 
 
 def has_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:

@@ -298,13 +298,13 @@ async def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> No
 async def test_only_a_full_disk_can_delay_a_new_incarnation(tmp_path: Path, code: int) -> None:
     config, disk = founded(tmp_path, 1), SimulatedDisk()
     init_directory("/n1", Identity(0xC1, 1, "n1"), HardState(1, 0, 0), [], fs=disk)
-    parts = NodeComponents(config, DataDirectory.open("/n1", fs=disk), fatal)
+    common = NodeComponents(config, DataDirectory.open("/n1", fs=disk), fatal)
     disk.fail_on = lambda what, _: code if what == "write" else 0
     with pytest.raises(StorageFailed if code == errno.EIO else DiskFull, match="writing the incarnation"):
-        await parts.next_incarnation()
+        await common.next_incarnation()
     disk.fail_on = None
-    assert await parts.next_incarnation() == 2
-    await parts.caller.close()
+    assert await common.next_incarnation() == 2
+    await common.client.close()
 
 
 async def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) -> None:

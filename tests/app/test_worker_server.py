@@ -150,7 +150,7 @@ async def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_pa
 async def test_an_idle_worker_ends_only_after_its_output_was_read_and_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker_server, "CHECK_S", 0.01)
+    monkeypatch.setattr(worker_server, "POLL_S", 0.01)
     member = founded(tmp_path, 1, allow=("shell",), slots=0)
     config = worker_config(tmp_path, member.listen, allow=("shell",), temporary=True, idle_timeout=1)
     async with running(member) as (server, stub):

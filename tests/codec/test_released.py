@@ -38,7 +38,7 @@ def test_what_is_newer_than_a_format_is_found() -> None:
 
 @previous_format()
 def test_new_settings_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.codec.released_formats._NAMES", ("max_queue", "later"))
+    monkeypatch.setattr("raftd.codec.released_formats._SETTING_NAMES", ("max_queue", "later"))
     changes = SetSettings((("max_queue", 5), ("later", 1), ("of no version", 1)))
     assert list(newer_features(changes, OLD)) == ["the setting later"]
 

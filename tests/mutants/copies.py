@@ -77,13 +77,13 @@ MUTANTS = (
     _mutant(
         "wait for a member that an answer calls removed",
         "a node that was down during a removal can be moved",
-        Edit(ASKING, "removed |= answer.removed_stores", "pass"),
+        Edit(ASKING, "removed |= report.removed_stores", "pass"),
         MOVING_TESTS,
     ),
     _mutant(
         "answer without the starts on disk while waiting",
         "a member that waits refuses the same copies as one that runs",
-        Edit(MOVING, "heard = directory.starts.latest(store_id)", "heard = Start()"),
+        Edit(MOVING, "start = directory.starts.latest(store_id)", "start = Start()"),
         MOVING_TESTS,
     ),
     _mutant(

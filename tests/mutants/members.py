@@ -230,7 +230,7 @@ MUTANTS = (
     Mutant(
         "campaign for a transfer that was cancelled",
         "a target that could not campaign for an election timeout does not campaign later",
-        (Edit(ELECTION, "if state.ticks - told_at >= state.config.election_ticks:", "if False:"),),
+        (Edit(ELECTION, "if state.ticks - received_at >= state.config.election_ticks:", "if False:"),),
         checks=(TESTS,),
         tests=("tests/raft/test_transfer.py",),
     ),

@@ -178,7 +178,7 @@ class Node(Faults):
         """End all calls at once, and stop the node. Idempotent."""
         if self.is_running:
             self.is_running = False
-            await self._server._host.stop(0)
+            await self._server._rpc.stop(0)
             await self._server.stop(hand_over=False)
 
     def campaign(self) -> None:
