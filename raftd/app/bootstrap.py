@@ -75,10 +75,7 @@ def open_member(
         moved=moved,
     )
     if (torn := directory.recovered.torn_tail) is not None:
-        log.warning(
-            "a crash interrupted the last write to the log; it was never acknowledged and is removed: %s",
-            torn,
-        )
+        log.warning("discarded an unacknowledged torn write at the end of the log: %s", torn)
     if directory.is_unconfirmed:
         from raftd.app.relocation_check import confirm_copy  # slow to import, and few starts need it
 
@@ -98,7 +95,7 @@ async def open_worker(
     path, cluster_id = str(config.data_dir), int(join_file.cluster_id, 16)
     if not has_store(path):
         store_id = create_worker_dir(config.data_dir, config.name, cluster_id)
-        log.info("created the data directory %s of worker %s, store id %016x", path, config.name, store_id)
+        log.info("created data directory %s for worker %s (store %016x)", path, config.name, store_id)
     directory = WorkerDirectory.open(path, name=config.name, cluster_id=cluster_id, moved=moved)
     try:
         await retry_until(
@@ -120,7 +117,7 @@ def _bootstrap(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner) 
     ensure_empty_directory(str(config.data_dir))
     backup = _verify_backup(config, join_file) if join_file.backup else None
     runner.run(confirm_first_start(config, join_file))
-    log.info("all members are up: creating the data directory %s of %s", config.data_dir, config.name)
+    log.info("all members are up; bootstrapping data directory %s for %s", config.data_dir, config.name)
     create_bootstrap_dir(
         config.data_dir, join_file.name, join_file.cluster_id, join_file.members, config.segment_bytes, backup
     )
@@ -132,7 +129,7 @@ def _verify_backup(config: NodeConfig, join_file: JoinFile) -> RestoreSource:
     from raftd.backup.restore import check_restorable
 
     backup = RestoreSource.parse(join_file.backup, config.join_file.parent)
-    log.info("reading the backup %s", backup.path)
+    log.info("verifying backup %s", backup.path)
     next(backup.members())  # this refuses a missing file, and another backup
     check_restorable(backup.path, accept_loss=backup.accept_loss)
     return backup

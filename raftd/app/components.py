@@ -108,7 +108,7 @@ class NodeComponents:
             running = self.exit_stack.pop_all()
         self.exit_stack = running
         log.info(
-            "%s (%s, store %016x of cluster %016x, incarnation %d) serves on %s",
+            "%s (%s, store %016x of cluster %016x, incarnation %d) serving on %s",
             self.local.name,
             "worker" if self.directory.identity.worker else "member",
             self.local.store_id,
@@ -194,7 +194,7 @@ class NodeComponents:
             await asyncio.to_thread(self.directory.mark_stopped)
         except StorageError as error:
             log.warning(
-                "%s; 'raftd run --moved' will refuse a copy of the data directory, because it may be incomplete",
+                "%s; 'raftd run --moved' will reject copies of this data directory as possibly incomplete",
                 error.message,
             )
 

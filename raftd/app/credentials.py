@@ -183,8 +183,6 @@ async def renewal_loop(tls: TlsConfig, renew: Callable[[], Awaitable[None]]) -> 
             last_error = ""
         except RaftdError as error:
             if error.message != last_error:
-                log.warning(
-                    "cannot renew the certificate, which ends at %s: %s", validity.expires, error.message
-                )
+                log.warning("cannot renew the certificate (expires %s): %s", validity.expires, error.message)
             last_error = error.message
             await asyncio.sleep(min(lifetime.total_seconds() / 100, MAX_SLEEP_S))

@@ -66,7 +66,7 @@ async def confirm_first_start(config: NodeConfig, join_file: JoinFile) -> None:
         nonlocal reported
         if missing and missing.keys() != reported:
             reasons = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
-            log.info("the first start waits until all members are up: %s", reasons)
+            log.info("bootstrap is blocked until all members are up: %s", reasons)
         reported = set(missing)
 
     await poll_members(

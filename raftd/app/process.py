@@ -118,7 +118,7 @@ async def _serve_worker(base: NodeConfig, join_file: JoinFile, moved: bool) -> N
                 if not (config.temporary and retries):
                     raise
                 name = worker_defaults.with_suffix(base.name)
-                log.info("%s, so this one is called %s", error.message, name)
+                log.info("%s; retrying as %s", error.message, name)
             else:
                 return
 

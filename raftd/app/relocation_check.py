@@ -52,7 +52,7 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
         nonlocal missing
         missing = reasons
         if reasons:
-            log.info("this data directory is a copy; asking %s", ", ".join(reasons))
+            log.info("data directory is a copy; waiting for confirmation from %s", ", ".join(reasons))
 
     try:
         async with asyncio.timeout(CONFIRM_TIMEOUT_S):

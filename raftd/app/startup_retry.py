@@ -36,7 +36,7 @@ async def retry_until(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
             if boottime_ms() >= until_ms:
                 raise
             if error.message != reason:
-                log.warning("waiting, because %s. If this lasts, %s", error.message, error.try_)
+                log.warning("%s; retrying. If this persists, %s", error.message, error.try_)
             reason = error.message
         await asyncio.sleep(RETRY_DELAY_S)
 

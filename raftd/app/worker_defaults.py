@@ -131,5 +131,5 @@ def _slurm_remaining_s() -> int | None:
     # Newer versions of Slurm set this variable. It is also there in a container without the commands of Slurm.
     if (end := os.environ.get("SLURM_JOB_END_TIME", "")).isdecimal():
         return int(end) - int(time.time())
-    log.warning("squeue does not say when job %s ends, so only --time-limit counts: %s", job, output.strip())
+    log.warning("no end time from squeue for job %s; only --time-limit applies: %s", job, output.strip())
     return None

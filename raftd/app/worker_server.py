@@ -136,7 +136,7 @@ class WorkerServer:
     async def _wait_for_deadline(self) -> str:
         while (left_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa:ASYNC110  # timers stop during sleep
             await asyncio.sleep(min(left_ms / 1000, until_next_multiple_s(POLL_S)))
-        return "its time limit is reached"
+        return "time limit reached"
 
     async def _wait_until_idle(self) -> str:
         attach, timeout_ms = self.executor.attach, self._config.idle_timeout
@@ -151,7 +151,7 @@ class WorkerServer:
                 if self.executor.slots.is_empty and attach.ended_count == activity[0]:  # none came meanwhile
                     # In this turn of the loop: a task that arrives from now on must not begin.
                     self.executor.slots.shut_down("", 0)
-                    return f"it has had no task for {format_duration(timeout_ms)}"
+                    return f"idle for {format_duration(timeout_ms)}"
             await asyncio.sleep(until_next_multiple_s(POLL_S))
 
     async def _replicate_output(self) -> None:
@@ -184,7 +184,7 @@ class WorkerServer:
             async with asyncio.timeout(OUTPUT_DRAIN_S):
                 await self._replicate_output()
         except TimeoutError:
-            log.warning("the latest output of tasks is not on a majority of the members, and may be lost")
+            log.warning("timed out replicating task output to a quorum; recent output may be lost")
 
     @property
     def _has_readers(self) -> bool:
@@ -212,7 +212,7 @@ class WorkerServer:
                 self._common.local.tls.renew(read_certificate(path), read_trusted(path))
             except RaftdError as error:
                 failures.once(
-                    logging.WARNING, f"cannot get a certificate of the new signing key: {error.message}"
+                    logging.WARNING, f"certificate renewal after key rotation failed: {error.message}"
                 )
             self._keys_rotated.clear()
 

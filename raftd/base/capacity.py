@@ -93,7 +93,7 @@ def _gpu_label(names: tuple[str, ...]) -> str:
         text = re.sub(r"(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "", text)
     if len(text) > MAX_TEXT_CHARS:
         text = text[: MAX_TEXT_CHARS + 1].rpartition(",")[0]
-        _warn("the names of %d GPUs are too long for a label; only these are offered: %s", len(names), text)
+        _warn("the ids of %d GPUs exceed the label length limit; offering only %s", len(names), text)
     return text
 
 
@@ -104,11 +104,11 @@ def _query_driver(command: tuple[str, ...]) -> tuple[str, ...]:
         output = _run(command)
         if names := re.findall(r"^(?:card)?([0-9]+)\b", output, re.MULTILINE):
             return tuple(dict.fromkeys(names))
-        problem = f"it said {output.strip()[:200]!r}"
+        problem = f"unexpected output {output.strip()[:200]!r}"
     except OSError as error:
         problem = str(error)
     _warn(
-        "no GPU is offered, because %s failed: %s; to name them, set %s=0,1",
+        "offering no GPUs because %s failed: %s; to list them manually, set %s=0,1",
         command[0],
         problem,
         gpu_variable(),
@@ -127,7 +127,7 @@ def _run(command: tuple[str, ...]) -> str:
         process.kill()
         # Do not wait here: a process that hangs in the driver does not even end after SIGKILL.
         threading.Thread(target=process.communicate, daemon=True).start()
-        raise TimeoutError(f"it has not answered in {DRIVER_TIMEOUT_S:g} s") from None
+        raise TimeoutError(f"timed out after {DRIVER_TIMEOUT_S:g} s") from None
     if process.returncode:
         raise ChildProcessError(f"exit status {process.returncode}, {output.strip()[:200]!r}")
     return output

@@ -133,7 +133,7 @@ def test_the_driver_tells_the_vendor_if_the_variables_do_not(tmp_path: Path) -> 
     [
         ("echo 0; echo version mismatch >&2; exit 18", 60, "version mismatch"),
         ("echo No devices were found", 60, "No devices"),
-        ("exec /bin/sleep 60", 0.01, "not answered"),
+        ("exec /bin/sleep 60", 0.01, "timed out"),
     ],
 )
 def test_a_driver_that_fails_is_logged(

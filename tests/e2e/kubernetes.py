@@ -86,7 +86,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Ho
         add_volume(node, "data-raft-1")
         for line in INSTALL[:-1]:
             run(laptop, f"{line} {SMALL}" if line.startswith("helm") else line)
-        until_succeeds(node, "kubectl logs raft-0 | grep 'first start waits'")
+        until_succeeds(node, "kubectl logs raft-0 | grep 'bootstrap is blocked'")
         waiting = get(node, "pod/raft-0")
         assert not waiting["status"]["containerStatuses"][0]["ready"]
         probe = waiting["spec"]["containers"][0]["startupProbe"]

@@ -83,7 +83,7 @@ def test_a_cluster_is_started_used_and_deleted_over_ssh(tmp_path: Path) -> None:
 
         (killed,) = json.loads(desk("raftctl kill leader -o json"))["killed"]
         assert desk("raftctl run --in train.py python train.py") == "trained\n"
-        assert " serves on " in desk(f"raftctl node logs {killed}")
+        assert " serving on " in desk(f"raftctl node logs {killed}")
         (data,) = tmp_path.glob(f"*/.local/state/raftd/farm-*/{killed}/data")
         shutil.rmtree(data)
         assert "is missing or empty" in desk(f"raftctl node start {killed}", 1)

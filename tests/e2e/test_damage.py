@@ -66,7 +66,7 @@ def test_a_torn_last_record_is_removed_and_the_node_starts(
         file.write(bytes(SECTOR_BYTES))
     made.run("heal")
     made.run("node", "start", victim)
-    assert "a crash interrupted the last write to the log" in made.run("node", "logs", victim).stdout
+    assert "torn write at the end of the log" in made.run("node", "logs", victim).stdout
 
     def level() -> bool:
         nodes = made.json("raft", "status")["nodes"]

@@ -180,7 +180,7 @@ def test_tasks_run_after_the_address_of_the_leader_has_changed(
     made.run("node", "stop", "n1")
     address = f"127.0.0.1:{free_port()}"
     by_hand(made, files(made, "n1"), tmp_path / "said", address)
-    says(tmp_path / "said", "serves on")
+    says(tmp_path / "said", "serving on")
     with Client(made.endpoints(address)) as client:
         client.submit(Submission("noop"))
         wait_until(lambda: client.status().succeeded == 1, 30, "the task is done")

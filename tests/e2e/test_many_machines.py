@@ -105,7 +105,7 @@ def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
         # Two members are a majority, but they must not elect a leader while the third has no usable backup.
         for name in ("m1", "m2"):
             waiting = hosts[name].start(f"exec {start}")
-            says(waiting.output, "waits until all members are up: ")
+            says(waiting.output, "blocked until all members are up: ")
         copy = hosts["m3"].home / "monday.backup"
         content = copy.read_bytes()
         for damage in (content[:-1], b"!" + content[1:], None):

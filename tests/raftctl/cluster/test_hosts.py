@@ -70,7 +70,7 @@ def pids(raftctl: Raftctl) -> list[int | None]:
 def test_a_node_runs_on_a_host(hosts: Path, raftctl: Raftctl) -> None:
     (hosts / "failing.example.refusal").write_text("ssh: No route to host")
     raftctl(f"cluster up --hosts anna@a:{free_port()} --slots 0")
-    assert " serves on " in raftctl("node logs a").out
+    assert " serving on " in raftctl("node logs a").out
     (join_file,) = hosts.glob("home/.local/state/raftd/c-*/a/node.join")
     failed = raftctl("node add anna@failing.example --worker", ExitCode.ERROR)
     assert "failing: ssh: No route to host" in failed.err
