@@ -164,7 +164,9 @@ def records_of(module: types.ModuleType) -> list[type[Struct]]:
     return [
         found
         for found in vars(module).values()
-        if isinstance(found, type) and found.__module__ == module.__name__ and issubclass(found, model.Record)
+        if isinstance(found, type)
+        and found.__module__.startswith(module.__name__)
+        and issubclass(found, model.Record)
     ]
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import raftctl
 from raftctl.client import errors, pickling
 from raftd.executor import supervisor
 from raftd.security import attempt_tokens
@@ -48,6 +49,12 @@ def test_old_failure_carries_its_exception_and_warnings() -> None:
 def test_new_pickles_use_the_old_names() -> None:
     program = [sys.executable, "-P", str(Path(__file__).with_name("submitter.py"))]
     assert json.loads(subprocess.check_output(program))["names"] == PICKLES["names"]
+
+
+def test_sdk_records_are_pickled_under_their_old_module() -> None:
+    classes = [getattr(raftctl, name) for name in raftctl.__all__]
+    data = pickle.dumps([classes, raftctl.ArrayRange.each(["a"])], protocol=0)
+    assert set(re.findall(rb"raftd\.scheduler[\w.]*", data)) == {b"raftd.scheduler.state.model"}
 
 
 def find_missing_imports(new_modules: Iterable[str], old_modules: Collection[str]) -> list[str]:

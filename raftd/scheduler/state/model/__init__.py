@@ -1,0 +1,63 @@
+"""The records that make up the replicated state. Import them from this package, not from its submodules.
+
+Records are immutable and are replaced on update, so snapshots, watchers and replies can hold on to them safely.
+
+Enum values are persisted in logs and snapshots and must match protos/scheduler.proto. Never renumber them.
+
+Fields named ``*_at_ms`` hold cluster time, with 0 meaning "not yet". Cluster time has an arbitrary origin and advances
+only while the cluster is running. ``state.dates`` converts it to wall-clock time.
+"""
+
+from raftd.scheduler.state.model.blobs import BlobName, BlobRecord, BlobRef
+from raftd.scheduler.state.model.credentials import SUBMITTING_ROLES, Invitation, Keys
+from raftd.scheduler.state.model.encoding import Record, SparseRecord, encode, encoded_bytes
+from raftd.scheduler.state.model.jobs import ArraySpec, Job, LargeArray, Parameter, ReusedTask
+from raftd.scheduler.state.model.limits import (
+    INLINE_PAYLOAD_BYTES,
+    MAX_DURATION_MS,
+    MAX_FILE_NAME_CHARS,
+    MAX_FILES,
+    MAX_GRACE_MS,
+    MAX_KIND_CHARS,
+    MAX_LABELS,
+    MAX_REASON_CHARS,
+    MAX_REUSED,
+    MAX_SLOTS,
+    MAX_TIME_MS,
+)
+from raftd.scheduler.state.model.nodes import Dismissal, Eligibility, Health, Node, NodeRole
+from raftd.scheduler.state.model.settings import Placement, Settings
+from raftd.scheduler.state.model.tasks import (
+    WHOLE_GPU,
+    Attempt,
+    AttemptOutcome,
+    Backoff,
+    Condition,
+    Dependency,
+    FencingToken,
+    JobId,
+    Needs,
+    ReceivedFile,
+    RequestRecord,
+    Schedule,
+    StopReason,
+    Task,
+    TaskId,
+    TaskSpec,
+    TaskState,
+    Value,
+)
+
+__all__ = [
+    "INLINE_PAYLOAD_BYTES", "MAX_DURATION_MS", "MAX_FILES", "MAX_FILE_NAME_CHARS", "MAX_GRACE_MS", "MAX_KIND_CHARS",
+    "MAX_LABELS", "MAX_REASON_CHARS", "MAX_REUSED", "MAX_SLOTS", "MAX_TIME_MS", "SUBMITTING_ROLES", "WHOLE_GPU",
+    "ArraySpec", "Attempt", "AttemptOutcome", "Backoff", "BlobName", "BlobRecord", "BlobRef", "Condition", "Dependency",
+    "Dismissal", "Eligibility", "FencingToken", "Health", "Invitation", "Job", "JobId", "Keys", "LargeArray", "Needs",
+    "Node", "NodeRole", "Parameter", "Placement", "ReceivedFile", "Record", "RequestRecord", "ReusedTask", "Schedule",
+    "Settings", "SparseRecord", "StopReason", "Task", "TaskId", "TaskSpec", "TaskState", "Value", "encode",
+    "encoded_bytes",
+]  # fmt: skip
+
+# The SDK exposes these classes, so users can pickle them. Pickles must name a module that 0.4.0 can import.
+for _cls in (ArraySpec, Backoff, BlobRef, FencingToken, Parameter, ReusedTask, Value):
+    _cls.__module__ = __name__
