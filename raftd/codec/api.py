@@ -16,7 +16,7 @@ from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.reads import job_progress
 from raftd.scheduler.reads.demand import Demand, Offer
-from raftd.scheduler.reads.queries import Explanation
+from raftd.scheduler.reads.explain import Explanation
 from raftd.scheduler.rules.request_ids import (
     compared,
     graph_digest,

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from raftd.base.cron import fire_times
 from raftd.leader.due_schedules import due_commands
 from raftd.scheduler.reads import queries
+from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules import schedules
 from raftd.scheduler.rules.schedules import MAX_COALESCED
 from raftd.scheduler.state.commands import (
@@ -110,7 +111,7 @@ def test_a_paused_schedule_skips_its_times() -> None:
     world = Scheduled(new_schedule("* * * * *"))
     world.do(SetPaused(True, 1))
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
-    assert "paused" in queries.explain(world.state, world.task(1), world.now_ms).summary
+    assert "paused" in explain(world.state, world.task(1), world.now_ms).summary
     world.do(SetPaused(False, 1))
     world.tick(NOON + 2 * MINUTE + 5, NOON + 3 * MINUTE)
     assert (world.dates, world.merged) == ([NOON + 3 * MINUTE], 0)
@@ -120,7 +121,7 @@ def test_times_that_pass_during_a_run_become_one_run_after_it() -> None:
     world = Scheduled(new_schedule("* * * * *"))
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE, NOON + 3 * MINUTE, ends=False)
     world.refused(Fire(1, NOON + MINUTE, NOON + 2 * MINUTE))
-    assert "t2" in queries.explain(world.state, world.task(1), world.now_ms).summary
+    assert "t2" in explain(world.state, world.task(1), world.now_ms).summary
     world.run(2)
     world.tick(NOON + 4 * MINUTE + 5, NOON + 4 * MINUTE + 6)
     assert (world.dates, world.merged) == ([NOON + MINUTE, NOON + 4 * MINUTE], 2)

@@ -14,7 +14,7 @@ from raftd.codec.api import decode_submission
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.reads.queries import explain
+from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Occupy
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.placeholders import task_args

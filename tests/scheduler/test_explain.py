@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from raftd.scheduler.reads.queries import Explanation, explain
+from raftd.scheduler.reads.explain import Explanation, explain
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import (
     AttemptOutcome,

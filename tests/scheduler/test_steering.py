@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.scheduler.reads import job_progress, queries
+from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Expire, Occupy, SetPaused, SetPriority
 from raftd.scheduler.state.model import (
     ArraySpec,
@@ -125,7 +126,7 @@ def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
     assert world.plan() == ()
     for task_id in (1, 3, 4):
         assert world.refused(Occupy(task_id, "n1", 1, 0)) == "rejected"
-    assert "`raftctl resume j1`" in queries.explain(world.state, world.task(4), world.now_ms).summary
+    assert "`raftctl resume j1`" in explain(world.state, world.task(4), world.now_ms).summary
     [row] = job_progress.unfinished(world.state, world.now_ms, 9)
     assert (row.job.paused, row.left_ms) == (True, None)
     world.do(SetPaused(False, job_id=1))

@@ -7,7 +7,7 @@ from raftd.leader.attach.results import vacate_command
 from raftd.scheduler.planning.missing_modules import AVOID_MS, MAX_RETURNS
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.demand import Offer, demand
-from raftd.scheduler.reads.queries import explain
+from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_MAX_MS
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec, TaskState

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftd.scheduler.planning.planner import InFlight
-from raftd.scheduler.reads.queries import explain
+from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Occupy, OccupyNew, SetWaiting, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.reads.queries import explain
+from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.nodes import LOST_WORKER_TTL_MS
 from raftd.scheduler.state.commands import ForgetNode, NodeLost, RecordBlob, RegisterNode
 from raftd.scheduler.state.indexes import classify

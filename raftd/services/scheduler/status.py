@@ -15,8 +15,8 @@ from raftd.raft.ready import Status
 from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.blob_replication import blob_health
+from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.reads.job_progress import active_jobs, paused_count, title, unfinished
-from raftd.scheduler.reads.queries import explain
 from raftd.scheduler.state.attach import STORING, AttemptProgress
 from raftd.scheduler.state.capacity import free_capacity, total_capacity
 from raftd.scheduler.state.model import WHOLE_GPU, Attempt, Task
