@@ -155,7 +155,7 @@ MUTANTS = (
         (
             Edit(
                 LEASES,
-                "if node in self._given_up or node not in self._deadlines:",
+                "if node in self._revoked or node not in self._deadlines:",
                 "if node not in self._deadlines:",
             ),
         ),

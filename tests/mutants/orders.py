@@ -179,7 +179,7 @@ RESERVATIONS = (
     Mutant(
         "promote the last reservation",
         "reserved attempts run in the order of their reservations",
-        (Edit(SLOTS, "waiting.pop(0)", "waiting.pop()"),),
+        (Edit(SLOTS, "queue.pop(0)", "queue.pop()"),),
         checks=WHERE,
         tests=RESERVATION_TESTS,
     ),

@@ -225,7 +225,11 @@ MUTANTS = (
     Mutant(
         "accept a column without values",
         "a rule refuses what it cannot apply",
-        (Edit("raftd/scheduler/state/model/jobs.py", "int(0 < count == before)", "int(count == before)"),),
+        (
+            Edit(
+                "raftd/scheduler/state/model/jobs.py", "int(0 < count == previous)", "int(count == previous)"
+            ),
+        ),
         checks=(TESTS,),
         tests=("tests/generated/test_generated.py",),
     ),

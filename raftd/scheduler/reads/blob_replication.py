@@ -36,20 +36,20 @@ def next_voters(state: State) -> list[str]:
 def live_voters(state: State, now_ms: int, lost_after_ms: int = LOST_AFTER_MS) -> list[str]:
     """Return the voters whose copies count at this cluster time."""
 
-    def counts(name: str) -> bool:
+    def is_live(name: str) -> bool:
         node = state.nodes.get(name)
         return node is None or node.health is Health.UP or now_ms - node.down_at_ms < lost_after_ms
 
-    return list(filter(counts, remaining_voters(state)))
+    return list(filter(is_live, remaining_voters(state)))
 
 
-def under_replicated(state: State, counted: Collection[str]) -> dict[tuple[str, ...], set[int]]:
+def under_replicated(state: State, voters: Collection[str]) -> dict[tuple[str, ...], set[int]]:
     """Return the keys of the blobs with too few copies on these voters, by their holders. Do not change the sets."""
-    wanted = quorum_size(remaining_voters(state))
+    quorum = quorum_size(remaining_voters(state))
     return {
         holders: keys
         for holders, keys in state.indexes.blobs_by_holders.items()
-        if sum(name in counted for name in holders) < wanted
+        if sum(name in voters for name in holders) < quorum
     }
 
 
@@ -62,6 +62,6 @@ class BlobHealth(NamedTuple):
 
 def blob_health(state: State, now_ms: int) -> BlobHealth:
     """Count the blobs that lack copies. The time that this takes does not grow with the number of blobs."""
-    lacking = under_replicated(state, live_voters(state, now_ms))
-    lost_count = len(lacking.pop((), ()))
-    return BlobHealth(sum(map(len, lacking.values())), lost_count)
+    degraded = under_replicated(state, live_voters(state, now_ms))
+    lost_count = len(degraded.pop((), ()))
+    return BlobHealth(sum(map(len, degraded.values())), lost_count)

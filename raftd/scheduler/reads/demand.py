@@ -74,9 +74,9 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
     counts: Counter[TaskClass] = Counter()
     examples: dict[TaskClass, int] = {}
     for queues in (state.indexes.queue, due_tasks(state, now_ms, MAX_WORKERS * offer.slots)):
-        for wanted, keys in queues.items():
-            counts[wanted] += len(keys)
-            examples.setdefault(wanted, key_task_id(next(iter(keys))))
+        for cls, keys in queues.items():
+            counts[cls] += len(keys)
+            examples.setdefault(cls, key_task_id(next(iter(keys))))
     start_ms = min(START_MS, offer.time_limit_ms // 4)
     node = Node(
         name="",
@@ -84,7 +84,7 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
         incarnation=0,
         role=NodeRole.WORKER,
         labels=offer.labels,
-        kinds=offer.kinds or tuple({wanted.kind for wanted in counts}),
+        kinds=offer.kinds or tuple({cls.kind for cls in counts}),
         address="",
         health=Health.UP,
         eligibility=Eligibility.READY,
@@ -92,46 +92,46 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
         changed_index=0,
         ends_at_ms=offer.time_limit_ms and now_ms + offer.time_limit_ms - start_ms,
     )
-    reasons = {wanted: tuple(unfit_reasons(node, wanted, now_ms)) for wanted in counts}
-    classes = (WaitingClass(examples[wanted], count, reasons[wanted]) for wanted, count in counts.items())
-    fitting = {
-        wanted: counts[wanted] for wanted in sorted(counts, key=_size, reverse=True) if not reasons[wanted]
+    reasons = {cls: tuple(unfit_reasons(node, cls, now_ms)) for cls in counts}
+    classes = (WaitingClass(examples[cls], count, reasons[cls]) for cls, count in counts.items())
+    feasible = {
+        cls: counts[cls] for cls in sorted(counts, key=_packing_order, reverse=True) if not reasons[cls]
     }
-    allowed = {name: limit.maximum - len(limit.running) for name, limit in state.indexes.limits.items()}
+    headroom = {name: limit.maximum - len(limit.running) for name, limit in state.indexes.limits.items()}
     workers = 0
-    while workers < MAX_WORKERS and _fill(node, fitting, allowed):
+    while workers < MAX_WORKERS and _pack_node(node, feasible, headroom):
         workers += 1
     return Demand(tuple(islice(classes, MAX_CLASSES)), workers)
 
 
-def _size(wanted: TaskClass) -> tuple[int, int, int]:
+def _packing_order(cls: TaskClass) -> tuple[int, int, int]:
     """Return the order in which tasks are packed: small ones last, into the gaps."""
-    needs = wanted.needs or Needs()
-    return needs.milli_gpus, wanted.slots, needs.memory_mib
+    needs = cls.needs or Needs()
+    return needs.milli_gpus, cls.slots, needs.memory_mib
 
 
-def _fill(node: Node, waiting: dict[TaskClass, int], allowed: dict[str, int]) -> bool:
+def _pack_node(node: Node, waiting: dict[TaskClass, int], headroom: dict[str, int]) -> bool:
     """Put tasks on an empty node, and subtract them from the other arguments. Return whether it got any.
 
     Args:
         allowed: how many more tasks may start, for each name of a limit.
     """
-    room, free = FreeCapacity(node), node.slots
-    for wanted in tuple(waiting):
-        needs = wanted.needs or Needs()
+    capacity, free = FreeCapacity(node), node.slots
+    for cls in tuple(waiting):
+        needs = cls.needs or Needs()
         while (
-            wanted in waiting
-            and wanted.slots <= free
-            and all(allowed[name] > 0 for name, _ in needs.limits)
-            and (gpus := room.pick(needs)) is not None
+            cls in waiting
+            and cls.slots <= free
+            and all(headroom[name] > 0 for name, _ in needs.limits)
+            and (gpus := capacity.pick(needs)) is not None
         ):
-            room.take(needs, gpus)
-            free -= wanted.slots
-            waiting[wanted] -= 1
-            if not waiting[wanted]:
-                del waiting[wanted]
+            capacity.take(needs, gpus)
+            free -= cls.slots
+            waiting[cls] -= 1
+            if not waiting[cls]:
+                del waiting[cls]
             for name, _ in needs.limits:
-                allowed[name] -= 1
+                headroom[name] -= 1
         if not free:
             break
     return free < node.slots

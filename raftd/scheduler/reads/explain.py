@@ -35,7 +35,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.resources import WAITS_FOR_PYTHON, format_gpus, format_memory
 
-MAX_NAMED = 10
+MAX_LISTED = 10
 """How many tasks an explanation lists one by one."""
 
 
@@ -75,7 +75,7 @@ def explain(
     state: State,
     task: Task,
     now_ms: int,
-    silent: frozenset[str] = frozenset(),
+    disconnected: frozenset[str] = frozenset(),
     lease_left_ms: int | None = None,
     last: PlannerState | None = None,
 ) -> Explanation:
@@ -89,24 +89,24 @@ def explain(
     """
     match task.state:
         case TaskState.PENDING:
-            return _explain_pending(state, task, now_ms, silent, last)
+            return _explain_pending(state, task, now_ms, disconnected, last)
         case TaskState.SCHEDULED:
-            return _explain_schedule(state, _explain_pending(state, task, now_ms, silent, last))
+            return _explain_schedule(state, _explain_pending(state, task, now_ms, disconnected, last))
         case TaskState.RESERVED:
-            return _explain_reserved(state, task)
+            return _explain_prefetched(state, task)
         case TaskState.RUNNING:
             return _explain_running(state, task, lease_left_ms)
         case _:
-            word = {TaskState.SUCCEEDED: "has succeeded", TaskState.FAILED: "has failed"}
-            ended = word.get(task.state, "was cancelled")
-            return Explanation(task, f"t{task.id} {ended}{f': {task.reason}' if task.reason else ''}")
+            phrases = {TaskState.SUCCEEDED: "has succeeded", TaskState.FAILED: "has failed"}
+            outcome = phrases.get(task.state, "was cancelled")
+            return Explanation(task, f"t{task.id} {outcome}{f': {task.reason}' if task.reason else ''}")
 
 
 def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
     """Explain a schedule. The verdicts of the nodes are those that a run would get."""
     task = as_pending.task
     assert task.schedule is not None
-    waits = [*_pause(state, task), f"its next date, {format_utc(task.schedule.next_date_ms)}"]
+    waits = [*_pause_waits(state, task), f"its next date, {format_utc(task.schedule.next_date_ms)}"]
     if has_active_run(state, task.schedule):
         waits.append(f"its last run t{task.schedule.last_run} to end")
     if state.awaits_uncordon:
@@ -116,52 +116,54 @@ def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
 
 
 def _explain_running(state: State, task: Task, lease_left_ms: int | None) -> Explanation:
-    words, node = _running(state, task), state.nodes[task.attempts[-1].node]
+    text, node = _describe_running(state, task), state.nodes[task.attempts[-1].node]
     if node.health is Health.UP:
-        return Explanation(task, words)
+        return Explanation(task, text)
     left = "" if lease_left_ms is None else f" within {-(-lease_left_ms // 1_000)} s"
     wait = f"{node.name} to come back; if it does not{left}, the task starts elsewhere"
-    return Explanation(task, f"{words}; waits for {wait}", (wait,))
+    return Explanation(task, f"{text}; waits for {wait}", (wait,))
 
 
-def _running(state: State, task: Task) -> str:
+def _describe_running(state: State, task: Task) -> str:
     attempt = task.attempts[-1]
     slots = ", ".join(map(str, attempt.slots))
-    words = f"t{task.id} runs on {attempt.node}, slot{'s' * bool(attempt.extra_slots)} {slots}"
-    words += f", attempt {attempt.number}"
+    text = f"t{task.id} runs on {attempt.node}, slot{'s' * bool(attempt.extra_slots)} {slots}"
+    text += f", attempt {attempt.number}"
     if task.id in state.nodes[attempt.node].waiting:
-        words += ", and waits for other tasks"
-    return words if attempt.stopping is None else f"{words}, and has been asked to stop: {attempt.reason}"
+        text += ", and waits for other tasks"
+    return text if attempt.stopping is None else f"{text}, and has been asked to stop: {attempt.reason}"
 
 
-def _explain_reserved(state: State, task: Task) -> Explanation:
+def _explain_prefetched(state: State, task: Task) -> Explanation:
     attempt = task.attempts[-1]
     node = state.nodes[attempt.node]
-    reserved = prefetched_on(node, attempt.slot)
-    before = [node.executing[attempt.slot], *reserved[: reserved.index(task.id)]]
-    words = (
-        f"its turn on slot {attempt.slot} of {node.name}, after {', '.join(f't{other}' for other in before)}"
+    queue = prefetched_on(node, attempt.slot)
+    ahead = [node.executing[attempt.slot], *queue[: queue.index(task.id)]]
+    text = (
+        f"its turn on slot {attempt.slot} of {node.name}, after {', '.join(f't{other}' for other in ahead)}"
     )
-    return Explanation(task, f"t{task.id} waits for {words}", (words,))
+    return Explanation(task, f"t{task.id} waits for {text}", (text,))
 
 
 def _explain_pending(
-    state: State, task: Task, now_ms: int, silent: frozenset[str], last: PlannerState | None
+    state: State, task: Task, now_ms: int, disconnected: frozenset[str], last: PlannerState | None
 ) -> Explanation:
-    wanted = (last or PlannerState()).missing.restrict(state, classify(task.spec), now_ms)
-    waits = _pause(state, task) + [_dependency(state, task, one) for one in task.after[:MAX_NAMED]]
-    if len(task.after) > MAX_NAMED:
-        waits.append(f"{len(task.after) - MAX_NAMED} more dependencies")
+    cls = (last or PlannerState()).missing.restrict(state, classify(task.spec), now_ms)
+    waits = _pause_waits(state, task) + [
+        _dependency_wait(state, task, dep) for dep in task.after[:MAX_LISTED]
+    ]
+    if len(task.after) > MAX_LISTED:
+        waits.append(f"{len(task.after) - MAX_LISTED} more dependencies")
     if task.not_before_ms > now_ms:
-        waits.append(_delay(task, now_ms))
-    holds = [] if waits else _held_before(state, task, now_ms, silent, last)
-    unfit = {name: _unfit(node, wanted, silent, now_ms) for name, node in sorted(state.nodes.items())}
-    lacks = {name: shortages(state, state.nodes[name], wanted, holds) for name in unfit if not unfit[name]}
+        waits.append(_delay_wait(task, now_ms))
+    holds = [] if waits else _blocking_holds(state, task, now_ms, disconnected, last)
+    unfit = {name: _unfit(node, cls, disconnected, now_ms) for name, node in sorted(state.nodes.items())}
+    missing = {name: _shortages(state, state.nodes[name], cls, holds) for name in unfit if not unfit[name]}
     verdicts = tuple(
-        Verdict(name, not why, not why and not lacks[name], tuple(why or lacks[name].values()))
+        Verdict(name, not why, not why and not missing[name], tuple(why or missing[name].values()))
         for name, why in unfit.items()
     )
-    ahead, other_owners = (0, 0) if waits else _ahead(state, task, silent, now_ms)
+    ahead, other_owners = (0, 0) if waits else _count_ahead(state, task, disconnected, now_ms)
     if waits:
         summary = f"t{task.id} waits for {waits[0]}"
         if len(waits) > 1:
@@ -169,19 +171,19 @@ def _explain_pending(
     elif not any(verdict.fits for verdict in verdicts):
         waits.append("a node that can run it")
         summary = f"t{task.id} waits for a node that can run it; none of the {len(verdicts)} nodes can"
-        anywhere = replace(wanted, python="")
-        if others := wanted.python and python_mismatch(
-            state, wanted.python, lambda node: can_run(node, anywhere, now_ms)
+        any_python = replace(cls, python="")
+        if others := cls.python and python_mismatch(
+            state, cls.python, lambda node: can_run(node, any_python, now_ms)
         ):
-            summary = f"t{task.id} {WAITS_FOR_PYTHON} {wanted.python}; the nodes have {others}"
+            summary = f"t{task.id} {WAITS_FOR_PYTHON} {cls.python}; the nodes have {others}"
     elif any(verdict.available for verdict in verdicts):
         summary = f"t{task.id} is about to start"
     else:
-        nearest = min(lacks, key=lambda name: len(lacks[name]))
-        waits.append(f"{' and '.join(lacks[nearest])} to become free")
+        nearest = min(missing, key=lambda name: len(missing[name]))
+        waits.append(f"{' and '.join(missing[nearest])} to become free")
         summary = f"t{task.id} waits for {waits[0]}"
-        if wanted.needs is not None:
-            summary += f"; on {nearest}, {'; '.join(lacks[nearest].values())}"
+        if cls.needs is not None:
+            summary += f"; on {nearest}, {'; '.join(missing[nearest].values())}"
         if other_owners:
             waits.append(
                 f"its turn among {other_owners + 1} owners: the one with the fewest slots or GPUs is next"
@@ -194,7 +196,7 @@ def _explain_pending(
     return Explanation(task, summary, tuple(waits), ahead, verdicts)
 
 
-def _pause(state: State, task: Task) -> list[str]:
+def _pause_waits(state: State, task: Task) -> list[str]:
     """Return the words after "waits for" if a task is paused."""
     if not task.spec.paused:
         return []
@@ -203,134 +205,137 @@ def _pause(state: State, task: Task) -> list[str]:
     return [f"`raftctl resume {name}`, because it is paused"]
 
 
-def _dependency(state: State, task: Task, one: Dependency) -> str:
-    must = {Condition.OK: "succeed", Condition.FAILED: "fail"}.get(one.condition, "end")
-    if one.job:
-        job = state.jobs.get(one.target)
+def _dependency_wait(state: State, task: Task, dep: Dependency) -> str:
+    verb = {Condition.OK: "succeed", Condition.FAILED: "fail"}.get(dep.condition, "end")
+    if dep.job:
+        job = state.jobs.get(dep.target)
         if job is not None and job.id == task.job_id:
             return f"its turn: j{job.id} runs at most {job.max_running} tasks at once"
         left = 0 if job is None else job.pending + job.running + job.retrying
-        if one.condition is Condition.FAILED:
-            return f"j{one.target} to end without success ({left} tasks have not ended)"
-        return f"all tasks of j{one.target} to {must} ({left} have not ended)"
-    target = state.tasks.get(one.target)
-    return f"t{one.target} ({_word(target)}) to {must}"
+        if dep.condition is Condition.FAILED:
+            return f"j{dep.target} to end without success ({left} tasks have not ended)"
+        return f"all tasks of j{dep.target} to {verb} ({left} have not ended)"
+    target = state.tasks.get(dep.target)
+    return f"t{dep.target} ({_state_name(target)}) to {verb}"
 
 
-def _word(task: Task | None) -> str:
+def _state_name(task: Task | None) -> str:
     return "forgotten" if task is None else task.state.public_state.name.lower()
 
 
-def _delay(task: Task, now_ms: int) -> str:
+def _delay_wait(task: Task, now_ms: int) -> str:
     """Return the words after "waits for" for a task that must not start yet."""
     left_ms = task.not_before_ms - now_ms
     left = f"{left_ms // 1_000}.{left_ms % 1_000 // 100} s"
     if not task.attempts:
         return f"the end of its delay, in {left}"
     last = task.attempts[-1]
-    ended = "" if last.outcome is None else f" ({last.outcome.name.lower()})"
-    return f"the retry after attempt {last.number}{ended}, in {left}"
+    outcome = "" if last.outcome is None else f" ({last.outcome.name.lower()})"
+    return f"the retry after attempt {last.number}{outcome}, in {left}"
 
 
-def _held_before(
-    state: State, task: Task, now_ms: int, silent: frozenset[str], last: PlannerState | None
+def _blocking_holds(
+    state: State, task: Task, now_ms: int, disconnected: frozenset[str], last: PlannerState | None
 ) -> list[Hold]:
     """Return what is kept free for tasks of other owners, and for earlier tasks of the same owner."""
     view, key = PlanningView(state, InFlight(), last=last or PlannerState()), state.indexes.queue_key
     return [
-        held
-        for held in current_holds(view, Observations(disconnected=silent), now_ms)
-        if held.task_class.owner != task.spec.owner or key(state.tasks[held.task_id]) < key(task)
+        hold
+        for hold in current_holds(view, Observations(disconnected=disconnected), now_ms)
+        if hold.task_class.owner != task.spec.owner or key(state.tasks[hold.task_id]) < key(task)
     ]
 
 
-def _ahead(state: State, task: Task, silent: frozenset[str], now_ms: int) -> tuple[int, int]:
+def _count_ahead(state: State, task: Task, disconnected: frozenset[str], now_ms: int) -> tuple[int, int]:
     """Return how many earlier tasks of its owner, and how many other owners, wait for the same nodes as this task."""
-    key, mine = state.indexes.queue_key(task), classify(task.spec)
-    nodes = [node for node in state.nodes.values() if not _unfit(node, mine, silent, now_ms)]
-    rivals = [
-        wanted for wanted in state.indexes.queue if any(can_run(node, wanted, now_ms) for node in nodes)
-    ]
-    ahead = sum([state.indexes.queue[one].count_below(key) for one in rivals if one.owner == mine.owner])
-    return ahead, len({one.owner for one in rivals} - {mine.owner})
+    key, own = state.indexes.queue_key(task), classify(task.spec)
+    nodes = [node for node in state.nodes.values() if not _unfit(node, own, disconnected, now_ms)]
+    rivals = [cls for cls in state.indexes.queue if any(can_run(node, cls, now_ms) for node in nodes)]
+    ahead = sum([state.indexes.queue[cls].count_below(key) for cls in rivals if cls.owner == own.owner])
+    return ahead, len({cls.owner for cls in rivals} - {own.owner})
 
 
-def _unfit(node: Node, wanted: TaskClass, silent: frozenset[str], now_ms: int) -> list[str]:
+def _unfit(node: Node, cls: TaskClass, disconnected: frozenset[str], now_ms: int) -> list[str]:
     """Return ``unfit_reasons``, and that a node is silent."""
-    is_silent = node.health is Health.UP and node.name in silent
-    return [*["it has no working connection to the leader"] * is_silent, *unfit_reasons(node, wanted, now_ms)]
+    detached = node.health is Health.UP and node.name in disconnected
+    return [*["it has no working connection to the leader"] * detached, *unfit_reasons(node, cls, now_ms)]
 
 
-def shortages(state: State, node: Node, wanted: TaskClass, holds: Sequence[Hold]) -> dict[str, str]:
+def _shortages(state: State, node: Node, cls: TaskClass, holds: Sequence[Hold]) -> dict[str, str]:
     """Return why a task cannot start on a node now: for each thing that it lacks, such as "memory", the details.
 
     Args:
         holds: what is kept free for tasks that come before this one.
     """
-    here = [held for held in holds if held.node == node.name]
-    found = dict(_lacking_slots(node, wanted.slots, here))
-    if wanted.needs is not None:
-        found.update(_lacking_room(state, node, wanted.needs, here))
-        found.update(_lacking_limits(state, wanted.needs, holds))
-    return found
+    node_holds = [hold for hold in holds if hold.node == node.name]
+    shortages = dict(_slot_shortage(node, cls.slots, node_holds))
+    if cls.needs is not None:
+        shortages.update(_capacity_shortage(state, node, cls.needs, node_holds))
+        shortages.update(_limit_shortage(state, cls.needs, holds))
+    return shortages
 
 
-def _lacking_slots(node: Node, needed: int, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
-    what, free = "a slot" if needed == 1 else f"{needed} slots of one node", node.slots_free
-    kept = sum([held.task_class.slots for held in holds])
+def _slot_shortage(node: Node, needed: int, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
+    resource, free = "a slot" if needed == 1 else f"{needed} slots of one node", node.slots_free
+    held = sum([hold.task_class.slots for hold in holds])
     if free < needed:
-        some = f"{free} of its {node.slots} slots {'is' if free == 1 else 'are'} free, {needed} are needed"
-        yield what, some if free else "all its slots are busy"
-    elif free - kept < needed:
+        detail = f"{free} of its {node.slots} slots {'is' if free == 1 else 'are'} free, {needed} are needed"
+        yield resource, detail if free else "all its slots are busy"
+    elif free - held < needed:
         verb = "needs" if len(holds) == 1 else "need"
-        yield what, f"its free slots are kept for {_ids(holds)}, which {verb} {kept} slot{'s' * (kept > 1)}"
+        yield (
+            resource,
+            f"its free slots are kept for {_hold_ids(holds)}, which {verb} {held} slot{'s' * (held > 1)}",
+        )
 
 
-def _lacking_room(state: State, node: Node, needs: Needs, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
-    free, left = free_capacity(state, node), free_capacity(state, node)
-    for held in holds:
-        left.take(held.task_class.needs or Needs())
+def _capacity_shortage(
+    state: State, node: Node, needs: Needs, holds: Sequence[Hold]
+) -> Iterator[tuple[str, str]]:
+    free, unheld = free_capacity(state, node), free_capacity(state, node)
+    for hold in holds:
+        unheld.take(hold.task_class.needs or Needs())
     running = {task_id: state.tasks[task_id].spec.needs or Needs() for task_id in node.occupants}
     if free.pick(Needs(needs.memory_mib)) is None:
-        users = _users(state, [task_id for task_id, its in running.items() if its.memory_mib])
-        has, needed = format_memory(max(free.memory_mib, 0)), format_memory(needs.memory_mib)
-        yield "memory", f"its memory is used by {users}: {has} free, {needed} needed"
-    elif left.pick(Needs(needs.memory_mib)) is None:
-        yield "memory", f"its free memory is kept for {_ids(holds)}"
+        users = _format_running(state, [task_id for task_id, used in running.items() if used.memory_mib])
+        spare, need = format_memory(max(free.memory_mib, 0)), format_memory(needs.memory_mib)
+        yield "memory", f"its memory is used by {users}: {spare} free, {need} needed"
+    elif unheld.pick(Needs(needs.memory_mib)) is None:
+        yield "memory", f"its free memory is kept for {_hold_ids(holds)}"
     gpus = Needs(milli_gpus=needs.milli_gpus)
     if free.pick(gpus) is None:
-        users = _users(state, [task_id for task_id, its in running.items() if its.milli_gpus])
-        has, needed = format_gpus(free.free_share(free.best_gpus(gpus), gpus)), format_gpus(needs.milli_gpus)
-        yield "GPUs", f"its GPUs are used by {users}: {has} free, {needed} needed"
-    elif left.pick(gpus) is None:
-        yield "GPUs", f"its free GPUs are kept for {_ids(holds)}"
+        users = _format_running(state, [task_id for task_id, used in running.items() if used.milli_gpus])
+        spare, need = format_gpus(free.free_share(free.best_gpus(gpus), gpus)), format_gpus(needs.milli_gpus)
+        yield "GPUs", f"its GPUs are used by {users}: {spare} free, {need} needed"
+    elif unheld.pick(gpus) is None:
+        yield "GPUs", f"its free GPUs are kept for {_hold_ids(holds)}"
 
 
-def _lacking_limits(state: State, needs: Needs, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
-    for name, most in needs.limits:
-        what, running = f"the limit {name}={most}", state.indexes.limits[name].running
-        kept = [
-            held for held in holds if held.task_class.needs and (name, most) in held.task_class.needs.limits
+def _limit_shortage(state: State, needs: Needs, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
+    for name, cap in needs.limits:
+        resource, running = f"the limit {name}={cap}", state.indexes.limits[name].running
+        held = [
+            hold for hold in holds if hold.task_class.needs and (name, cap) in hold.task_class.needs.limits
         ]
-        if len(running) >= most:
-            yield what, f"{what} is used by {_users(state, running)}"
-        elif len(running) + len(kept) >= most:
-            yield what, f"{what} is kept for {_ids(kept)}"
+        if len(running) >= cap:
+            yield resource, f"{resource} is used by {_format_running(state, running)}"
+        elif len(running) + len(held) >= cap:
+            yield resource, f"{resource} is kept for {_hold_ids(held)}"
 
 
-def _ids(holds: Sequence[Hold]) -> str:
-    return _listed([held.task_id for held in holds])
+def _hold_ids(holds: Sequence[Hold]) -> str:
+    return _format_ids([hold.task_id for hold in holds])
 
 
-def _users(state: State, task_ids: Collection[int]) -> str:
+def _format_running(state: State, task_ids: Collection[int]) -> str:
     """Return a list of running tasks. The parent of a task is not recorded, but it is among the waiting tasks."""
-    words = _listed(sorted(task_ids))
+    text = _format_ids(sorted(task_ids))
     if waiting := filter_waiting(state, sorted(task_ids)):
-        who = f"{_listed(waiting)} {'waits' if len(waiting) == 1 else 'wait'}"
-        words += f" ({who} for other tasks; if that includes this one, it waits for ever)"
-    return words
+        subject = f"{_format_ids(waiting)} {'waits' if len(waiting) == 1 else 'wait'}"
+        text += f" ({subject} for other tasks; if that includes this one, it waits for ever)"
+    return text
 
 
-def _listed(task_ids: Sequence[int]) -> str:
-    more = len(task_ids) - MAX_NAMED
-    return ", ".join([f"t{one}" for one in task_ids[:MAX_NAMED]]) + (f" and {more} more" if more > 0 else "")
+def _format_ids(task_ids: Sequence[int]) -> str:
+    more = len(task_ids) - MAX_LISTED
+    return ", ".join([f"t{tid}" for tid in task_ids[:MAX_LISTED]]) + (f" and {more} more" if more > 0 else "")

@@ -78,13 +78,13 @@ def current_task_ids(state: State, job: Job) -> list[int]:
         return task_id
 
     task_ids = list(job.task_ids)
-    for one in state.tasks.summaries(job.task_ids) if job.last_retry_id else ():
-        if one.state in (TaskState.FAILED, TaskState.CANCELLED):
-            task_ids[one.id - job.first_task_id] = newest(one.id)
+    for task in state.tasks.summaries(job.task_ids) if job.last_retry_id else ():
+        if task.state in (TaskState.FAILED, TaskState.CANCELLED):
+            task_ids[task.id - job.first_task_id] = newest(task.id)
     if not job.reused:
         return task_ids
-    task_ids += [newest(one.task_id) if job.last_retry_id else one.task_id for one in job.reused]
-    indexes = [one.index or 0 for one in array_tasks(state, job)]
+    task_ids += [newest(task.task_id) if job.last_retry_id else task.task_id for task in job.reused]
+    indexes = [task.index or 0 for task in array_tasks(state, job)]
     return [task_id for _, task_id in sorted(zip(indexes, task_ids, strict=True))]
 
 
@@ -98,7 +98,7 @@ def active_jobs(state: State) -> Iterator[Job]:
 def unfinished(state: State, now_ms: int, limit: int) -> tuple[UnfinishedJob, ...]:
     """Return the first jobs of ``active_jobs``. `now_ms` is the cluster time."""
     return tuple(
-        UnfinishedJob(with_retries(state, job), sample_spec(state, job), _left_ms(state, job, now_ms))
+        UnfinishedJob(with_retries(state, job), sample_spec(state, job), _eta_ms(state, job, now_ms))
         for job in islice(active_jobs(state), limit)
     )
 
@@ -115,23 +115,23 @@ def title(job: Job, spec: TaskSpec) -> str:
     return job.name or (array_title(spec) if job.kind else "graph")
 
 
-def _left_ms(state: State, job: Job, now_ms: int) -> int | None:
+def _eta_ms(state: State, job: Job, now_ms: int) -> int | None:
     """Estimate the rest from the rate since the first task started. Running tasks count as half done.
 
     The estimate is None before a task has ended, and for graphs, because their tasks can differ in any way.
     It is also None during a pause, and if only retries are left.
     """
-    ended = job.succeeded + job.failed + job.cancelled
+    finished = job.succeeded + job.failed + job.cancelled
     first = state.tasks.get(job.first_task_id)
-    began_ms = first.attempts[0].occupied_at_ms if first is not None and first.attempts else 0
+    started_ms = first.attempts[0].occupied_at_ms if first is not None and first.attempts else 0
     if (
-        not ended
+        not finished
         or not job.kind
         or job.stopping
-        or not began_ms
+        or not started_ms
         or job.finished_at_ms
         or _is_paused(state, job)
     ):
         return None
-    done = ended + job.running / 2
-    return round((now_ms - began_ms) * (job.total + job.retrying - done) / done)
+    done = finished + job.running / 2
+    return round((now_ms - started_ms) * (job.total + job.retrying - done) / done)

@@ -155,22 +155,22 @@ def blob_page(
         name_prefix: only blobs with a name that begins with this.
         holders: only blobs that have one of these lists of holders.
     """
-    wanted = None
+    digests = None
     if name_prefix:
         names = state.blob_names.values()
-        wanted = {name.digest for name in names if not name.removed and name.name.startswith(name_prefix)}
-    found: list[BlobRecord] = []
+        digests = {name.digest for name in names if not name.removed and name.name.startswith(name_prefix)}
+    records: list[BlobRecord] = []
     for number in range(int(after or 0), BLOB_BUCKETS):
-        if len(found) >= limit:
-            return BlobPage(tuple(blob_row(state, record) for record in found), str(number))
+        if len(records) >= limit:
+            return BlobPage(tuple(blob_row(state, record) for record in records), str(number))
         for key, record in sorted(state.blobs.chunk(number).items()):
             if holders is not None and record.holders not in holders:
                 continue
-            if (wanted is None or record.ref.digest in wanted) and not (
+            if (digests is None or record.ref.digest in digests) and not (
                 unused and key in state.indexes.blob_refcounts
             ):
-                found.append(record)
-    return BlobPage(tuple(blob_row(state, record) for record in found), "")
+                records.append(record)
+    return BlobPage(tuple(blob_row(state, record) for record in records), "")
 
 
 def task_page(
@@ -207,14 +207,14 @@ def task_page(
     ids = range(1, state.next_task_id)
     reused: set[int] = set()
     if job_id is not None:
-        found = state.jobs.get(job_id)
-        if found is None:
+        job = state.jobs.get(job_id)
+        if job is None:
             return TaskPage((), None)
-        ids = found.task_ids
+        ids = job.task_ids
         if not as_submitted:
-            reused = {one.task_id for one in found.reused}
-            ids = range(min(reused, default=ids.start), max(ids.stop, found.last_retry_id + 1))
-    ids = _rest(ids, after, newest_first)
+            reused = {task.task_id for task in job.reused}
+            ids = range(min(reused, default=ids.start), max(ids.stop, job.last_retry_id + 1))
+    ids = _remaining_ids(ids, after, newest_first)
     tasks: list[Task] = []
     scanned = 0.0
     for candidate in _candidates(state, ids, task_ids, states, newest_first):
@@ -234,9 +234,9 @@ def task_page(
             and not (without_runs and candidate.spec.schedule_id)
             and (not since_date_ms or state.dates.date_ms(candidate.submitted_at_ms) >= since_date_ms)
         ):
-            is_found, cost = (True, 0) if search is None else search.examine(candidate)
+            matches, cost = (True, 0) if search is None else search.examine(candidate)
             scanned += cost
-            if is_found:
+            if matches:
                 tasks.append(candidate)
     return TaskPage(tuple(tasks), None)
 
@@ -259,17 +259,17 @@ def job_page(
     Args:
         unfinished_only: only jobs with pending or running tasks.
     """
-    ids = _rest(range(1, state.next_job_id), after, newest_first)
+    ids = _remaining_ids(range(1, state.next_job_id), after, newest_first)
     if unfinished_only:
         unfinished = state.indexes.unfinished_jobs
-        chosen = reversed(unfinished) if newest_first else iter(unfinished)
-        found = iter([(job_id, state.jobs[job_id]) for job_id in chosen if job_id in ids])
+        job_ids = reversed(unfinished) if newest_first else iter(unfinished)
+        candidates = iter([(job_id, state.jobs[job_id]) for job_id in job_ids if job_id in ids])
     elif newest_first:
-        found = state.jobs.items_down_from(ids.stop - 1)
+        candidates = state.jobs.items_down_from(ids.stop - 1)
     else:
-        found = state.jobs.items_from(ids.start)
+        candidates = state.jobs.items_from(ids.start)
     jobs: list[Job] = []
-    for scanned, (job_id, candidate) in enumerate(found):
+    for scanned, (job_id, candidate) in enumerate(candidates):
         if len(jobs) == limit or scanned == MAX_SCANNED:
             return JobPage(tuple(jobs), job_id + (1 if newest_first else -1))
         if not owner or candidate.owner == owner:
@@ -277,7 +277,7 @@ def job_page(
     return JobPage(tuple(jobs), None)
 
 
-def _rest(ids: range, after: int, newest_first: bool) -> range:
+def _remaining_ids(ids: range, after: int, newest_first: bool) -> range:
     """Return the ids that come after the id ``after`` in the order of the pages; all ids if ``after`` is 0."""
     if newest_first:
         return range(ids.start, min(ids.stop, after or ids.stop))
@@ -356,31 +356,31 @@ def assignments(
     node = state.nodes.get(name)
     if node is None:
         return ()
-    found = [make(state.tasks[task_id]) for task_id in node.task_ids]
-    return tuple(sorted(found, key=lambda one: one.slot))
+    result = [make(state.tasks[task_id]) for task_id in node.task_ids]
+    return tuple(sorted(result, key=lambda item: item.slot))
 
 
 def _candidates(
-    state: State, ids: range, named: Collection[int], states: Collection[TaskState], newest_first: bool
+    state: State, ids: range, task_ids: Collection[int], states: Collection[TaskState], newest_first: bool
 ) -> Iterator[Task | TaskSummary]:
     """Return at least those tasks with these ids that are in one of these states, in the order of the page.
 
-    The caller must check the states, because tasks in other states may be included. If ``named`` is not empty,
+    The caller must check the states, because tasks in other states may be included. If ``task_ids`` is not empty,
     return no other tasks than these. A summary stands for a task in another state.
     """
-    if named:
-        found = [task_id for task_id in named if task_id in ids and task_id in state.tasks]
-        return (state.tasks[task_id] for task_id in sorted(found, reverse=newest_first))
-    if states and all(wanted is TaskState.RUNNING for wanted in states):
+    if task_ids:
+        matches = [task_id for task_id in task_ids if task_id in ids and task_id in state.tasks]
+        return (state.tasks[task_id] for task_id in sorted(matches, reverse=newest_first))
+    if states and all(s is TaskState.RUNNING for s in states):
         running = [task_id for node in state.nodes.values() for task_id in node.occupants if task_id in ids]
         return (state.tasks[task_id] for task_id in sorted(running, reverse=newest_first))
-    if states and all(wanted is TaskState.SCHEDULED for wanted in states):
-        found = [task_id for task_id in map(key_task_id, state.indexes.schedules) if task_id in ids]
-        return (state.tasks[task_id] for task_id in sorted(found, reverse=newest_first))
-    ended = state.indexes.finished
-    if states and ended.keys() >= set(states) and sum(len(ended[one]) for one in states) <= MAX_SORTED:
-        found = [task_id for one in states for task_id in map(key_task_id, ended[one]) if task_id in ids]
-        return (state.tasks[task_id] for task_id in sorted(found, reverse=newest_first))
+    if states and all(s is TaskState.SCHEDULED for s in states):
+        matches = [task_id for task_id in map(key_task_id, state.indexes.schedules) if task_id in ids]
+        return (state.tasks[task_id] for task_id in sorted(matches, reverse=newest_first))
+    finished = state.indexes.finished
+    if states and finished.keys() >= set(states) and sum(len(finished[s]) for s in states) <= MAX_SORTED:
+        matches = [task_id for s in states for task_id in map(key_task_id, finished[s]) if task_id in ids]
+        return (state.tasks[task_id] for task_id in sorted(matches, reverse=newest_first))
     if states and not newest_first:
-        return (state.tasks[one.id] if one.state in states else one for one in state.tasks.summaries(ids))
+        return (state.tasks[row.id] if row.state in states else row for row in state.tasks.summaries(ids))
     return state.tasks.values_down_from(ids.stop - 1) if newest_first else state.tasks.values_from(ids.start)

@@ -24,12 +24,12 @@ class Search:
         shown: returns what the caller may see of a task. Otherwise it could guess hidden texts letter by letter.
     """
 
-    def __init__(self, name_pattern: str, text: str, shown: Callable[[Task], Task]) -> None:
+    def __init__(self, name_pattern: str, text: str, redact: Callable[[Task], Task]) -> None:
         self._pattern_chars = len(name_pattern)
         # fnmatch never backtracks to an earlier star. Sets of characters are left out: they can take long to compile.
         self._name = re.compile(fnmatch.translate(name_pattern.replace("[", "[[]") or "*"))
         self._parts = [part for part in text.casefold().split("*") if part]
-        self._shown = shown
+        self._redact = redact
 
     def examine(self, task: Task) -> tuple[bool, int]:
         """Return whether a task matches, and how long that took, in units of examined records.
@@ -41,7 +41,7 @@ class Search:
             return False, cost
         if not self._parts:
             return True, cost
-        task = self._shown(task)
+        task = self._redact(task)
         values = " ".join([f"{value.name}={value.text}" for value in task.values])
         reason = task.reason or (task.attempts[-1].reason if task.attempts else "")
         text = f"{task_title(task)}\n{values}\n{reason}".casefold()

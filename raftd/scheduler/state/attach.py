@@ -309,7 +309,7 @@ class LeaseTable:
     the sum at that time. Example: the sum is 200, and a node gets the deadline 1000. The entry is 800. After a stall of
     50 ms the sum is 250, so the deadline is 800 + 250 = 1050.
 
-    ``_soonest_ms`` is the earliest deadline: before it, ``expired`` does not look at the nodes.
+    ``_earliest_ms`` is the earliest deadline: before it, ``expired`` does not look at the nodes.
     """
 
     def __init__(self, policy: LeasePolicy, nodes: Iterable[NodeKey], now_ms: int) -> None:
@@ -321,10 +321,10 @@ class LeaseTable:
         """
         self._policy = policy
         self._stalls_ms = 0
-        self._given_up: set[NodeKey] = set()
+        self._revoked: set[NodeKey] = set()
         self._deadlines: dict[NodeKey, int] = {}
         self._attempts: dict[NodeKey, dict[FencingToken, int]] = {}
-        self._soonest_ms = now_ms + policy.leader_lease_ms
+        self._earliest_ms = now_ms + policy.leader_lease_ms
         for node in nodes:
             self.grant(node, now_ms)
 
@@ -333,9 +333,9 @@ class LeaseTable:
 
         Do nothing after ``revoke``, because the leader has already proposed to mark this node as lost.
         """
-        if node not in self._given_up:
+        if node not in self._revoked:
             self._deadlines.pop(node, None)  # if it was unreachable, this is the deadline of an attempt
-            self._set(node, now_ms)
+            self._extend(node, now_ms)
 
     def renew(self, node: NodeKey, received_ms: int, attempts: Iterable[AttemptLease] = ()) -> bool:
         """Extend the lease of a node, and those of its attempts.
@@ -349,13 +349,13 @@ class LeaseTable:
             Whether to confirm the renewal to the executor. False after ``revoke``, because the tasks of the node may
             already run elsewhere.
         """
-        if node in self._given_up or node not in self._deadlines:
+        if node in self._revoked or node not in self._deadlines:
             return False
-        self._set(node, received_ms)
-        before, leases = self._attempts.get(node, {}), {}
-        for one in attempts:
-            relative_ms = received_ms + self._policy.with_margin_ms(one.lease_ms) - self._stalls_ms
-            leases[one.token] = max(relative_ms, before.get(one.token, relative_ms))
+        self._extend(node, received_ms)
+        previous, leases = self._attempts.get(node, {}), {}
+        for lease in attempts:
+            relative_ms = received_ms + self._policy.with_margin_ms(lease.lease_ms) - self._stalls_ms
+            leases[lease.token] = max(relative_ms, previous.get(lease.token, relative_ms))
         self._attempts[node] = leases
         return True
 
@@ -372,7 +372,7 @@ class LeaseTable:
         Args:
             kept: the attempts that go on, because they have a lease.
         """
-        self._given_up.add(node)
+        self._revoked.add(node)
         leases = self._attempts.get(node, {})
         self._attempts[node] = {token: leases[token] for token in kept}
 
@@ -382,16 +382,16 @@ class LeaseTable:
         Call this when the attempts without a lease have ended in the state. From then on, the node can register again,
         and its lease can be renewed.
         """
-        self._given_up.discard(node)
+        self._revoked.discard(node)
         self._deadlines[node] = min(self._attempts[node].values(), default=self._deadlines[node])
-        self._soonest_ms = min(self._soonest_ms, self._deadlines[node] + self._stalls_ms)
+        self._earliest_ms = min(self._earliest_ms, self._deadlines[node] + self._stalls_ms)
 
     def remove(self, node: NodeKey) -> None:
         """Remove everything about an incarnation that is marked as lost or has been replaced by a later one.
 
         Another node can then have the same name and incarnation.
         """
-        self._given_up.discard(node)
+        self._revoked.discard(node)
         self._deadlines.pop(node, None)
         self._attempts.pop(node, None)
 
@@ -407,9 +407,9 @@ class LeaseTable:
 
     def leased(self, node: NodeKey, now_ms: int) -> frozenset[FencingToken]:
         """Return the attempts on a node whose own lease has not expired."""
-        bound_ms = now_ms - self._stalls_ms
+        cutoff_ms = now_ms - self._stalls_ms
         leases = self._attempts.get(node, {})
-        return frozenset(token for token, relative_ms in leases.items() if relative_ms >= bound_ms)
+        return frozenset(token for token, relative_ms in leases.items() if relative_ms >= cutoff_ms)
 
     def expired(self, now_ms: int) -> tuple[NodeKey, ...]:
         """Return the nodes whose leases have expired, sorted by name.
@@ -417,17 +417,17 @@ class LeaseTable:
         The leader then proposes to end their attempts (``revoke``), except those that have a lease (``leased``). The
         nodes stay in the result until the proposal is applied (``mark_unreachable`` or ``remove``).
         """
-        if now_ms <= self._soonest_ms:
+        if now_ms <= self._earliest_ms:
             return ()
-        bound_ms = now_ms - self._stalls_ms
-        late = tuple(sorted(node for node, relative_ms in self._deadlines.items() if relative_ms < bound_ms))
-        self._soonest_ms = self._stalls_ms + min(
+        cutoff_ms = now_ms - self._stalls_ms
+        late = tuple(sorted(node for node, relative_ms in self._deadlines.items() if relative_ms < cutoff_ms))
+        self._earliest_ms = self._stalls_ms + min(
             self._deadlines.values(), default=now_ms + self._policy.leader_lease_ms
         )
         return late
 
-    def _set(self, node: NodeKey, from_ms: int) -> None:
+    def _extend(self, node: NodeKey, from_ms: int) -> None:
         relative_ms = from_ms + self._policy.leader_lease_ms - self._stalls_ms
         # If heartbeats arrive out of order, an older one must not shorten the lease that the executor counts on.
         self._deadlines[node] = max(relative_ms, self._deadlines.get(node, relative_ms))
-        self._soonest_ms = min(self._soonest_ms, relative_ms + self._stalls_ms)
+        self._earliest_ms = min(self._earliest_ms, relative_ms + self._stalls_ms)

@@ -64,27 +64,27 @@ class FreeCapacity:
             position: how many such tasks fit into the slots before its own. This decides among equally full GPUs. So a
                 slot usually gets the same GPUs again, and the interpreter that it keeps for them can stay.
         """
-        part, names = _part(needs), list(self.gpus)
+        share, names = _per_gpu_share(needs), list(self.gpus)
         first = position * needs.milli_gpus // WHOLE_GPU % max(len(names), 1)
         order = sorted(
             names[first:] + names[:first],
-            key=lambda name: (self.gpus[name] < part, abs(self.gpus[name] - part)),
+            key=lambda name: (self.gpus[name] < share, abs(self.gpus[name] - share)),
         )
         return tuple(order[: _gpu_count(needs)])
 
     def free_share(self, gpus: Iterable[str], needs: Needs) -> int:
         """Return how many of the thousandths that a task needs are free on these GPUs."""
-        return sum([min(max(self.gpus[name], 0), _part(needs)) for name in gpus])
+        return sum([min(max(self.gpus[name], 0), _per_gpu_share(needs)) for name in gpus])
 
     def take(self, needs: Needs, gpus: Iterable[str] | None = None) -> None:
         """Subtract the needs of a task that has these GPUs; None means ``best_gpus``."""
         self.memory_mib -= needs.memory_mib
         for name in self.best_gpus(needs) if gpus is None else gpus:
             if name in self.gpus:  # it may have been removed from the label
-                self.gpus[name] -= _part(needs)
+                self.gpus[name] -= _per_gpu_share(needs)
 
 
-def _part(needs: Needs) -> int:
+def _per_gpu_share(needs: Needs) -> int:
     """Return the thousandths that a task needs of each of its GPUs."""
     return min(needs.milli_gpus, WHOLE_GPU)
 
@@ -95,25 +95,25 @@ def _gpu_count(needs: Needs) -> int:
 
 def free_capacity(state: State, node: Node, task_ids: Iterable[int | None] | None = None) -> FreeCapacity:
     """Return what is free on a node while these tasks have attempts there; None means the tasks that run there."""
-    room = FreeCapacity(node)
+    capacity = FreeCapacity(node)
     for task_id in dict.fromkeys(node.executing if task_ids is None else task_ids):
         if task_id is not None and (task := state.tasks[task_id]).spec.needs is not None:
-            room.take(task.spec.needs, task.attempts[-1].gpus)
-    return room
+            capacity.take(task.spec.needs, task.attempts[-1].gpus)
+    return capacity
 
 
 def filter_waiting(state: State, task_ids: Iterable[int]) -> list[int]:
     """Return those of these running tasks that wait for other tasks. They keep their memory, GPUs and limits."""
-    return [one for one in task_ids if one in state.nodes[state.tasks[one].attempts[-1].node].waiting]
+    return [tid for tid in task_ids if tid in state.nodes[state.tasks[tid].attempts[-1].node].waiting]
 
 
 def total_capacity(node: Node) -> tuple[int, tuple[str, ...]]:
     """Return the memory of a node in MiB, and the names of its GPUs."""
-    return _read_labels(node.labels + node.operator_labels)
+    return _parse_capacity(node.labels + node.operator_labels)
 
 
 @lru_cache(maxsize=4_096)
-def _read_labels(labels: tuple[tuple[str, str], ...]) -> tuple[int, tuple[str, ...]]:
+def _parse_capacity(labels: tuple[tuple[str, str], ...]) -> tuple[int, tuple[str, ...]]:
     # A worker can register with any value for these labels. One that cannot be read offers nothing.
     values, memory_mib = dict(labels), 0
     gpus: tuple[str, ...] = ()
@@ -124,7 +124,7 @@ def _read_labels(labels: tuple[tuple[str, str], ...]) -> tuple[int, tuple[str, .
     return memory_mib, gpus
 
 
-def python_of(node: Node) -> str:
+def python_version(node: Node) -> str:
     """Return the version of Python of a node. It is empty for a worker that a pool has yet to start."""
     return dict(node.labels + node.operator_labels).get(PYTHON_LABEL, "")
 
@@ -137,66 +137,66 @@ def python_mismatch(state: State, version: str, is_suitable: Callable[[Node], bo
     suitable: dict[str, list[str]] = {}
     others: dict[str, list[str]] = {}
     for node in state.nodes.values():
-        (suitable if is_suitable(node) else others).setdefault(python_of(node) or version, []).append(
+        (suitable if is_suitable(node) else others).setdefault(python_version(node) or version, []).append(
             node.name
         )
         if version in suitable:
             return ""
-    found = suitable or others
-    if version in found:
+    versions = suitable or others
+    if version in versions:
         return ""
     return " and ".join(
-        f"{one} ({', '.join(sorted(names)[:3])}{', ...' * (len(names) > 3)})"
-        for one, names in sorted(found.items())
+        f"{python} ({', '.join(sorted(names)[:3])}{', ...' * (len(names) > 3)})"
+        for python, names in sorted(versions.items())
     )
 
 
-def can_run(node: Node, wanted: TaskClass, now_ms: int) -> bool:
+def can_run(node: Node, task_class: TaskClass, now_ms: int) -> bool:
     """Return whether a node could start a task of this class at this cluster time if it ran nothing else."""
-    return not any(unfit_reasons(node, wanted, now_ms))
+    return not any(unfit_reasons(node, task_class, now_ms))
 
 
-def unfit_reasons(node: Node, wanted: TaskClass, now_ms: int) -> Iterator[str]:
+def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[str]:
     """Yield the reasons why a node could not run a task of this class even if it ran nothing else."""
     if node.health is not Health.UP:
         yield f"it is {node.health_status}"
-    elif wanted.time_ms and 0 < node.ends_at_ms < now_ms + wanted.time_ms:
-        left, needed = format_duration(node.ends_at_ms - now_ms), format_duration(wanted.time_ms)
+    elif task_class.time_ms and 0 < node.ends_at_ms < now_ms + task_class.time_ms:
+        left, needed = format_duration(node.ends_at_ms - now_ms), format_duration(task_class.time_ms)
         yield f"its time limit ends in {left}, and --run-timeout and --grace need {needed}"
     if node.eligibility is not Eligibility.READY:
         yield f"it is {node.eligibility.name.lower()}"
-    if wanted.kind not in node.kinds:
-        yield f"it does not offer tasks of kind {wanted.kind}"
-    if wanted.python:
-        if python_of(node) not in (wanted.python, ""):
-            yield f"it has Python {python_of(node)}, not {wanted.python}"
-        if node.name in wanted.avoided:
+    if task_class.kind not in node.kinds:
+        yield f"it does not offer tasks of kind {task_class.kind}"
+    if task_class.python:
+        if python_version(node) not in (task_class.python, ""):
+            yield f"it has Python {python_version(node)}, not {task_class.python}"
+        if node.name in task_class.avoided:
             yield "it has lacked a module of this program in the last minute"
-    if wanted.require:
-        yield from _wrong_labels(node, wanted)
-    if node.slots < wanted.slots:
-        yield _too_few("slot", node.slots, wanted.slots)
-    if wanted.needs is not None:
-        (memory_mib, gpus), needs = total_capacity(node), wanted.needs
+    if task_class.require:
+        yield from _label_mismatches(node, task_class)
+    if node.slots < task_class.slots:
+        yield _format_shortfall("slot", node.slots, task_class.slots)
+    if task_class.needs is not None:
+        (memory_mib, gpus), needs = total_capacity(node), task_class.needs
         if memory_mib < needs.memory_mib:
-            some = (
+            reason = (
                 f"it has {format_memory(memory_mib)} of memory, {format_memory(needs.memory_mib)} are needed"
             )
-            yield some if memory_mib else "it offers no memory"
+            yield reason if memory_mib else "it offers no memory"
         if len(gpus) < _gpu_count(needs):
-            yield _too_few("GPU", len(gpus), _gpu_count(needs))
+            yield _format_shortfall("GPU", len(gpus), _gpu_count(needs))
 
 
-def _wrong_labels(node: Node, wanted: TaskClass) -> Iterator[str]:
+def _label_mismatches(node: Node, task_class: TaskClass) -> Iterator[str]:
     labels = dict(node.all_labels)
-    for name, value in wanted.require:
+    for name, value in task_class.require:
         if name not in labels:
             yield f"label {name}={value} is missing"
         elif labels[name] != value:
             yield f"label {name} is {labels[name]}, not {value}"
 
 
-def _too_few(noun: str, count: int, needed: int) -> str:
+def _format_shortfall(noun: str, count: int, needed: int) -> str:
     return (
         f"it has {count} {noun}{'s' * (count != 1)}, {needed} are needed" if count else f"it has no {noun}s"
     )

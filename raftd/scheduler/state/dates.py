@@ -28,7 +28,7 @@ this much.
 Smaller differences arise because the leader does not read the wall clock and the cluster time at the same moment.
 """
 
-RESTART_MS = 300_000
+JUMP_MS = 300_000
 """The maximum difference between the ``offset_ms`` of a clock before it jumped and after it was corrected.
 
 If the difference is smaller, the reading that was made between the jump and the correction is removed.
@@ -78,9 +78,7 @@ class Dates(Record):
             return time_ms
         reading = self.readings[-1]
         if reading.time_ms > time_ms:
-            reading = next(
-                (one for one in reversed(self.readings) if one.time_ms <= time_ms), self.readings[0]
-            )
+            reading = next((r for r in reversed(self.readings) if r.time_ms <= time_ms), self.readings[0])
         return max(1, time_ms + reading.offset_ms)
 
     def with_reading(self, time_ms: int, date_ms: int) -> Dates:
@@ -95,8 +93,8 @@ class Dates(Record):
             readings = ()
         if len(readings) > 1:
             before, last = readings[-2:]
-            returned = abs(before.offset_ms - new.offset_ms) < RESTART_MS
-            if returned and abs(last.offset_ms - new.offset_ms) >= RESTART_MS:
+            reverted = abs(before.offset_ms - new.offset_ms) < JUMP_MS
+            if reverted and abs(last.offset_ms - new.offset_ms) >= JUMP_MS:
                 readings = readings[:-1]
         if readings and abs(readings[-1].offset_ms - new.offset_ms) < JITTER_MS:
             return Dates(readings)

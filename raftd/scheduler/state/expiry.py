@@ -47,9 +47,9 @@ class ExpiryIndex:
         if task.job_id is None:
             self._enqueue(task.id, task.finished_at_ms)
         for job_id in task.counts_in:
-            self._count_pin(job_id, self._group_of(task.id), +1)
+            self._count_pin(job_id, self._group_id(task.id), +1)
         if task.revivable:
-            group = self._group_of(task.id)
+            group = self._group_id(task.id)
             for dependency in task.after:
                 if self._exists_before(dependency, group):
                     key = dependency_key(dependency.target, dependency.job, task.id)
@@ -77,7 +77,7 @@ class ExpiryIndex:
             self._enqueue(job.first_task_id, _end_ms(job))
             self._stale.update(self._pins.get(job.id, ()))
         if job.reused and not (old and old.reused):  # ``Job.reused`` is set only once
-            self._pin_sources(job, {self._group_of(reused.task_id) for reused in job.reused})
+            self._pin_sources(job, {self._group_id(reused.task_id) for reused in job.reused})
         if job.retry_of and (original := self._jobs.get(job.retry_of)):
             self._pin_sources(job, {original.first_task_id})
 
@@ -113,7 +113,7 @@ class ExpiryIndex:
         job = self._jobs[self._job_starts[position - 1][1]] if position else None
         return job if job is not None and task_id in job.task_ids else None
 
-    def _group_of(self, task_id: int) -> int:
+    def _group_id(self, task_id: int) -> int:
         job = self.find_job(task_id)
         return task_id if job is None else job.first_task_id
 
@@ -121,7 +121,7 @@ class ExpiryIndex:
         if task.job_id is None:
             self._dequeue(task.id, task.finished_at_ms)
         for job_id in task.counts_in:
-            self._count_pin(job_id, self._group_of(task.id), -1)
+            self._count_pin(job_id, self._group_id(task.id), -1)
         for dependency in task.after:
             self._remove_edge(dependency.target, dependency.job, task.id)
 
@@ -136,7 +136,7 @@ class ExpiryIndex:
                 self._remove_edge(target, is_job, task_id)
 
     def _remove_edge(self, target: int, is_job: bool, task_id: int) -> None:
-        if edges := self._edges.get(group := self._group_of(task_id)):
+        if edges := self._edges.get(group := self._group_id(task_id)):
             edges.discard(dependency_key(target, is_job, task_id))
             if not edges:
                 del self._edges[group]

@@ -48,10 +48,10 @@ RELOADS_VARIABLE = "RAFTD_RELOADS"
 NOT_IN_BACKUP = "not-in-backup"
 """The value of ``SURROUNDINGS_VARIABLE`` in a task whose environment was left out of a backup."""
 
-_OWN = "//"
+_INDEX_SEPARATOR = "//"
 
 # These patterns are compiled at their first use, because every command of raftctl imports this module.
-_UNDECODED = "[\udc80-\udcff]"
+_SURROGATE = "[\udc80-\udcff]"
 _ESCAPED = "\0([\x80-\xff])"
 
 
@@ -63,13 +63,13 @@ def split_surroundings(value: str) -> tuple[str, str]:
 
 def name_for_index(index: int, name: str) -> str:
     """Return the name of a file that only one task of an array gets: ``7//a.csv`` for index 7 and ``a.csv``."""
-    return f"{index}{_OWN}{name}"
+    return f"{index}{_INDEX_SEPARATOR}{name}"
 
 
 def without_index(name: str) -> str:
     """Remove the index that ``name_for_index`` adds: return ``in.csv`` for ``3//in.csv``, and also for ``in.csv``."""
-    index, separator, own = name.partition(_OWN)
-    return own if separator and index.isdecimal() else name
+    index, separator, suffix = name.partition(_INDEX_SEPARATOR)
+    return suffix if separator and index.isdecimal() else name
 
 
 def files_for(files: Iterable[tuple[str, str]], array_index: int | None) -> dict[str, str]:
@@ -79,15 +79,15 @@ def files_for(files: Iterable[tuple[str, str]], array_index: int | None) -> dict
         files: names and digests, as in ``TaskSpec.files``.
         array_index: the index of the task; None if it is not part of an array.
     """
-    found = dict(files)
-    if any(_OWN in name for name in found):
-        prefix = f"{array_index}{_OWN}"
+    digests = dict(files)
+    if any(_INDEX_SEPARATOR in name for name in digests):
+        prefix = f"{array_index}{_INDEX_SEPARATOR}"
         return {
             name.removeprefix(prefix): digest
-            for name, digest in found.items()
-            if _OWN not in name or name.startswith(prefix)
+            for name, digest in digests.items()
+            if _INDEX_SEPARATOR not in name or name.startswith(prefix)
         }
-    return found
+    return digests
 
 
 def to_utf8(name: str) -> str:
@@ -97,9 +97,9 @@ def to_utf8(name: str) -> str:
     cannot be encoded. This function replaces it by a zero byte and the character with the number of the byte. So the
     text is never equal to that of another file, because no name contains a zero byte.
     """
-    return re.sub(_UNDECODED, lambda found: f"\0{chr(ord(found[0]) - 0xDC00)}", name)
+    return re.sub(_SURROGATE, lambda match: f"\0{chr(ord(match[0]) - 0xDC00)}", name)
 
 
 def from_utf8(text: str) -> str:
     """Return the name of a file as ``os.fsdecode`` returns it."""
-    return re.sub(_ESCAPED, lambda found: chr(ord(found[1]) + 0xDC00), text)
+    return re.sub(_ESCAPED, lambda match: chr(ord(match[1]) + 0xDC00), text)

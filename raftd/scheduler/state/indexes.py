@@ -37,7 +37,7 @@ _ID_MASK = (1 << _ID_BITS) - 1
 _LOAD_UNIT = 1 << 16
 _MAX_ORDER = 1 << 62
 _TIME_STEPS_MS = (86_400_000, 3_600_000, 600_000, 60_000, 10_000)
-_ENDS = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
+_TERMINAL = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
 
 
 class TaskClass(Record):
@@ -63,7 +63,7 @@ class TaskClass(Record):
 
 def classify(spec: TaskSpec) -> TaskClass:
     """Return the class of the tasks with this spec."""
-    time_ms = spec.run_timeout_ms and _rounded_up(spec.run_timeout_ms + spec.grace_ms)
+    time_ms = spec.run_timeout_ms and _quantize(spec.run_timeout_ms + spec.grace_ms)
     if spec.kind == "python" and spec.args:
         return TaskClass(
             spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms, spec.args[0], spec.program
@@ -71,7 +71,7 @@ def classify(spec: TaskSpec) -> TaskClass:
     return TaskClass(spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms)
 
 
-def _rounded_up(time_ms: int) -> int:
+def _quantize(time_ms: int) -> int:
     """Round by at most a second or a tenth, so that tasks with many different timeouts have only few classes."""
     step_ms = next((step_ms for step_ms in _TIME_STEPS_MS if 10 * step_ms <= time_ms), 1_000)
     return -(-time_ms // step_ms) * step_ms
@@ -212,7 +212,7 @@ class Indexes:
         self.revivable: OrderedKeys[int] = OrderedKeys()
         self.queue_deadlines: OrderedKeys[int] = OrderedKeys()
         self.run_deadlines: OrderedKeys[int] = OrderedKeys()
-        self.finished: dict[TaskState, OrderedKeys[int]] = {state: OrderedKeys() for state in _ENDS}
+        self.finished: dict[TaskState, OrderedKeys[int]] = {state: OrderedKeys() for state in _TERMINAL}
         self.finished_by_owner: dict[str, OrderedKeys[int]] = {}
         self.finished_sizes = FinishedSizes()
         self.schedules: OrderedKeys[int] = OrderedKeys()
@@ -267,8 +267,8 @@ class Indexes:
     def rebuild_queue(self, ageing_ms: int, tasks: TaskTable) -> None:
         """Sort the queue again after ``ageing_ms`` has changed."""
         self._ageing_ms = ageing_ms
-        for wanted, keys in self.queue.items():
-            self.queue[wanted] = OrderedKeys([queue_key(tasks[key_task_id(key)], ageing_ms) for key in keys])
+        for cls, keys in self.queue.items():
+            self.queue[cls] = OrderedKeys([queue_key(tasks[key_task_id(key)], ageing_ms) for key in keys])
 
     def add_task(self, task: Task, count: int = 1) -> None:
         """Add the record of a task. ``State`` counts its inputs and its blobs.
@@ -283,12 +283,12 @@ class Indexes:
             self._count_limits(task, task.spec.needs, count)
         self._counts[state] += count
         if task.counts_in or task.spec.paused:
-            for keys, job_id in self._by_job(task):
+            for keys, job_id in self._job_entries(task):
                 keys.add(task_key(job_id, task.id), count)
         if state is TaskState.PENDING:
             if task.after:
-                for one in task.after:
-                    self.dependents.add(dependency_key(one.target, one.job, task.id), count)
+                for dep in task.after:
+                    self.dependents.add(dependency_key(dep.target, dep.job, task.id), count)
             else:
                 self._add_ready(task, count)
         elif state is TaskState.RUNNING:
@@ -297,7 +297,7 @@ class Indexes:
             if deadline_ms is not None:
                 self.run_deadlines.add(task_key(deadline_ms, task.id))
         elif state.terminal:
-            self._add_ended(task)
+            self._add_finished(task)
         elif task.schedule is not None:
             self.schedules.add(task_key(task.schedule.next_date_ms, task.id))
             self.schedules_by_owner.setdefault(task.spec.owner, set()).add(task.id)
@@ -311,12 +311,12 @@ class Indexes:
             self._count_limits(task, task.spec.needs, -1)
         self._counts[state] -= 1
         if task.counts_in or task.spec.paused:
-            for keys, job_id in self._by_job(task):
+            for keys, job_id in self._job_entries(task):
                 keys.remove(task_key(job_id, task.id))
         if state is TaskState.PENDING:
             if task.after:
-                for one in task.after:
-                    self.dependents.remove(dependency_key(one.target, one.job, task.id))
+                for dep in task.after:
+                    self.dependents.remove(dependency_key(dep.target, dep.job, task.id))
             else:
                 self._remove_ready(task)
         elif state is TaskState.RUNNING:
@@ -325,12 +325,12 @@ class Indexes:
             if deadline_ms is not None:
                 self.run_deadlines.remove(task_key(deadline_ms, task.id))
         elif state.terminal:
-            self._remove_ended(task)
+            self._remove_finished(task)
         elif task.schedule is not None:
             self.schedules.remove(task_key(task.schedule.next_date_ms, task.id))
             _remove_from(self.schedules_by_owner, task.spec.owner, task.id)
 
-    def _by_job(self, task: Task) -> Iterator[tuple[OrderedKeys[int], int]]:
+    def _job_entries(self, task: Task) -> Iterator[tuple[OrderedKeys[int], int]]:
         """Yield the indexes that list a task under a job, each with the id of this job."""
         if task.state.terminal:
             return
@@ -342,27 +342,27 @@ class Indexes:
             if task.state is TaskState.PENDING:
                 yield self.paused, 0
 
-    def _add_ended(self, task: Task) -> None:
-        key, own = task_key(task.finished_at_ms, task.id), self.finished_by_owner.get(task.spec.owner)
-        if own is None:
-            own = self.finished_by_owner[task.spec.owner] = OrderedKeys()
-        own.add(key)
+    def _add_finished(self, task: Task) -> None:
+        key, keys = task_key(task.finished_at_ms, task.id), self.finished_by_owner.get(task.spec.owner)
+        if keys is None:
+            keys = self.finished_by_owner[task.spec.owner] = OrderedKeys()
+        keys.add(key)
         self.finished[task.state].add(key)
         self.finished_sizes.count(task, +1)
         if task.revivable:
-            for one in task.after:
-                self.revivable.add(dependency_key(one.target, one.job, task.id))
+            for dep in task.after:
+                self.revivable.add(dependency_key(dep.target, dep.job, task.id))
 
-    def _remove_ended(self, task: Task) -> None:
-        key, own = task_key(task.finished_at_ms, task.id), self.finished_by_owner[task.spec.owner]
-        own.remove(key)
-        if not own:
+    def _remove_finished(self, task: Task) -> None:
+        key, keys = task_key(task.finished_at_ms, task.id), self.finished_by_owner[task.spec.owner]
+        keys.remove(key)
+        if not keys:
             del self.finished_by_owner[task.spec.owner]
         self.finished[task.state].remove(key)
         self.finished_sizes.count(task, -1)
         if task.revivable:
-            for one in task.after:
-                self.revivable.remove(dependency_key(one.target, one.job, task.id))
+            for dep in task.after:
+                self.revivable.remove(dependency_key(dep.target, dep.job, task.id))
 
     def count_job(self, job: Job, by: Literal[1, -1]) -> None:
         """Add the size of a job, or remove it."""
@@ -377,22 +377,22 @@ class Indexes:
             self.occupied[spec.owner] = slots, milli_gpus + (by * spec.needs.milli_gpus if spec.needs else 0)
 
     def _count_limits(self, task: Task, needs: Needs, by: int) -> None:
-        own = self.limits_by_owner.pop(task.spec.owner, {})
-        for name, most in needs.limits:
-            limit = self.limits.setdefault(name, Limit(most, OrderedKeys()))
+        counts = self.limits_by_owner.pop(task.spec.owner, {})
+        for name, maximum in needs.limits:
+            limit = self.limits.setdefault(name, Limit(maximum, OrderedKeys()))
             if by > 0:
                 limit.task_ids.add(task.id, by)
-                limit.maximum = most  # it changes if a schedule replaces the only task with this limit
+                limit.maximum = maximum  # it changes if a schedule replaces the only task with this limit
             else:
                 limit.task_ids.remove(task.id)
             if task.current is not None:
                 limit.running ^= {task.id}
             if not limit.task_ids:
                 del self.limits[name]
-            if count := own.pop(name, 0) + by:
-                own[name] = count
-        if own:
-            self.limits_by_owner[task.spec.owner] = own
+            if count := counts.pop(name, 0) + by:
+                counts[name] = count
+        if counts:
+            self.limits_by_owner[task.spec.owner] = counts
 
     def remove_holders(self, key: int, holders: tuple[str, ...]) -> None:
         """Record that a blob does not have exactly these holders any more."""
@@ -406,9 +406,9 @@ class Indexes:
 
     def release_blob(self, key: int) -> None:
         """Record that a task or a name does not refer to a blob any more."""
-        left = self.blob_refcounts[key] - 1
-        if left:
-            self.blob_refcounts[key] = left
+        remaining = self.blob_refcounts[key] - 1
+        if remaining:
+            self.blob_refcounts[key] = remaining
         else:
             del self.blob_refcounts[key]
 
@@ -503,23 +503,23 @@ class Indexes:
         if task.not_before_ms > self.now_ms:
             self.delayed.remove(task_key(task.not_before_ms, task.id))
         else:
-            wanted = classify(task.spec)
-            keys = self.queue[wanted]
+            task_class = classify(task.spec)
+            keys = self.queue[task_class]
             keys.remove(self.queue_key(task))
             if not keys:
-                del self.queue[wanted], self.classes[wanted.owner][wanted]
-                if not self.classes[wanted.owner]:
-                    del self.classes[wanted.owner]
+                del self.queue[task_class], self.classes[task_class.owner][task_class]
+                if not self.classes[task_class.owner]:
+                    del self.classes[task_class.owner]
         deadline_ms = queue_deadline_ms(task)
         if deadline_ms is not None:
             self.queue_deadlines.remove(task_key(deadline_ms, task.id))
 
     def _enqueue(self, task: Task, count: int = 1) -> None:
-        wanted = classify(task.spec)
-        keys = self.queue.get(wanted)
+        task_class = classify(task.spec)
+        keys = self.queue.get(task_class)
         if keys is None:
-            keys = self.queue[wanted] = OrderedKeys()
-            self.classes.setdefault(wanted.owner, {})[wanted] = None
+            keys = self.queue[task_class] = OrderedKeys()
+            self.classes.setdefault(task_class.owner, {})[task_class] = None
         keys.add(self.queue_key(task), count)
 
 
@@ -558,11 +558,11 @@ def referenced_blobs(task: Task) -> list[int]:
     A failed task can be submitted again, so it still needs its payload and its input files. A running task also needs
     the blobs that its attempt has stored.
     """
-    spec, has_ended = task.spec, task.state.terminal
-    keys = result_blobs(task) if has_ended else [blob_key(one.digest) for one in spec.received]
+    spec, finished = task.spec, task.state.terminal
+    keys = result_blobs(task) if finished else [blob_key(file.digest) for file in spec.received]
     keys += map(blob_key, task.stored)
     for name, digest in spec.files:
-        if name == SURROUNDINGS or not has_ended or task.keeps_files:
+        if name == SURROUNDINGS or not finished or task.keeps_files:
             keys.append(blob_key(digest))
     if spec.payload_ref is not None and task.state is not TaskState.SUCCEEDED:
         keys.append(blob_key(spec.payload_ref.digest))
@@ -632,20 +632,20 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
     The cost of an operation hardly grows with the number of keys. A removed key leaves no trace, so an index that is
     rebuilt from a snapshot is equal to the original.
 
-    Invariants: no block is empty or longer than ``2 * _BLOCK``; ``_lasts[i]`` is the last key of block i.
+    Invariants: no block is empty or longer than ``2 * _BLOCK``; ``_maxes[i]`` is the last key of block i.
     """
 
-    __slots__ = ("_blocks", "_count", "_lasts")
+    __slots__ = ("_blocks", "_count", "_maxes")
 
     def __init__(self, keys: Iterable[K] = ()) -> None:
         self._blocks: list[list[K]] = []
-        self._lasts: list[K] = []
+        self._maxes: list[K] = []
         ordered = sorted(keys)
         self._count = len(ordered)
         for start in range(0, len(ordered), _BLOCK):
             block = ordered[start : start + _BLOCK]
             self._blocks.append(block)
-            self._lasts.append(block[-1])
+            self._maxes.append(block[-1])
 
     def __len__(self) -> int:
         return self._count
@@ -663,20 +663,20 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
 
     def between(self, low: K, high: K, limit: int | None = None) -> list[K]:
         """Return the keys from ``low`` to ``high``, both included, in ascending order; at most the first ``limit``."""
-        found: list[K] = []
-        for at in range(bisect_left(self._lasts, low), len(self._blocks)):
-            block = self._blocks[at]
+        keys: list[K] = []
+        for i in range(bisect_left(self._maxes, low), len(self._blocks)):
+            block = self._blocks[i]
             start, end = bisect_left(block, low), bisect_right(block, high)
-            found += block[start:end]
-            if end < len(block) or (limit is not None and len(found) >= limit):
+            keys += block[start:end]
+            if end < len(block) or (limit is not None and len(keys) >= limit):
                 break
-        return found[:limit]
+        return keys[:limit]
 
     def count_below(self, key: K) -> int:
         """Return how many keys are smaller than this one."""
-        at = bisect_left(self._lasts, key)
-        below = sum(map(len, self._blocks[:at]))
-        return below if at == len(self._blocks) else below + bisect_left(self._blocks[at], key)
+        i = bisect_left(self._maxes, key)
+        below = sum(map(len, self._blocks[:i]))
+        return below if i == len(self._blocks) else below + bisect_left(self._blocks[i], key)
 
     @property
     def first(self) -> K | None:
@@ -688,22 +688,22 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
         self._count += count
         if count == 1 and self._blocks and (block := self._blocks[-1])[0] < key and len(block) < 2 * _BLOCK:
             insort(block, key)  # most keys are times or ids, and so among the highest so far
-            self._lasts[-1] = block[-1]
+            self._maxes[-1] = block[-1]
             return
         if not self._blocks:
             self._blocks.append([])
-            self._lasts.append(key)
-        at = bisect_left(self._lasts, key, 0, len(self._lasts) - 1)  # the last block takes all higher keys
-        block = self._blocks[at]
+            self._maxes.append(key)
+        i = bisect_left(self._maxes, key, 0, len(self._maxes) - 1)  # the last block takes all higher keys
+        block = self._blocks[i]
         if count == 1:
             insort(block, key)
         else:
-            place, first = bisect_left(block, key), cast("int", key)
-            block[place:place] = cast("Iterable[K]", range(first, first + count))
-        self._lasts[at] = block[-1]
-        while len(self._blocks[at]) > 2 * _BLOCK:
-            self._split(at)
-            at += 1
+            offset, first = bisect_left(block, key), cast("int", key)
+            block[offset:offset] = cast("Iterable[K]", range(first, first + count))
+        self._maxes[i] = block[-1]
+        while len(self._blocks[i]) > 2 * _BLOCK:
+            self._split(i)
+            i += 1
 
     def remove(self, key: K) -> None:
         """Remove a key.
@@ -711,25 +711,25 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
         Raises:
             KeyError: the key is not in the set.
         """
-        at = bisect_left(self._lasts, key)
-        if at == len(self._blocks):
+        i = bisect_left(self._maxes, key)
+        if i == len(self._blocks):
             raise KeyError(key)
-        block = self._blocks[at]
-        place = bisect_left(block, key)
-        if block[place] != key:
+        block = self._blocks[i]
+        offset = bisect_left(block, key)
+        if block[offset] != key:
             raise KeyError(key)
-        del block[place]
+        del block[offset]
         self._count -= 1
         if not block:
-            del self._blocks[at]
-            del self._lasts[at]
-        elif place == len(block):
-            self._lasts[at] = block[-1]
+            del self._blocks[i]
+            del self._maxes[i]
+        elif offset == len(block):
+            self._maxes[i] = block[-1]
 
-    def _split(self, at: int) -> None:
-        block = self._blocks[at]
+    def _split(self, i: int) -> None:
+        block = self._blocks[i]
         tail = block[_BLOCK:]
         del block[_BLOCK:]
-        self._blocks.insert(at + 1, tail)
-        self._lasts[at] = block[-1]
-        self._lasts.insert(at + 1, tail[-1])
+        self._blocks.insert(i + 1, tail)
+        self._maxes[i] = block[-1]
+        self._maxes.insert(i + 1, tail[-1])

@@ -32,7 +32,7 @@ class NodeSlots:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.executing = list(node.executing)
-        self.reserved = [list(waiting) for waiting in node.reserved] or [[] for _ in node.executing]
+        self.reserved = [list(queue) for queue in node.reserved] or [[] for _ in node.executing]
         self.waiting = node.waiting
         self.ended_at_ms = list(node.ended_at_ms) or [0] * len(node.executing)
         self.changed = False
@@ -109,15 +109,15 @@ class NodeSlots:
     def promote(self) -> list[int]:
         """Let the next reserved task of each free slot run; return the ids of these tasks."""
         promoted = []
-        for slot, waiting in enumerate(self.reserved):
-            if waiting and self.executing[slot] is None:
-                self.executing[slot] = waiting.pop(0)
+        for slot, queue in enumerate(self.reserved):
+            if queue and self.executing[slot] is None:
+                self.executing[slot] = queue.pop(0)
                 promoted.append(self.executing[slot] or 0)
         return promoted
 
     def to_record(self, index: int) -> Node:
         """Return the new record of the node."""
-        added_slots = self._fit_slots() if self.waiting or self.node.added_slots else 0
+        added_slots = self._resize() if self.waiting or self.node.added_slots else 0
         reserved = tuple(map(tuple, self.reserved)) if any(self.reserved) else ()
         return replace(
             self.node,
@@ -129,14 +129,14 @@ class NodeSlots:
             ended_at_ms=tuple(self.ended_at_ms),
         )
 
-    def _fit_slots(self) -> int:
+    def _resize(self) -> int:
         """Add a slot for each running task that waits for other tasks. Remove added slots that are not needed.
 
         Returns:
             The number of added slots.
         """
-        here = {*self.executing, *(task_id for line in self.reserved for task_id in line)}
-        self.waiting = tuple(task_id for task_id in self.waiting if task_id in here)
+        assigned = {*self.executing, *(task_id for queue in self.reserved for task_id in queue)}
+        self.waiting = tuple(task_id for task_id in self.waiting if task_id in assigned)
         needed = self.node.slots + sum(task_id in self.waiting for task_id in self.executing)
         while len(self.executing) > needed and self.executing[-1] is None and not self.reserved[-1]:
             self.executing.pop()

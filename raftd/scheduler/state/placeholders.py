@@ -12,20 +12,20 @@ from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec, Value
 MAX_TITLE_CHARS = 256
 
 
-def _without_extension(path: str) -> str:
+def _strip_extension(path: str) -> str:
     return re.sub(r"\.[^/.]*\Z", "", path)
 
 
-def _directory(path: str) -> str:
+def _dirname(path: str) -> str:
     return path.rstrip("/").rpartition("/")[0].rstrip("/") or ("/" if path.startswith("/") else ".")
 
 
 MODIFIERS: dict[str, Callable[[str], str]] = {
     "": str,
-    ".": _without_extension,
+    ".": _strip_extension,
     "/": lambda path: path.rpartition("/")[2],
-    "//": _directory,
-    "/.": lambda path: _without_extension(path.rpartition("/")[2]),
+    "//": _dirname,
+    "/.": lambda path: _strip_extension(path.rpartition("/")[2]),
 }
 """What can follow the name in a placeholder, and the part of the value that it stands for, as in GNU parallel.
 
@@ -40,7 +40,7 @@ def placeholders(names: tuple[str, ...]) -> Mapping[str, tuple[str, str]]:
     Args:
         names: the names of the parameters of an array. Without a parameter that has no name, ``{}`` is the index.
     """
-    return {f"{{{name}{part}}}": (name, part) for name in names or ("",) for part in MODIFIERS} | {
+    return {f"{{{name}{mod}}}": (name, mod) for name in names or ("",) for mod in MODIFIERS} | {
         "{}": ("", "")
     }
 
@@ -59,16 +59,16 @@ def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
     texts = {"": str(index)} | {value.name: value.text for value in values}
     known = placeholders(tuple([value.name for value in values]))
 
-    def value_of(found: re.Match[str]) -> str:
-        name, part = known[found[0]]
-        return MODIFIERS[part](texts[name])
+    def substitute(match: re.Match[str]) -> str:
+        name, mod = known[match[0]]
+        return MODIFIERS[mod](texts[name])
 
-    return placeholder_regex(tuple(known)).sub(value_of, text)
+    return placeholder_regex(tuple(known)).sub(substitute, text)
 
 
 def has_placeholder(text: str, array: ArraySpec) -> bool:
     """Return whether a text differs between the tasks of an array."""
-    return any(one in text for one in placeholders(array.names))
+    return any(placeholder in text for placeholder in placeholders(array.names))
 
 
 @lru_cache(64)
@@ -96,12 +96,12 @@ def task_args(task: Task) -> tuple[str, ...]:
 
 def format_values(values: Sequence[Value]) -> str:
     """Return what distinguishes a task from the others of its array: ``lr=0.1 depth=3``, or the first cell of a row."""
-    words = []
+    parts = []
     for position, value in enumerate(values, 1):
         if not value.zipped:
-            names_row = value.text and position < len(values) and values[position].zipped
-            words.append(value.text if names_row or not value.name else f"{value.name}={value.text}")
-    return " ".join(words)
+            starts_row = value.text and position < len(values) and values[position].zipped
+            parts.append(value.text if starts_row or not value.name else f"{value.name}={value.text}")
+    return " ".join(parts)
 
 
 def task_title(task: Task) -> str:
@@ -112,31 +112,31 @@ def task_title(task: Task) -> str:
     first cell comes before it: ``liver: bwa mem ref.fa l7.fq``.
     """
     spec = task.spec
-    words = _words(spec)
-    filled = fill_all(words, task)
+    parts = _title_parts(spec)
+    filled = fill_all(parts, task)
     title = " ".join(filled)
-    if task.array_index is not None and filled == words:
+    if task.array_index is not None and filled == parts:
         if task.values:
             title += f" {format_values(task.values)}"
         else:
             title += f"[{task.array_index}]" if spec.name else f" [{task.array_index}]"
     elif task.values and not spec.name and any(value.zipped for value in task.values):
         title = f"{format_values(task.values)}: {title}"
-    return _shorten(title)
+    return _truncate(title)
 
 
 def array_title(spec: TaskSpec) -> str:
     """Return the title of an array: the name of its tasks, or their program and arguments with ``{}``."""
-    return _shorten(" ".join(_words(spec)))
+    return _truncate(" ".join(_title_parts(spec)))
 
 
-def _words(spec: TaskSpec) -> tuple[str, ...]:
+def _title_parts(spec: TaskSpec) -> tuple[str, ...]:
     if spec.name:
         return (spec.name,)
     return spec.args if spec.kind == "shell" and spec.args else (spec.kind, *spec.args)
 
 
-def _shorten(title: str) -> str:
+def _truncate(title: str) -> str:
     title = (
         from_utf8(title).encode(errors="backslashreplace").decode()
     )  # shows a byte that is not UTF-8 as \udce9

@@ -219,7 +219,7 @@ class State:
 
     def valid_invitations(self, now_ms: int) -> dict[str, Invitation]:
         """Return the invitations that have neither expired nor been withdrawn, by id."""
-        return {one.id: one for one in self.invitations if one.is_valid(now_ms)}
+        return {invitation.id: invitation for invitation in self.invitations if invitation.is_valid(now_ms)}
 
     def advance_clock(self, time_ms: int) -> None:
         """Advance the cluster time, never backwards, and put the delayed tasks that may start now into the queue."""
@@ -344,9 +344,9 @@ class State:
 
     def delete_job(self, job: Job) -> None:
         """Delete the record of a job, and its large array."""
-        self._release_blobs(self._blobs_of_uncreated(job))
+        self._release_blobs(self._template_blobs(job))
         self.arrays.pop(job.id, None)
-        self._release_blobs([blob_key(one.digest) for one in job.returned])
+        self._release_blobs([blob_key(file.digest) for file in job.returned])
         self.indexes.count_job(job, -1)
         self.expiry.remove_job(job)
         self.jobs.remove(job.id)
@@ -356,16 +356,16 @@ class State:
     def add_large_array(self, array: LargeArray) -> None:
         """Add a large array. Its job must have a record."""
         self.arrays[array.job_id] = array
-        for key in self._blobs_of_uncreated(self.jobs[array.job_id]):
+        for key in self._template_blobs(self.jobs[array.job_id]):
             self.indexes.use_blob(key)
 
     def count_created(self, job: Job, count: int) -> None:
         """Record that this many more tasks of a large array have got their records."""
         self.put_job(replace(job, uncreated=job.uncreated - count))
         if count == job.uncreated:
-            self._release_blobs(self._blobs_of_uncreated(job))
+            self._release_blobs(self._template_blobs(job))
 
-    def _blobs_of_uncreated(self, job: Job) -> list[int]:
+    def _template_blobs(self, job: Job) -> list[int]:
         # All tasks with a record can succeed before the next ones are created in the same entry. Files survive this
         # moment without a user, but a payload would be deleted at once.
         ref = self.arrays[job.id].spec.payload_ref if job.uncreated else None
@@ -373,15 +373,15 @@ class State:
 
     def retain_returned(self, job: Job, files: Sequence[ReceivedFile]) -> None:
         """Keep files that a task of an unfinished job has returned, although the record of the task is deleted."""
-        for one in files:
-            self.indexes.use_blob(blob_key(one.digest))
+        for file in files:
+            self.indexes.use_blob(blob_key(file.digest))
         size_bytes = job.size_bytes + encoded_bytes(*files)
         self.put_job(replace(job, returned=(*job.returned, *files), size_bytes=size_bytes))
 
     def release_returned(self, job: Job) -> None:
         """Do not keep the files in ``Job.returned`` any more."""
         self.put_job(replace(job, returned=(), size_bytes=job.size_bytes - encoded_bytes(*job.returned)))
-        self._release_blobs([blob_key(one.digest) for one in job.returned])
+        self._release_blobs([blob_key(file.digest) for file in job.returned])
 
     def put_node(self, node: Node) -> None:
         """Add a node, or replace its record."""
@@ -418,7 +418,7 @@ class State:
         """
         if node is not None and node.invitation == invitation:
             return not node.is_locked_out
-        return any(one.id == invitation and one.is_valid(now_ms) for one in self.invitations)
+        return any(other.id == invitation and other.is_valid(now_ms) for other in self.invitations)
 
     def delete_node(self, node: Node) -> None:
         """Delete the record of a node, which must not have any tasks."""
@@ -565,8 +565,8 @@ class ApplyContext:
     """
 
     __slots__ = (
-        "_job_changes",
-        "_values",
+        "_interned",
+        "_job_deltas",
         "by",
         "created_count",
         "effects",
@@ -592,13 +592,13 @@ class ApplyContext:
         self.finished_retries: list[Task] = []
         self.replies: list[Reply] = []
         self.slots: dict[str, NodeSlots] = {}
-        self._job_changes: dict[int, list[int]] = {}
-        self._values: dict[Any, Any] = {}
+        self._job_deltas: dict[int, list[int]] = {}
+        self._interned: dict[Any, Any] = {}
 
     @property
     def has_changes(self) -> bool:
         """Whether there are changes of slots, jobs or dependents that are not in the state yet."""
-        return bool(self.slots or self._job_changes or self.finished or self.finished_retries)
+        return bool(self.slots or self._job_deltas or self.finished or self.finished_retries)
 
     def node_slots(self, node: Node) -> NodeSlots:
         """Return the slots of a node, to change them."""
@@ -609,8 +609,8 @@ class ApplyContext:
 
     def intern(self, value: V) -> V:
         """Return ``value``, or an equal object from an earlier command of this entry, to store it only once."""
-        found: V = self._values.setdefault(value, value)
-        return found
+        interned: V = self._interned.setdefault(value, value)
+        return interned
 
     def task_changed(self, change: TaskChange, task: Task, node: str = "", message: str = "") -> None:
         """Report that a task has changed, with a ``TaskChanged`` effect."""
@@ -621,14 +621,14 @@ class ApplyContext:
             if task.counts_in:
                 self.finished_retries.append(task)
             if task.spec.schedule_id:
-                self._note_end_of_run(task)
+                self._record_run_outcome(task)
 
-    def _note_end_of_run(self, run: Task) -> None:
+    def _record_run_outcome(self, run: Task) -> None:
         # The schedule that has created the run may have been replaced by another one.
         for task, schedule in self.state.schedules_by_owner(run.spec.owner):
             if schedule.last_run == run.id:
-                noted = replace(schedule, last_run_state=stored_strings.LAST_RUN_STATES[run.state])
-                self.state.amend_task(task, replace(task, schedule=noted, changed_index=self.index))
+                updated = replace(schedule, last_run_state=stored_strings.LAST_RUN_STATES[run.state])
+                self.state.amend_task(task, replace(task, schedule=updated, changed_index=self.index))
 
     def change_node(self, change: NodeChange, node: Node) -> None:
         """Add or replace the record of a node, and report the change."""
@@ -650,29 +650,29 @@ class ApplyContext:
         if change is JobChange.FINISHED and (self.state.indexes.dependents or job.returned):
             self.finished.append(job)
 
-    def count_in_job(self, job_id: int | None, left: TaskState, entered: TaskState, count: int = 1) -> None:
+    def count_in_job(self, job_id: int | None, old: TaskState, new: TaskState, count: int = 1) -> None:
         """Count tasks of a job that have changed from one state to another. ``flush_jobs`` then updates the job."""
         if job_id is None:
             return
-        changes = self._job_changes.get(job_id)
-        if changes is None:
-            changes = self._job_changes[job_id] = [0] * 5
-        changes[_COUNTED[left]] -= count
-        changes[_COUNTED[entered]] += count
+        deltas = self._job_deltas.get(job_id)
+        if deltas is None:
+            deltas = self._job_deltas[job_id] = [0] * 5
+        deltas[_COUNTER_INDEX[old]] -= count
+        deltas[_COUNTER_INDEX[new]] += count
 
     def flush_jobs(self) -> list[Job]:
         """Update the records of all jobs whose tasks have changed state (``count_in_job``), and return the new records.
 
         If all tasks of a job have ended, the job is finished.
         """
-        changed, self._job_changes = self._job_changes, {}
-        written = []
-        for job_id, changes in changed.items():
-            if not any(changes):
+        changed, self._job_deltas = self._job_deltas, {}
+        jobs = []
+        for job_id, deltas in changed.items():
+            if not any(deltas):
                 continue
             job = self.state.jobs[job_id]
             before = (job.pending, job.running, job.succeeded, job.failed, job.cancelled)
-            pending, running, succeeded, failed, cancelled = map(add, before, changes)
+            pending, running, succeeded, failed, cancelled = map(add, before, deltas)
             finished = not pending and not running
             job = replace(
                 job,
@@ -685,13 +685,13 @@ class ApplyContext:
                 changed_index=self.index,
             )
             self.state.put_job(job)
-            written.append(job)
+            jobs.append(job)
             if finished:
                 self.job_changed(JobChange.FINISHED, job)
-        return written
+        return jobs
 
 
-_COUNTED = {
+_COUNTER_INDEX = {
     TaskState.PENDING: 0,
     TaskState.RESERVED: 0,  # users see a reserved task as pending
     TaskState.RUNNING: 1,

@@ -46,10 +46,10 @@ def parse_memory_mib(text: str) -> int:
     Raises:
         InvalidRequest: the text is not a size with a unit.
     """
-    found = re.fullmatch(r"(?ai)(\d{1,13}(?:\.\d{1,9})?) ?([KMGT])(?:i?B)?", text)
-    if found is None:
+    match = re.fullmatch(r"(?ai)(\d{1,13}(?:\.\d{1,9})?) ?([KMGT])(?:i?B)?", text)
+    if match is None:
         raise InvalidRequest(f"{text!r} is not a size of memory with a unit", "500M, 8G or 1.5T")
-    return ceil(float(found[1]) * _UNITS_MIB[found[2].upper()])
+    return ceil(float(match[1]) * _UNITS_MIB[match[2].upper()])
 
 
 def format_memory(mib: float) -> str:
@@ -83,7 +83,7 @@ def new_needs(mem: str, gpus: float, limits: Mapping[str, int]) -> Needs:
     if mem and not memory_mib:
         raise InvalidRequest(f"a task cannot run in {mem} of memory", "--mem 8G")
     if gpus and not 1 / WHOLE_GPU <= gpus <= MAX_GPUS:
-        raise _wrong_gpus(str(gpus))
+        raise _invalid_gpus(str(gpus))
     needs = Needs(rounded_up(memory_mib), round(gpus * WHOLE_GPU), tuple(sorted(limits.items())))
     check_needs(needs)
     return needs
@@ -95,14 +95,14 @@ def check_needs(needs: Needs) -> None:
         raise InvalidRequest(f"a task can need at most {format_memory(MAX_MEMORY_MIB)} of memory", "--mem 8G")
     whole, share = divmod(needs.milli_gpus, WHOLE_GPU)
     if not 0 <= whole <= MAX_GPUS or (whole and share):
-        raise _wrong_gpus(format_gpus(needs.milli_gpus))
+        raise _invalid_gpus(format_gpus(needs.milli_gpus))
     if len(dict(needs.limits)) < len(needs.limits) or len(needs.limits) > MAX_LIMITS:
         raise InvalidRequest(f"a task can have at most {MAX_LIMITS} limits, each once", "--limit db=2")
-    for name, most in needs.limits:
-        if not re.fullmatch(_NAME, name) or not 1 <= most <= MAX_LIMIT:
+    for name, maximum in needs.limits:
+        if not re.fullmatch(_NAME, name) or not 1 <= maximum <= MAX_LIMIT:
             raise InvalidRequest(
                 f"the limit {name[:80]!r} needs a name of at most 64 letters and digits, and a number from 1 to "
-                f"{MAX_LIMIT}; it has the number {most}",
+                f"{MAX_LIMIT}; it has the number {maximum}",
                 "--limit db=2",
             )
 
@@ -113,7 +113,7 @@ def check_max_running(max_running: int) -> None:
         raise InvalidRequest(f"max_running must be 0 to {MAX_RUNNING}, not {max_running}", "0 for no limit")
 
 
-def _wrong_gpus(text: str) -> InvalidRequest:
+def _invalid_gpus(text: str) -> InvalidRequest:
     return InvalidRequest(
         f"a task can need up to {MAX_GPUS} whole GPUs or a part of one, not {text}",
         "--gpus 2, or --gpus 0.5 to share one",

@@ -16,17 +16,17 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, ArraySpec, Task, TaskSpec, Value, encoded_bytes
 
-_spec_of = attrgetter("spec")
+_get_spec = attrgetter("spec")
 _without_spec = partial(replace, spec=TaskSpec(""))
 
-_FEW_TEXTS = 100
-_TEXT_BYTES = 64
+_EXEMPT_STRINGS = 100
+_STRING_BYTES = 64
 
 
-def _objects_bytes(spec: TaskSpec) -> int:
+def _overhead_bytes(spec: TaskSpec) -> int:
     """Return what very many texts need besides their encoding: ``"ab"`` has 3 bytes there, and 60 in memory."""
     count = len(spec.args) + 3 * len(spec.env)
-    return _TEXT_BYTES * (count - _FEW_TEXTS) if count > _FEW_TEXTS else 0
+    return _STRING_BYTES * (count - _EXEMPT_STRINGS) if count > _EXEMPT_STRINGS else 0
 
 
 class _SharedSpecs(dict[tuple[int | None, TaskSpec], int]):
@@ -69,13 +69,11 @@ class InputSizes:
 
     def add_similar(self, tasks: Sequence[Task]) -> None:
         """Add the inputs of the tasks of ``State.add_similar``."""
-        first, specs = tasks[0], list(map(_spec_of, tasks))
+        first, specs = tasks[0], list(map(_get_spec, tasks))
         self.memory_bytes += encoded_bytes(*[task.values for task in tasks if task.values])
         self._count_digests(first.spec, len(tasks))
         if first.job_id is not None and first.array_index is not None:
-            specs = [
-                spec for spec, by in Counter(specs).items() if self._shared.count(first.job_id, spec, by)
-            ]
+            specs = [spec for spec, n in Counter(specs).items() if self._shared.count(first.job_id, spec, n)]
         self._count_specs(specs, +1)
 
     def _count_specs(self, specs: Sequence[TaskSpec], by: Literal[1, -1]) -> None:
@@ -85,7 +83,7 @@ class InputSizes:
 
     def _count_digests(self, spec: TaskSpec, by: int) -> None:
         if spec.files or spec.received or spec.payload_ref:
-            digests = [digest for _, digest in spec.files] + [one.digest for one in spec.received]
+            digests = [digest for _, digest in spec.files] + [file.digest for file in spec.received]
             for digest in digests if spec.payload_ref is None else [*digests, spec.payload_ref.digest]:
                 if count := self.digests.pop(digest, 0) + by:
                     self.digests[digest] = count
@@ -95,7 +93,7 @@ def input_sizes(specs: Sequence[TaskSpec]) -> tuple[int, int]:
     """Return how many bytes of specs are in memory, and how many are or will be in blobs."""
     memory_bytes, blob_bytes = encoded_bytes(*specs), 0
     for spec in specs:
-        memory_bytes += _objects_bytes(spec)
+        memory_bytes += _overhead_bytes(spec)
         if spec.payload_ref is not None:
             blob_bytes += spec.payload_ref.size_bytes
         elif len(spec.payload) > INLINE_PAYLOAD_BYTES:  # the leader has not stored it yet
@@ -107,12 +105,12 @@ def input_sizes(specs: Sequence[TaskSpec]) -> tuple[int, int]:
 def values_bytes(array: ArraySpec, count: int) -> int:
     """Return about how large the values of this many tasks of a valid array can be, whichever tasks they are."""
     total_bytes = 0
-    for one in array.parameters:
-        sizes = list(map(len, map(str.encode, one.values)))
-        most_bytes = max(sizes) * count
+    for parameter in array.parameters:
+        sizes = list(map(len, map(str.encode, parameter.values)))
+        max_bytes = max(sizes) * count
         if not array.partial:
-            most_bytes = min(most_bytes, sum(sizes) * array.size // len(sizes))
-        total_bytes += most_bytes + count * encoded_bytes(Value(one.name, ""))
+            max_bytes = min(max_bytes, sum(sizes) * array.size // len(sizes))
+        total_bytes += max_bytes + count * encoded_bytes(Value(parameter.name, ""))
     return total_bytes
 
 
@@ -133,21 +131,21 @@ class FinishedSizes:
     def count(self, task: Task, by: Literal[1, -1]) -> None:
         """Add the record of an ended task, or remove it."""
         if task.job_id is None or task.array_index is None:
-            size_bytes = encoded_bytes(task) + _objects_bytes(task.spec)
+            size_bytes = encoded_bytes(task) + _overhead_bytes(task.spec)
         else:
             size_bytes = encoded_bytes(_without_spec(task))
             if self._shared.count(task.job_id, task.spec, by):
-                size_bytes += encoded_bytes(task.spec) + _objects_bytes(task.spec)
+                size_bytes += encoded_bytes(task.spec) + _overhead_bytes(task.spec)
         self.add(task.spec.owner, by * size_bytes)
 
     def add(self, owner: str, size_bytes: int) -> None:
         """Add bytes of an owner, or remove them if the number is negative."""
         self.size_bytes += size_bytes
-        if own_bytes := self.by_owner.pop(owner, 0) + size_bytes:
-            self.by_owner[owner] = own_bytes
+        if total := self.by_owner.pop(owner, 0) + size_bytes:
+            self.by_owner[owner] = total
 
 
 def records_bytes(tasks: Sequence[Task]) -> int:
     """Return the size of the records of tasks. Equal specs count once."""
-    specs = set(map(_spec_of, tasks))
-    return encoded_bytes(*specs, *map(_without_spec, tasks)) + sum(map(_objects_bytes, specs))
+    specs = set(map(_get_spec, tasks))
+    return encoded_bytes(*specs, *map(_without_spec, tasks)) + sum(map(_overhead_bytes, specs))

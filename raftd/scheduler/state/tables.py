@@ -25,7 +25,7 @@ from raftd.scheduler.state.model import RequestRecord, Task, TaskSpec, TaskState
 
 R = TypeVar("R")
 
-_NEIGHBOURS_BITS = 8
+_CHUNK_BITS = 8
 
 
 class Table(Generic[R]):
@@ -37,12 +37,12 @@ class Table(Generic[R]):
             the order of their keys. Keys that are added in ascending order are the fastest.
     """
 
-    __slots__ = ("_buckets", "_chunks", "_count", "_number", "_shared")
+    __slots__ = ("_buckets", "_chunk_number", "_chunks", "_count", "_shared")
 
     def __init__(self, buckets: int = 0) -> None:
         self._buckets = buckets
         # Returns the number of a key's chunk. A method would double the time of a lookup.
-        self._number = buckets.__rmod__ if buckets else _NEIGHBOURS_BITS.__rrshift__
+        self._chunk_number = buckets.__rmod__ if buckets else _CHUNK_BITS.__rrshift__
         self._chunks: dict[int, dict[int, R]] = {}
         # Never iterate over this set: its order may differ between nodes.
         self._shared: set[int] = set()
@@ -52,19 +52,19 @@ class Table(Generic[R]):
         return self._count
 
     def __contains__(self, key: int) -> bool:
-        return key in self._chunks.get(self._number(key), ())
+        return key in self._chunks.get(self._chunk_number(key), ())
 
     def get(self, key: int) -> R | None:
         """Return the record with this key, or None if there is none."""
-        chunk = self._chunks.get(self._number(key))
+        chunk = self._chunks.get(self._chunk_number(key))
         return None if chunk is None else chunk.get(key)
 
     def __getitem__(self, key: int) -> R:
-        return self._chunks[self._number(key)][key]
+        return self._chunks[self._chunk_number(key)][key]
 
     def put(self, key: int, record: R) -> None:
         """Add a record, or replace it."""
-        number = self._number(key)
+        number = self._chunk_number(key)
         chunk = self._chunks.get(number)
         if chunk is None:
             is_last = self._buckets or not self._chunks or number > next(reversed(self._chunks))
@@ -72,7 +72,7 @@ class Table(Generic[R]):
             if not is_last:
                 self._chunks = dict(sorted(self._chunks.items()))
         elif number in self._shared:
-            chunk = self._own(number, chunk)
+            chunk = self._unshare(number, chunk)
         if key in chunk:
             chunk[key] = record
             return
@@ -89,8 +89,8 @@ class Table(Generic[R]):
         key, stop = first, first + len(records)
         while key < stop:
             self.put(key, records[key - first])  # this creates or copies the chunk
-            number = self._number(key)
-            end = min((number + 1) << _NEIGHBOURS_BITS, stop)
+            number = self._chunk_number(key)
+            end = min((number + 1) << _CHUNK_BITS, stop)
             self._chunks[number].update(zip(range(key, end), records[key - first : end - first], strict=True))
             self._count += end - key - 1
             key = end
@@ -101,10 +101,10 @@ class Table(Generic[R]):
         Raises:
             KeyError: there is no record with this key.
         """
-        number = self._number(key)
+        number = self._chunk_number(key)
         chunk = self._chunks[number]
         if number in self._shared:
-            chunk = self._own(number, chunk)
+            chunk = self._unshare(number, chunk)
         del chunk[key]
         self._count -= 1
         if not chunk:
@@ -127,7 +127,7 @@ class Table(Generic[R]):
         """
         if not self._chunks:
             return
-        start = first >> _NEIGHBOURS_BITS
+        start = first >> _CHUNK_BITS
         if start in self._chunks:
             numbers: Iterator[int] = iter(range(start, next(reversed(self._chunks)) + 1))
         else:
@@ -143,7 +143,7 @@ class Table(Generic[R]):
         This works only if the table was created without ``buckets``.
         """
         for number in reversed(self._chunks):
-            if number <= last >> _NEIGHBOURS_BITS:
+            if number <= last >> _CHUNK_BITS:
                 for key, record in reversed(self._chunks[number].items()):
                     if key <= last:
                         yield key, record
@@ -157,13 +157,13 @@ class Table(Generic[R]):
         self._shared = set(self._chunks)
         return tuple(self._chunks.values())
 
-    def _own(self, number: int, chunk: dict[int, R]) -> dict[int, R]:
+    def _unshare(self, number: int, chunk: dict[int, R]) -> dict[int, R]:
         self._shared.discard(number)
         copy = self._chunks[number] = chunk.copy()
         return copy
 
 
-_OWN_BYTES = 2_048
+_INLINE_SPEC_BYTES = 2_048
 """If an encoded task would need more bytes than this, its spec is stored separately. Then a change of the task does not
 encode the spec again."""
 
@@ -201,9 +201,9 @@ PackedTask = bytes | SharedSpecTask
 
 def pack(task: Task) -> PackedTask:
     """Encode a task."""
-    if task.array_index is None and len(task.spec.payload) <= _OWN_BYTES:
+    if task.array_index is None and len(task.spec.payload) <= _INLINE_SPEC_BYTES:
         data = encode(task)
-        if len(data) <= _OWN_BYTES:
+        if len(data) <= _INLINE_SPEC_BYTES:
             return data
     return SharedSpecTask(task.spec, task.request_id, encode(replace(task, spec=_NO_SPEC, request_id="")))
 
@@ -220,7 +220,7 @@ def as_task(record: Task | PackedTask) -> Task:
     return record if isinstance(record, Task) else unpack(record)
 
 
-_common_of_task = attrgetter(
+_common_fields = attrgetter(
     *[
         name
         for name in Task.__struct_fields__
@@ -242,14 +242,14 @@ def similar_runs(records: Iterable[Task | PackedTask]) -> Iterator[tuple[list[Ta
     for record in records:
         task = as_task(record)
         if tasks and (
-            _common_of_task(task) != common
+            _common_fields(task) != common
             or task.id != tasks[-1].id + 1
             or (task.spec is not tasks[0].spec and not _is_similar(task.spec, tasks[0].spec))
         ):
             yield tasks, packed if len(tasks) == len(packed) > 1 and packed[0] == pack(tasks[0]) else []
             tasks, packed = [], []
         if not tasks:
-            common = _common_of_task(task) if task.state is TaskState.PENDING else None
+            common = _common_fields(task) if task.state is TaskState.PENDING else None
         tasks.append(task)
         if not isinstance(record, Task):
             packed.append(record)
@@ -349,7 +349,7 @@ class TaskTable:
 
     def unfinished(self, task_ids: range) -> list[int]:
         """Return which of these tasks have not ended."""
-        return [one.id for one in self.summaries(task_ids) if not one.state.terminal]
+        return [task.id for task in self.summaries(task_ids) if not task.state.terminal]
 
     def freeze(self) -> tuple[dict[int, Task | PackedTask], ...]:
         """Return the current tasks as chunks that never change. Read each record with ``as_task``."""
@@ -473,12 +473,12 @@ class RequestTable:
     def thaw(cls, chunks: Iterable[dict[int, bytes]], oldest_number: int, next_number: int) -> RequestTable:
         """Return a table with these records, which can be in any order."""
         table = cls(oldest_number, next_number)
-        in_line = []
+        unexpired = []
         for chunk in chunks:
             for key, data in chunk.items():
                 table._table.put(key, data)
                 number = _decode_request(data).number
                 if number >= oldest_number:
-                    in_line.append((number, key))
-        table._keys.extend(key for _, key in sorted(in_line))
+                    unexpired.append((number, key))
+        table._keys.extend(key for _, key in sorted(unexpired))
         return table

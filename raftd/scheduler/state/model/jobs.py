@@ -78,7 +78,7 @@ class ArraySpec(Record):
         ordered = sorted(set(indexes))
         if not ordered:
             raise ValueError("an array needs at least one index")
-        run = next((at for at, index in enumerate(ordered) if index != ordered[0] + at), len(ordered))
+        run = next((i for i, index in enumerate(ordered) if index != ordered[0] + i), len(ordered))
         return cls(ordered[0], ordered[run - 1], max_failures, tuple(ordered[run:]), max_running)
 
     @classmethod
@@ -102,14 +102,14 @@ class ArraySpec(Record):
             ValueError: there are no values, or the names in `zipped` are unknown or differ in their number of values.
         """
         named = values if isinstance(values, Mapping) else {"": values}
-        if any(isinstance(one, str) for one in (zipped, *named.values())):
+        if any(isinstance(column, str) for column in (zipped, *named.values())):
             raise TypeError("each needs lists, and would split a text into letters; try: [text]")
         columns = [name for name in named if name in zipped]
         parameters = tuple(
-            Parameter(name, tuple([to_utf8(str(one)) for one in named[name]]), name in columns[1:])
+            Parameter(name, tuple([to_utf8(str(value)) for value in named[name]]), name in columns[1:])
             for name in dict.fromkeys([*columns, *named])
         )
-        if not parameters or not all(one.values for one in parameters):
+        if not parameters or not all(parameter.values for parameter in parameters):
             raise ValueError("an array needs at least one value for each name")
         count = cls(0, 0, parameters=parameters).combination_count
         if not count or len(columns) < len(set(zipped)):
@@ -118,8 +118,8 @@ class ArraySpec(Record):
 
     def only(self, indexes: Iterable[int]) -> Self:
         """Return the array with only these of its indexes. The tasks keep their indexes and their values."""
-        part = self.of(indexes, max_failures=self.max_failures, max_running=self.max_running)
-        return replace(part, parameters=self.parameters, partial=bool(self.parameters))
+        subset = self.of(indexes, max_failures=self.max_failures, max_running=self.max_running)
+        return replace(subset, parameters=self.parameters, partial=bool(self.parameters))
 
     def index_at(self, position: int) -> int:
         """Return the index of the task at this position, which counts from 0."""
@@ -128,24 +128,24 @@ class ArraySpec(Record):
 
     def values_at(self, index: int) -> tuple[Value, ...]:
         """Return the values of the task with this index; empty without parameters."""
-        found = []
+        values = []
         for parameter in reversed(self.parameters):
-            rest, place = divmod(index, len(parameter.values))
-            found.append(Value(parameter.name, parameter.values[place], parameter.zipped))
+            rest, offset = divmod(index, len(parameter.values))
+            values.append(Value(parameter.name, parameter.values[offset], parameter.zipped))
             index = index if parameter.zipped else rest
-        return tuple(reversed(found))
+        return tuple(reversed(values))
 
     @property
     def combination_count(self) -> int:
         """The number of combinations of values; 0 if one parameter has none, or zipped ones differ in their number."""
-        counts = [len(one.values) for one in self.parameters]
+        counts = [len(p.values) for p in self.parameters]
         pairs = zip(self.parameters, counts, [0, *counts], strict=False)
-        return prod([int(0 < count == before) if one.zipped else count for one, count, before in pairs])
+        return prod([int(0 < count == previous) if p.zipped else count for p, count, previous in pairs])
 
     @property
     def names(self) -> tuple[str, ...]:
         """The names of the parameters."""
-        return tuple([one.name for one in self.parameters])
+        return tuple([parameter.name for parameter in self.parameters])
 
     @property
     def size(self) -> int:
