@@ -1,4 +1,4 @@
-"""``python -m raftd``: the same as the ``raftd`` command."""
+"""Entry point for ``python -m raftd``."""
 
 from raftd.app.cli import main
 

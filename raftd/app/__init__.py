@@ -1,7 +1,7 @@
-"""The command ``raftd``, its process, and how members and workers are put together.
+"""The ``raftd`` command, the process lifecycle, and the wiring of members and workers.
 
-Here belongs everything that happens once, at the start or the end of a process: options, the first start, and the order
-in which the parts start and stop. What the parts do while the node runs does not belong here.
+This package covers startup and shutdown: options, bootstrap, and the order in which components start and stop.
+Steady-state behaviour belongs elsewhere.
 
-Read ``process`` first, then ``member_server``.
+Start with ``process``, then ``member_server``.
 """

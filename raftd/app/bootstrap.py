@@ -1,7 +1,7 @@
-"""Open the data directory of a node. At the first start, create it from the join file.
+"""Opens a node's data directory, bootstrapping it from the join file on first start.
 
-A founding member gets the genesis entry: entry 1 of the log, with the first members. It is identical on all of them. A
-member that joins later starts with an empty log and receives the entries from the leader. A worker has no log.
+Every initial member writes the same genesis entry: log entry 1, which lists the initial members. A member that joins
+later starts with an empty log and catches up from the leader. Workers have no log.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ GENESIS_TERM = 1
 def open_member(
     config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner, *, moved: bool
 ) -> DataDirectory:
-    """Open the data directory of a member. This waits for the other members if it founds the cluster, or was moved."""
+    """Open a member's data directory. Bootstrap and relocation block until the other members respond."""
     path, cluster_id = str(config.data_dir), int(join_file.cluster_id, 16)
     if config.name != join_file.name:
         raise ConfigError(
@@ -77,7 +77,7 @@ def open_member(
     if (torn := directory.recovered.torn_tail) is not None:
         log.warning("discarded an unacknowledged torn write at the end of the log: %s", torn)
     if directory.is_unconfirmed:
-        from raftd.app.relocation_check import confirm_copy  # slow to import, and few starts need it
+        from raftd.app.relocation_check import confirm_copy  # slow to import and rarely needed
 
         try:
             runner.run(confirm_copy(config, directory))
@@ -91,7 +91,7 @@ def open_member(
 async def open_worker(
     config: NodeConfig, join_file: JoinFile, until_ms: float, *, moved: bool
 ) -> WorkerDirectory:
-    """Open the data directory of a worker. If it has no valid certificate, ask the members until ``until_ms``."""
+    """Open a worker's data directory and obtain a certificate if needed, retrying until ``until_ms``."""
     path, cluster_id = str(config.data_dir), int(join_file.cluster_id, 16)
     if not has_store(path):
         store_id = create_worker_dir(config.data_dir, config.name, cluster_id)
@@ -108,11 +108,11 @@ async def open_worker(
 
 
 def _bootstrap(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner) -> None:
-    """Create the data directory of a founding member, after all members have confirmed that it never had another."""
-    from raftd.app.first_start import confirm_first_start  # slow to import, and few starts need it
+    """Create an initial member's data directory, once all members confirm that it has never started before."""
+    from raftd.app.first_start import confirm_first_start  # slow to import and rarely needed
 
-    # If the directory or the backup cannot be used, report this now, and not when all members are up. The others wait
-    # for this member, so no member begins before all of them have the right backup.
+    # Fail fast on an unusable directory or backup. Since the others wait for this member, this also ensures that none
+    # of them starts until all have the right backup.
     _parse_members(join_file.members)
     ensure_empty_directory(str(config.data_dir))
     backup = _verify_backup(config, join_file) if join_file.backup else None
@@ -124,13 +124,13 @@ def _bootstrap(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner) 
 
 
 def _verify_backup(config: NodeConfig, join_file: JoinFile) -> RestoreSource:
-    """Return the backup from which the cluster is made, after reading all of it."""
-    from raftd.backup.archive import RestoreSource  # slow to import, and few starts need them
+    """Return the backup to restore from, after verifying it in full."""
+    from raftd.backup.archive import RestoreSource  # slow to import and rarely needed
     from raftd.backup.restore import check_restorable
 
     backup = RestoreSource.parse(join_file.backup, config.join_file.parent)
     log.info("verifying backup %s", backup.path)
-    next(backup.members())  # this refuses a missing file, and another backup
+    next(backup.members())  # raises if the file is missing or is a different backup
     check_restorable(backup.path, accept_loss=backup.accept_loss)
     return backup
 
@@ -143,11 +143,11 @@ def create_bootstrap_dir(
     segment_bytes: int,
     backup: RestoreSource | None = None,
 ) -> None:
-    """Create the data directory of a founding member.
+    """Create the data directory for an initial member.
 
     Args:
-        cluster_id, members: as in a join file. ``name`` must be one of the members.
-        backup: contains the first state of the cluster; None for an empty cluster.
+        cluster_id, members: in join file syntax. ``members`` must include ``name``.
+        backup: the cluster's initial state, or None for an empty cluster.
     """
     genesis = Genesis(int(cluster_id, 16), FIRST_EPOCH, _parse_members(members))
     store_id = next(member.store_id for member in genesis.members if member.name == name)
@@ -156,7 +156,7 @@ def create_bootstrap_dir(
         entry = Entry(GENESIS_TERM, 1, EntryType.CONFIGURATION, encode_genesis(genesis))
         init_directory(path, identity, HardState(GENESIS_TERM, 0, 1), (entry,), segment_bytes=segment_bytes)
         return
-    from raftd.backup.restore import restore_backup  # slow to import, and few starts need it
+    from raftd.backup.restore import restore_backup  # slow to import and rarely needed
 
     def fill() -> None:
         restore_backup(RealFileSystem(), data_dir, backup, genesis, GENESIS_TERM)
@@ -166,13 +166,13 @@ def create_bootstrap_dir(
 
 
 def create_joining_dir(data_dir: Path, identity: Identity, segment_bytes: int) -> None:
-    """Create the data directory of a member that will be added to a running cluster."""
-    # Term 0, no vote and no entry: the leader sends the node the whole log, or a snapshot.
+    """Create the data directory for a member that joins a running cluster."""
+    # The node starts empty, and the leader sends it the whole log or a snapshot.
     init_directory(str(data_dir), identity, HardState(0, 0, 0), (), segment_bytes=segment_bytes)
 
 
 def create_worker_dir(data_dir: Path, name: str, cluster_id: int) -> int:
-    """Create the data directory of a worker with a new private key. Return the store id, which depends on the key."""
+    """Create a worker's data directory and private key. Return the store id, which is derived from the key."""
     key = create_key()
     store_id = derive_store_id(public_key(key))
     init_worker(str(data_dir), Identity(cluster_id, store_id, name, worker=True), key)
@@ -180,12 +180,12 @@ def create_worker_dir(data_dir: Path, name: str, cluster_id: int) -> int:
 
 
 def new_store_id() -> int:
-    """Return a random store id. It has 64 bits, so it is practically impossible that two nodes get the same one."""
+    """Return a random, nonzero store id. With 64 bits, collisions are negligible."""
     return secrets.randbelow((1 << 64) - 1) + 1
 
 
 def _parse_members(specs: Sequence[str]) -> tuple[Member, ...]:
-    """Parse the members of a new cluster. Raises ``ConfigError`` if two share a name, a store id or an address."""
+    """Parse the initial members. Raises ``ConfigError`` on a duplicate name, store id or address."""
     members = tuple(Member(*parse_member("members", spec), voter=True) for spec in specs)
     for field, values in (
         ("name", [member.name for member in members]),

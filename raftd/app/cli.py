@@ -1,14 +1,13 @@
-"""The ``raftd`` command: reads flags and starts a node.
+"""The ``raftd`` command line.
 
-Each command imports slow modules such as gRPC itself, so that commands that do not need them start fast.
+Slow modules such as gRPC are imported lazily, so that commands that do not need them start fast.
 
 Exit codes:
-
     0    success
-    1    an error that no other code describes
-    2    a wrong flag or setting
-    3    the data directory cannot be used: it belongs to another node, was removed from the cluster, is in use, is
-         damaged, has an entry that cannot be applied, or its disk has failed
+    1    any other error
+    2    invalid flag or setting
+    3    unusable data directory: it belongs to another node, was removed from the cluster, is locked or corrupt,
+         contains an entry that cannot be applied, or is on a failed disk
     130  interrupted
 """
 
@@ -47,19 +46,18 @@ MOVED_HELP = (
 )
 
 COMMON_SETTINGS = 12
-"""``raftd run --help`` shows this many settings: the first fields of ``Config``."""
+"""The number of leading ``NodeConfig`` fields that ``raftd run --help`` shows."""
 
 GC_THRESHOLD = 20_000
-"""How many new objects start a garbage collection.
+"""The number of allocations that triggers a young-generation garbage collection.
 
-With Python's default of 700, a busy node would collect hundreds of times a second, and each full collection visits all
-tasks (36 ms for 200,000 objects).
+At Python's default of 700, a busy node would collect hundreds of times per second, and each full collection traverses
+all tasks (36 ms for 200,000 objects).
 
-Every fifth collection also includes the middle generation: objects that have survived one collection. If this
-generation were collected less often, it would become larger. After many submissions, its collection could then take so
-long that followers start an election.
+Every fifth collection includes the middle generation. Collecting it less often would let it grow, until the GC pause
+after a burst of submissions is long enough to trigger an election.
 
-The value is set before the modules of a node are imported: that creates many objects and no garbage.
+The threshold is set before the node's modules are imported, because importing allocates many objects but no garbage.
 """
 
 app = typer.Typer(
@@ -83,14 +81,14 @@ def exit_code(error: RaftdError) -> int:
 
 
 def print_error(error: RaftdError) -> None:
-    """Print an error and what to try next."""
+    """Print an error and its hint to stderr."""
     print(f"error: {error.message}", file=sys.stderr)
     if error.try_:
         print(f"try: {error.try_}", file=sys.stderr)
 
 
 class _RunCommand(TyperCommand):
-    """``raftd run``, which has an option for each setting. Their values reach the function as ``context.obj``."""
+    """``raftd run``, with a generated option per setting. The values are passed in ``context.obj``."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -212,12 +210,12 @@ def version() -> None:
 
 
 def _with_default_command(argv: list[str]) -> list[str]:
-    """Insert ``run`` if the command is missing: ``raftd --join-file FILE``."""
+    """Default to the ``run`` subcommand, as in ``raftd --join-file FILE``."""
     return ["run", *argv] if argv and argv[0].startswith("--") and argv[0] != "--help" else argv
 
 
 def main() -> NoReturn:
-    """Run the command ``raftd``. The installed script calls this function."""
+    """Entry point of the ``raftd`` console script."""
     gc.set_threshold(GC_THRESHOLD, 5, 400)
     try:
         code = app(_with_default_command(sys.argv[1:]), standalone_mode=False)
@@ -227,7 +225,7 @@ def main() -> NoReturn:
     except KeyboardInterrupt:
         sys.exit(130)
     except Exception as error:
-        # Typer has its own exceptions for wrong usage and Ctrl-C. Any other exception is a bug: log its traceback.
+        # Typer raises its own exceptions for usage errors and Ctrl-C. Anything else is a bug, so log the traceback.
         if isinstance(error, typer.Abort):
             sys.exit(130)
         show = getattr(error, "show", None)

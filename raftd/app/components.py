@@ -1,4 +1,4 @@
-"""What members and workers both have: an identity, blobs, an executor, a server, and the way to start and stop."""
+"""Components and lifecycle shared by members and workers: identity, blob store, executor and RPC server."""
 
 from __future__ import annotations
 
@@ -41,19 +41,17 @@ log = logging.getLogger(__name__)
 SERVER_GRACE_S = 1.0
 
 Fatal = Callable[[BaseException], None]
-"""Called with the reason, from any thread, when the node cannot continue. It must end the process at once, so that
-nothing more is acknowledged."""
+"""Fatal error handler, callable from any thread. It must abort the process before anything else is acknowledged."""
 
 
 class NodeComponents:
-    """The parts of one node, connected but not started.
+    """A node's common components, wired together but not yet started.
 
     Raises:
-        ConfigError: the join file or the certificate cannot be read, or ``config.allow`` names an unknown task kind.
+        ConfigError: the join file or certificate is unreadable, or ``config.allow`` names an unknown task kind.
 
     Attributes:
-        started: stops the parts that run, in the reverse order of their start. If one fails to stop, the others are
-            stopped anyway.
+        exit_stack: stops running components in reverse start order, even if some of them fail to stop.
     """
 
     def __init__(self, config: NodeConfig, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> None:
@@ -77,7 +75,7 @@ class NodeComponents:
         self.blobs = LocalBlobs(files, PackStore(RealFileSystem(), str(blobs / "packs")))
 
     def create_executor(self, role: str, leaders: LeaderWatcher, blobs: BlobStore) -> Executor:
-        """Make the executor, which runs attempts for the current leader."""
+        """Create the executor, which runs attempts for the current leader."""
         config, local = self.config, self.local
         return Executor(
             ExecutorConfig(
@@ -101,7 +99,7 @@ class NodeComponents:
 
     @asynccontextmanager
     async def starting(self) -> AsyncIterator[AsyncExitStack]:
-        """Yield ``exit_stack``. If a part fails to start within the block, stop the parts that already run."""
+        """Yield ``exit_stack``, and unwind it if the block fails."""
         async with self.exit_stack:
             self.exit_stack.callback(self.directory.close)
             yield self.exit_stack
@@ -118,12 +116,12 @@ class NodeComponents:
         )
 
     async def stop(self) -> None:
-        """Stop all parts, and close the data directory."""
+        """Stop all components and close the data directory."""
         await self.exit_stack.aclose()
         log.info("%s has stopped", self.local.name)
 
     def spawn(self, *coros: Coroutine[object, object, None]) -> None:
-        """Run these coroutines until the node stops. If one fails, end the node."""
+        """Run coroutines in the background until shutdown. An exception in any of them is fatal."""
         for coro in coros:
             task = asyncio.create_task(coro)
             task.add_done_callback(self._on_task_done)
@@ -136,7 +134,7 @@ class NodeComponents:
     async def serve(
         self, server: RpcServer, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
     ) -> OutputReplicator:
-        """Answer calls, and copy the output of this node's attempts to members."""
+        """Start serving RPCs and replicating task output to the voters."""
         self.exit_stack.push_async_callback(server.stop, SERVER_GRACE_S)
         await server.start()
         replicator = OutputReplicator(
@@ -149,14 +147,14 @@ class NodeComponents:
         return replicator
 
     async def run_tasks(self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Run the tasks that the leader sends. ``leave``: see ``Executor.stop``."""
+        """Start running tasks. See ``Executor.stop`` for ``leave``."""
         self.exit_stack.push_async_callback(
             executor.stop, max(self.config.stop_grace_ms, SHUTDOWN_MARGIN_MS), leave
         )
         await executor.start()
 
     def serve_metrics(self, executor: Executor, extra: Callable[[], Metrics] = lambda: ()) -> None:
-        """Serve metrics on the address of ``--metrics`` until the node stops. Raises ``ConfigError`` if it cannot."""
+        """Serve metrics at ``--metrics`` until shutdown. Raises ``ConfigError`` if the address cannot be bound."""
         from raftd.monitoring.metrics import executor_metrics, machine_metrics
         from raftd.monitoring.metrics_server import MetricsServer  # slow to import
 
@@ -169,27 +167,24 @@ class NodeComponents:
         self.spawn(server.run())
 
     async def next_incarnation(self) -> int:
-        """Increase the incarnation by one, durably, and return it.
+        """Durably increment the incarnation and return it.
 
         Raises:
-            DiskFull: the disk is full; the call can be repeated.
-            StorageError: the file cannot be written.
+            DiskFull: the disk is full; the call is safe to retry.
+            StorageError: any other write failure.
         """
         try:
             return await asyncio.to_thread(self.directory.next_incarnation)
         except StorageFailed as error:
             if not error.full:
                 raise
-            # The caller can repeat the call even after a failed fsync, because each call writes and syncs a new file.
+            # Retrying is safe even after a failed fsync, because each call writes and syncs a new file.
             raise DiskFull(
                 error.message, try_="free some space; the node then continues by itself"
             ) from error
 
     async def mark_stopped(self) -> None:
-        """Record that this node will write nothing more to its data directory.
-
-        Copies of the directory that are made after this call are complete.
-        """
+        """Record a clean shutdown, which marks later copies of the data directory as complete."""
         try:
             await asyncio.to_thread(self.directory.mark_stopped)
         except StorageError as error:
@@ -199,7 +194,7 @@ class NodeComponents:
             )
 
     def halt(self, error: BaseException) -> None:
-        """End this node. If its data directory is a copy, or its log or state is wrong, refuse later starts."""
+        """Abort the node. If its store is a copy or has an invalid log or state, also ban it from restarting."""
         if isinstance(error, OldCopy | StoreTwice | LostEntries | StateDiverged):
             try:
                 self.directory.condemn(error.message, error.code)

@@ -1,7 +1,7 @@
-"""What this node needs to identify itself to others: its name, its certificate, and its keys.
+"""Node credentials: loading the identity and keys, and obtaining and renewing certificates.
 
-A member has the key that signs certificates, and signs its own at each start. Otherwise a cluster that was off for a
-year could never start again. A worker has a certificate that a member has signed.
+Members hold the signing key and issue their own certificate on every start; otherwise a cluster that was down for a
+year could never restart. Workers obtain their certificate from a member.
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ from raftd.transport.peer_client import PeerClient
 log = logging.getLogger(__name__)
 
 MAX_SLEEP_S = 3600.0
-"""How often to check at least whether the certificate needs a renewal: clocks can be set, and machines can sleep."""
+"""The maximum interval between renewal checks, in case the clock jumps or the machine is suspended."""
 
 JOIN_TIMEOUT_MS = 30_000
 
 
 def member_node(config: NodeConfig, identity: Identity, start: int = 0) -> LocalNode:
-    """Return a member as it presents itself to others, with a new certificate.
+    """Return a member's network identity, with a freshly issued certificate.
 
     Args:
-        start: a random number for this start of the process; 0 if others need not notice a restart.
+        start: a random id for this process start, or 0 if peers need not detect restarts.
     """
     cluster_id, store_id = identity.cluster_id, identity.store_id
     join_file = read_member_file(config, cluster_id)
@@ -65,7 +65,7 @@ def member_node(config: NodeConfig, identity: Identity, start: int = 0) -> Local
 
 
 def worker_node(config: NodeConfig, identity: Identity, start: int) -> LocalNode:
-    """Return a worker as it presents itself to others, with what ``accept_invitation`` has stored."""
+    """Return a worker's network identity, using the credentials stored by ``accept_invitation``."""
     path = str(config.data_dir)
     return LocalNode(
         identity.cluster_id,
@@ -78,7 +78,7 @@ def worker_node(config: NodeConfig, identity: Identity, start: int) -> LocalNode
 
 
 def read_member_file(config: NodeConfig, cluster_id: int) -> JoinFile:
-    """Read the join file of a member again. It may have been replaced while the member has waited for the others."""
+    """Reload a member's join file, which may have been replaced while the member waited for its peers."""
     join_file = read(config.join_file)
     if not join_file.signer.belongs_to(cluster_id):
         raise WrongIdentity(
@@ -89,10 +89,10 @@ def read_member_file(config: NodeConfig, cluster_id: int) -> JoinFile:
 
 
 def client_variables(config: NodeConfig, local: LocalNode) -> dict[str, str]:
-    """Return the environment variable with which tasks on this node connect to the cluster.
+    """Return the environment that lets tasks on this node connect to the cluster.
 
-    It contains the store id and the address of this node, and the path of the accepted signing certificates. With the
-    store id, a task can also call its own node if that is a worker.
+    It holds the node's store id and address, and the path of the trust bundle. The store id allows a task to connect to
+    its own node even if that is a worker.
     """
     directory = str(config.data_dir.absolute())
     write_trusted(RealFileSystem(), directory, local.tls.trusted)
@@ -100,16 +100,16 @@ def client_variables(config: NodeConfig, local: LocalNode) -> dict[str, str]:
 
 
 async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = JOIN_TIMEOUT_MS) -> None:
-    """Exchange the token of an invitation for a certificate, unless this worker has a valid one of that invitation.
+    """Exchange an invitation token for a certificate, unless the worker already has a valid one for this invitation.
 
-    The worker keeps its store. If the cluster knows this store, the invitation may have expired.
+    The worker keeps its store. An expired invitation is accepted if the cluster already knows that store.
 
     Raises:
-        Unavailable: no member has answered for ``wait_ms``.
-        RaftdError: a member refuses the invitation or the store.
+        Unavailable: no member responded within ``wait_ms``.
+        RaftdError: a member rejected the invitation or the store.
     """
     pem, trusted = read_certificate(data_dir), invitation.signing_certificates.encode()
-    # Never go back to the keys of an old file: a removed member may have them.
+    # Never roll back to the keys in a stale join file: a removed member may still hold them.
     if b"BEGIN CERTIFICATE" in pem and not is_newer(trusted, read_trusted(data_dir)):
         trusted = read_trusted(data_dir)
     token = InvitationToken.read(invitation.token.encode())
@@ -126,7 +126,7 @@ async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = 
 
 
 async def _join(data_dir: str, pem: bytes, invitation: JoinFile, tls: TlsConfig) -> None:
-    """Get a certificate for the key in ``identity`` with the token of an invitation, and store it."""
+    """Request and store a certificate for the key in ``pem``, authenticating with the invitation token."""
     addresses = [address for _, address in invitation.addresses]
     reason = ""
     for address in addresses:
@@ -144,10 +144,10 @@ async def _join(data_dir: str, pem: bytes, invitation: JoinFile, tls: TlsConfig)
 
 
 async def renew_worker(data_dir: str, client: PeerClient, members: Sequence[Member], token: str) -> None:
-    """Let one of these members sign a new certificate for this worker, and use it. ``token`` is of its invitation."""
+    """Renew a worker's certificate, trying each member in order. ``token`` is the worker's invitation token."""
     tls = client.local.tls
     if len(tls.keys) == 1:
-        token = ""  # members need it only while the signing key is replaced
+        token = ""  # only required during key rotation
     failure: RaftdError = PeerUnreachable("no member is known")
     for member in members:
         remote = RemoteNode(member.name, member.store_id, member.address)
@@ -162,14 +162,14 @@ async def renew_worker(data_dir: str, client: PeerClient, members: Sequence[Memb
 
 
 def _store_certificate(data_dir: str, pem: bytes, credentials: WorkerCredentials) -> bytes:
-    """Store the new certificate of a worker. Return it with the private key in ``identity``, as one PEM text."""
+    """Store a worker's new certificate, and return it bundled with the private key from ``pem``."""
     key = private_key(pem)
     write_certificate(RealFileSystem(), data_dir, key, credentials.certificate, credentials.trusted)
     return key + credentials.certificate
 
 
 async def renewal_loop(tls: TlsConfig, renew: Callable[[], Awaitable[None]]) -> None:
-    """Call ``renew`` whenever a twelfth of the time of this node's certificate has passed. Runs until cancelled."""
+    """Call ``renew`` whenever a twelfth of the certificate's lifetime has elapsed. Runs until cancelled."""
     last_error = ""
     while True:
         validity = read_validity(tls.identity)

@@ -1,26 +1,24 @@
-"""The first start of a member from its join file.
+"""Prevents a member from bootstrapping twice.
 
-The file contains the identity of the store, so it could create the same store twice: again after the disk was lost. The
-second store would have forgotten how it has voted, and could vote for another leader of the same term. So a member
-without files first asks all members, and creates its store only if none of them knows an earlier start:
+A join file fixes the store's identity, so after a disk loss it could recreate the same store. That store would have no
+record of its votes and could vote twice in one term. A member without a data directory therefore polls all members, and
+creates its store only if none of them has seen it start before:
 
-1. While it waits, it has no store, votes for no candidate and acknowledges nothing. If it is restarted, it waits again.
-2. All members must answer, because only one of them may know. So the first start of a cluster waits until all its
-   members are up. Each of them already answers while it waits.
-3. Then the node creates its store, writes the number of this start to its disk, and takes part in elections. If it
-   crashes before that, it has sent no message of Raft, and it can begin again at any step.
+1. While waiting, it has no store and neither votes nor acknowledges entries. After a restart it waits again.
+2. Every member must respond, because any one of them could be the only witness. Bootstrap thus blocks until all members
+   are up. Members that are waiting themselves still respond.
+3. The node then creates its store, persists its start id, and takes part in elections. Until then it has sent no Raft
+   message, so it can safely start over after a crash.
 
-This is safe: a vote or an acknowledgement has an effect only if another member receives it, and that member writes the
-start of the sender to its own disk before it handles the message. So if the disk of this node is lost, that member
-still knows an earlier start. There are three exceptions:
+This is safe because a vote or acknowledgement only matters if a peer receives it, and that peer persists the sender's
+start before handling the message. The record therefore survives the loss of the sender's disk, with three exceptions:
 
-- That member was removed from the cluster. So if the members have changed since the file was written, the node does not
-  start, and must be replaced.
-- That member has lost its disk, too. If this happens to a majority of the members, Raft cannot protect the data.
-- The cluster has only one member. If its disk is lost, the cluster begins again without data.
+- The peer was removed from the cluster. If the membership has changed since the join file was written, the node
+  therefore fails to start and must be replaced.
+- The peer lost its disk too. Raft cannot protect data against the loss of a majority.
+- The cluster has a single member. After a disk loss it restarts empty.
 
-The node also calls its own address. If the file was copied to two machines, only the one at the address in the file can
-continue.
+The node also polls its own address. If the join file was copied to two machines, only the one at that address proceeds.
 """
 
 from __future__ import annotations
@@ -41,12 +39,12 @@ log = logging.getLogger(__name__)
 
 
 async def confirm_first_start(config: NodeConfig, join_file: JoinFile) -> None:
-    """Return when all members have answered, and none of them knows an earlier start of this node's store.
+    """Wait until every member confirms that this store has never started before.
 
     Raises:
-        LostStore: a member knows an earlier start, or the members of the cluster have changed.
+        LostStore: a member has seen an earlier start, or the membership has changed.
         StoreRemoved: this store was removed from the cluster.
-        ConfigError: the node cannot listen on its address.
+        ConfigError: the listen address cannot be bound.
     """
     members = [RemoteNode(*parse_member("members", spec)) for spec in join_file.members]
     identity = Identity(int(join_file.cluster_id, 16), join_file.store_id, join_file.name)
@@ -59,7 +57,7 @@ async def confirm_first_start(config: NodeConfig, join_file: JoinFile) -> None:
             )
         present = {member.store_id for member in others}
         removed = [member.name for member in members if member.store_id not in present]
-        if present and removed:  # a member that has just started names no members yet
+        if present and removed:  # a peer that has just started reports no members yet
             raise LostStore(config.data_dir, identity.name, f"the cluster has replaced {', '.join(removed)}")
 
     def report(missing: Mapping[str, str]) -> None:

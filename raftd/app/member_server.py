@@ -1,4 +1,4 @@
-"""A member of the cluster: creates its parts, and starts and stops them in order."""
+"""Wiring, startup and shutdown of a cluster member."""
 
 from __future__ import annotations
 
@@ -57,27 +57,24 @@ from raftd.transport.peer_blobs import GrpcPeerBlobs
 from raftd.transport.snapshot_sender import SnapshotSender
 
 TRANSFER_TIMEOUT_S = 2.0
-"""How long a stopping leader waits for another node to take over. The transfer fails after an election timeout."""
+"""How long a leader waits for a leadership transfer at shutdown. The transfer fails after an election timeout."""
 
 FLUSH_TIMEOUT_S = 10.0
-"""How long a node waits for its disk when it stops. Data that is not written by then was never acknowledged."""
+"""How long shutdown waits for pending writes. Anything still unwritten was never acknowledged."""
 
 REMOVAL_PROBE_S = 0.2
-"""How often a removed node contacts the other nodes, to find out whether they know about its removal.
-
-The node waits for that before it ends. A node that knows about the removal refuses the call.
-"""
+"""How often a removed node probes its peers. It exits once they have learned of the removal and reject the probe."""
 
 
 class MemberServer:
-    """A member: a node that has the log and executes tasks. Call ``start`` and ``stop`` once each, on one event loop.
+    """A node that replicates the log and runs tasks. Call ``start`` and ``stop`` once each, on the same event loop.
 
     Args:
         directory: the open data directory; ``stop`` closes it.
 
     Raises:
-        ConfigError: the join file or the trace file cannot be opened, or the port is in use.
-        StorageError: the snapshot cannot be read.
+        ConfigError: the join file or trace file cannot be opened, or the port is in use.
+        StorageError: the snapshot is unreadable.
         UnknownFormat: a newer version wrote the data directory.
     """
 
@@ -180,7 +177,7 @@ class MemberServer:
         )
 
     def _subscribe(self) -> None:
-        """Let the network and the applier call the parts that were made after them."""
+        """Register callbacks for components that were created after the network and the applier."""
         member = self.member
         self._network.on_unreachable = member.node.loop.report_unreachable
         self._network.on_exited = self._on_peer_exited
@@ -194,7 +191,7 @@ class MemberServer:
     # --- start and stop -----------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start all parts. If a part fails to start, stop the parts that already run."""
+        """Start all components. On failure, stop those that have already started."""
         member, common, network = self.member, self._common, self._network
         async with common.starting() as stack:
             if self._trace is not None:
@@ -223,7 +220,7 @@ class MemberServer:
             )
             member.output_replicas.load()
             await common.serve(self._rpc, member.executor, member.members.all)
-            # The executor stops before the leadership is transferred, so that it can still report to this node.
+            # Stop the executor before transferring leadership, so that it can still report to this node.
             stack.push_async_callback(self._hand_over)
             await common.run_tasks(member.executor)
             if self._config.metrics:
@@ -233,10 +230,10 @@ class MemberServer:
                 common.serve_metrics(member.executor, metrics.collect)
 
     async def finished(self) -> str:
-        """Wait until this node was removed from the cluster and the other nodes know that. Return why it must stop.
+        """Wait until this node has been removed and its peers know it. Return the shutdown reason.
 
         Raises:
-            StoreRemoved: this node was removed before it started, or while it did not receive the log.
+            StoreRemoved: the node was removed before it started, or while it was not receiving the log.
         """
         await self._membership_monitor.wait_for_exit(self._directory.recovered.hard_state.commit)
         return "this node was removed from the cluster"
@@ -246,10 +243,10 @@ class MemberServer:
         await self._network.probe_peers_while(lambda: True, REMOVAL_PROBE_S)
 
     async def stop(self, *, hand_over: bool = True) -> None:
-        """Stop all parts, report finished attempts, flush, and close the data directory. Every step has a time limit.
+        """Stop all components, report finished attempts, flush, and close the data directory. Each step has a timeout.
 
         Args:
-            hand_over: if this node leads, transfer the leadership first.
+            hand_over: whether a leader should transfer leadership first.
         """
         self._should_hand_over = hand_over
         await self._common.stop()
@@ -262,7 +259,7 @@ class MemberServer:
         if await asyncio.to_thread(self._storage.close, FLUSH_TIMEOUT_S):
             await self._common.mark_stopped()
 
-    # --- callbacks for the parts that are made before `self.member` ---------------------------------------------
+    # --- callbacks for components created before `self.member` --------------------------------------------------
 
     def _on_durable(self, number: int) -> None:
         self.member.node.loop.durable(number)
@@ -292,7 +289,7 @@ class MemberServer:
         return self._directory.incarnation
 
     def _node_name(self, store_id: int) -> str:
-        """Return the name of a store. If this node has not applied the log yet, use the names in its data directory."""
+        """Return a store's node name, falling back to the data directory until the log has been applied."""
         known = {member.store_id: member.name for member in self._initial.members}
         known[self._common.local.store_id] = self._common.local.name
         return self._members.name_of(store_id) or known.get(store_id, "")

@@ -1,7 +1,7 @@
-"""The process of a node: logging, signals, and exit codes.
+"""The node's process lifecycle: logging, signal handling and exit codes.
 
-If a node cannot continue, for example because a write to its disk failed, any thread can call ``abort_process``. It ends
-the process at once, so that the node does not acknowledge anything that is not on its disk.
+On a fatal error, such as a failed disk write, any thread can call ``abort_process``. It exits immediately, so that the
+node never acknowledges data that is not durable.
 """
 
 from __future__ import annotations
@@ -60,17 +60,18 @@ STORAGE_EXIT_CODE = 3
 WORKER_START_ATTEMPTS = 5
 
 SIGNAL_DEBOUNCE_S = 0.1
-"""A signal that comes twice within this time counts once: `timeout` sends it to its child, and then to its group."""
+"""Repeats of a signal within this window are ignored: `timeout` signals its child, and then the whole process group."""
 
 
 def serve(config: NodeConfig, join_file: JoinFile, *, moved: bool = False) -> int:
-    """Run a node until its process is told to stop, and return the exit code.
+    """Run a node until it is stopped, and return the exit code.
 
-    After SIGTERM or SIGINT, tasks get their grace, and a leader then transfers its leadership. SIGQUIT skips both.
+    On SIGTERM or SIGINT, tasks are given their grace period, and a leader then transfers leadership. SIGQUIT skips
+    both.
 
     Args:
-        joined: the join file of this node. The first start creates the data directory from it.
-        moved: whether to accept a data directory that was copied. The original must never be used again.
+        join_file: used to create the data directory on first start.
+        moved: whether to accept a copied data directory. The original must never be used again.
 
     Raises:
         RaftdError: the node cannot start.
@@ -80,8 +81,8 @@ def serve(config: NodeConfig, join_file: JoinFile, *, moved: bool = False) -> in
     raise_limit()
     if config.one_machine:
         exclude_suspend()
-    # Use one event loop for everything. gRPC may still have events for a loop that has been closed. In a second loop,
-    # it would log them as errors.
+    # Use a single event loop throughout. gRPC may still hold events for a closed loop, and would log them as errors in
+    # the next one.
     with asyncio.Runner() as runner:
         if join_file.role == WORKER:
             main = _serve_worker(config, join_file, moved)
@@ -97,8 +98,8 @@ def serve(config: NodeConfig, join_file: JoinFile, *, moved: bool = False) -> in
 
 
 async def _serve_worker(base: NodeConfig, join_file: JoinFile, moved: bool) -> None:
-    """Run a worker. Begin again if another worker has been faster to take its ports or its name."""
-    signals = _Signals()  # before there is a directory to delete
+    """Run a worker, retrying if it loses the race for its ports or its name to another worker."""
+    signals = _Signals()  # install the handlers before there is a directory to clean up
     name, ends_ms = base.name, worker_defaults.ends_ms(base)
     until_ms = min(boottime_ms() + (base.idle_timeout or math.inf), ends_ms or math.inf)
     network = asyncio.ensure_future(wait_for_network(base, join_file, until_ms))
@@ -124,7 +125,7 @@ async def _serve_worker(base: NodeConfig, join_file: JoinFile, moved: bool) -> N
 
 
 async def _wait_or_cancel(step: asyncio.Future[Any], stop_requested: asyncio.Future[None]) -> bool:
-    """Wait for a step of the start. If a signal comes first, cancel the step and return True."""
+    """Await a startup step. If a stop is requested first, cancel the step and return True."""
     await asyncio.wait((stop_requested, step), return_when=asyncio.FIRST_COMPLETED)
     if is_cancelled := step.cancel():
         await asyncio.wait((step,))
@@ -132,7 +133,7 @@ async def _wait_or_cancel(step: asyncio.Future[Any], stop_requested: asyncio.Fut
 
 
 def _with_default_labels(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
-    """Add the labels for the memory, GPUs and Python of a node. Raises ConfigError if given ones are invalid."""
+    """Add the memory, GPU and Python version labels. Raises ``ConfigError`` if a configured label is invalid."""
     labels = capacity.with_resource_labels(
         config.labels, capacity.overhead_mib(config.slots, is_worker=is_worker)
     )
@@ -147,7 +148,7 @@ def build(
     config: NodeConfig, directory: DataDirectory | WorkerDirectory, fatal: Fatal
 ) -> MemberServer | WorkerServer:
     """Build a member or a worker without starting it."""
-    # Import only what this node needs: the services of a member would slow down the start of a worker.
+    # Import lazily: the member's services would slow down worker startup.
     if isinstance(directory, WorkerDirectory):
         from raftd.app.worker_server import WorkerServer
 
@@ -158,13 +159,13 @@ def build(
 
 
 class _Signals:
-    """The signals that stop a node.
+    """Shutdown signals, exposed as futures.
 
     Attributes:
-        first: is done after any of them.
-        second: is done after a further SIGTERM or SIGINT.
-        quit: is done after SIGQUIT, which means that all nodes stop. Then no leader is left to renew a lease, or to
-            take the leadership.
+        first: resolves on the first signal.
+        second: resolves on a second SIGTERM or SIGINT.
+        quit: resolves on SIGQUIT, which announces a cluster-wide shutdown. No node will remain to renew leases or take
+            over as leader.
     """
 
     def __init__(self) -> None:
@@ -173,7 +174,7 @@ class _Signals:
         self._ignored_until_s: dict[int, float] = {}
         for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
             self._loop.add_signal_handler(signum, self._on_signal, signum)
-        if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # `nohup` ignores it
+        if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # ignored under `nohup`
             self._loop.add_signal_handler(signal.SIGHUP, self._on_signal, signal.SIGHUP)
 
     def _on_signal(self, signum: int) -> None:
@@ -218,8 +219,7 @@ async def _serve(
         log.info("stopping: %s", finished.result())
     await server.stop(hand_over=not signals.quit.done())
     if finished.done():
-        # It may contain an exception, for example StoreRemoved if the node was removed while it was down. Raise it
-        # here, so that the process exits with an error.
+        # Propagate any exception, such as StoreRemoved for a node removed while it was down, into the exit code.
         await finished
     finished.cancel()
 
@@ -228,12 +228,12 @@ _abort_lock = threading.Lock()
 
 
 def abort_process(error_file: Path | None, error: BaseException) -> None:
-    """Report ``error`` and end this process at once.
+    """Report ``error`` and exit immediately.
 
-    During a normal exit, other threads could still acknowledge something that is not on the disk.
+    During an orderly exit, other threads could still acknowledge data that is not durable.
     """
     if not _abort_lock.acquire(blocking=False):
-        return  # another thread is already ending the process
+        return  # another thread is already aborting
     last_error.write(error_file, error)
     is_bug = isinstance(error, EntryFailed) or not isinstance(error, RaftdError)
     log.critical("the node cannot continue: %s", error, exc_info=error if is_bug else None)
@@ -251,7 +251,6 @@ def abort_process(error_file: Path | None, error: BaseException) -> None:
 
 
 def _configure_logging(config: NodeConfig) -> None:
-    """Write log messages as the settings say."""
     handler: logging.Handler = logging.StreamHandler()
     if config.log_file is not None:
         try:

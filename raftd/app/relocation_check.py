@@ -1,7 +1,6 @@
-"""Before a node uses a copy of its data directory: ask all other members whether the copy is complete.
+"""Verifies with all other members that a copied data directory is up to date.
 
-The original may have voted or acknowledged entries after the copy was made. Then the copy must not be used, because it
-lacks them.
+If the original voted or acknowledged entries after it was copied, the copy is stale and must not be used.
 """
 
 from __future__ import annotations
@@ -23,16 +22,14 @@ from raftd.transport.channels import RemoteNode
 log = logging.getLogger(__name__)
 
 CONFIRM_TIMEOUT_S = 20.0
-"""How long to wait for the answers of all other members."""
 
 
 async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
-    """Return when all other members have confirmed that a copied data directory has the latest start of its store.
-
+    """Wait until every other member confirms that the copy includes the store's latest start.
 
     Raises:
-        UnconfirmedCopy: a member knows a later start, or not all members have answered in time.
-        ConfigError: the node cannot listen on its address.
+        UnconfirmedCopy: a member has seen a later start, or did not respond in time.
+        ConfigError: the listen address cannot be bound.
     """
     identity = directory.identity
     local = member_node(config, identity)
@@ -78,7 +75,7 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
 
 
 def _check_not_stale(directory: DataDirectory, remote: RemoteNode, known: Start) -> None:
-    """Raise ``UnconfirmedCopy`` if a member knows a later start than the copy does."""
+    """Raise ``UnconfirmedCopy`` if a member has seen a start that is missing from the copy."""
     if directory.starts.predates(known):
         raise UnconfirmedCopy(
             f"{directory.path} is an old copy of the data directory of {directory.identity.name}: the copy was made "

@@ -1,10 +1,10 @@
-"""Ask all members of the cluster about earlier starts of this node's store, before the store votes.
+"""Rollback detection: polls all members for earlier starts of this node's store before it may vote.
 
-Only the other members can know whether a store was started earlier with files that this node does not have. Each writes
-the latest start of every other store to its disk before it handles a message of that start (``raftd.storage.start_history``).
+Only peers can tell whether a store has previously run with data that is now missing. Each member persists a peer's
+latest start before handling any message from it (``raftd.storage.start_history``).
 
-Until all have answered, this node votes and acknowledges nothing. It already answers the same question of others, so
-that all members can wait for each other.
+The node neither votes nor acknowledges entries until all members have responded. Meanwhile it serves the same query, so
+members that wait for each other do not deadlock.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _INITIAL_DELAY_S = 0.02
 _MAX_DELAY_S = 0.3
 _RPC_TIMEOUT_S = 5.0
 _GRACE_S = 0.5
-"""How long calls may take to end when the server stops. Another member may be waiting for its answer."""
+"""The grace period for in-flight RPCs when the server stops. A peer may still be waiting for its response."""
 
 
 async def poll_members(
@@ -39,20 +39,20 @@ async def poll_members(
     check: Callable[[RemoteNode, Start, Sequence[RemoteNode]], None],
     on_missing: Callable[[Mapping[str, str]], None],
 ) -> None:
-    """Return when all members have answered. Until then, ask again and again.
+    """Poll the members until all of them have responded.
 
     Args:
-        members: the members that are known, this node included. Members that they name are asked, too.
-        removed_stores: the stores that are known to be removed. They are not asked, and neither are those that an
-            answer calls removed: a node that was down during a removal still names the removed member.
-        latest: returns the latest start of a store that this node knows, for the same question of others.
-        why: why this node waits, for the error that other callers get.
-        check: called with each member that has answered, the latest start that it knows, and the members that it knows.
-            It raises an error if this node must not start.
-        on_missing: called after each round with the members that have not answered, by name, and why.
+        members: the known members, including this node. Any others that they report are polled too.
+        removed_stores: stores to skip. Those that a response reports as removed are skipped as well, because a node
+            that was down during a removal still lists the removed member.
+        latest: returns a store's latest known start, to serve the same query for peers.
+        reason: why this node is waiting, for the error that all other RPCs return.
+        check: called with each responding member, the latest start it has seen, and its member list. Raises if this
+            node must not start.
+        on_missing: called after each round with an error message per unresponsive member, keyed by name.
 
     Raises:
-        ConfigError: the node cannot listen on its address.
+        ConfigError: the listen address cannot be bound.
         StoreRemoved: this store was removed from the cluster.
     """
     known = {peer.store_id: peer for peer in members}
@@ -102,13 +102,13 @@ async def poll_members(
 
 
 async def _query(client: PeerClient, remote: RemoteNode, server: StartupServer) -> StartReport:
-    """Return the latest start of this node's store that a member knows, and the members that it knows.
+    """Fetch a member's record of this store's latest start, along with its member list.
 
     Raises:
-        RaftdError: it does not answer, or refuses; or the address of this node leads to another process.
+        RaftdError: the RPC failed, or another process is listening at this node's address.
     """
-    # Ask twice. When the first answer arrives, the member has read the messages that an earlier start of this store had
-    # sent to it, even if its machine was suspended until now.
+    # Query twice. By the time of the first response, the member has read any messages from an earlier start of this
+    # store, even if its machine has only just resumed from suspend.
     await fetch_latest_start(client, remote, _RPC_TIMEOUT_S)
     report = await fetch_latest_start(client, remote, _RPC_TIMEOUT_S)
     if remote.store_id == client.local.store_id and not server.reached_self:

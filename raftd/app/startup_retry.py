@@ -1,4 +1,4 @@
-"""How a node that starts waits for what may come by itself after a boot: names, addresses, routes and members."""
+"""Startup retries for dependencies that may not be ready right after boot: DNS, addresses, routes and members."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 async def retry_until(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
-    """Repeat a step while it raises ``Unavailable``, and log why. Raise that error after this ``boottime_ms``."""
+    """Retry ``step`` on ``Unavailable``, logging each new reason. Re-raise once ``boottime_ms`` passes the deadline."""
     reason = ""
     while True:
         try:
@@ -42,7 +42,7 @@ async def retry_until(step: Callable[[], Awaitable[T]], until_ms: float) -> T:
 
 
 async def wait_for_network(config: NodeConfig, join_file: JoinFile, until_ms: float = math.inf) -> NodeConfig:
-    """Wait until this machine has the addresses on which the node listens. Return the settings with them."""
+    """Wait until the listen addresses are assigned to this machine. Return the config with ``listen`` filled in."""
 
     def resolve() -> NodeConfig:
         for address in filter(None, (config.listen, config.metrics)):
@@ -56,14 +56,14 @@ async def wait_for_network(config: NodeConfig, join_file: JoinFile, until_ms: fl
 
 
 def _check_local(address: str) -> None:
-    """Raise ``Unavailable`` if the host of an address is unknown, or is not this machine."""
+    """Raise ``Unavailable`` unless the host resolves to a local address."""
     host, _ = split_address(address)
     with suppress(socket.gaierror, UnicodeError):
         for family, kind, proto, _, sockaddr in socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM):
             try:
                 with socket.socket(family, kind, proto) as probe:
                     probe.bind(sockaddr)
-            except OSError as error:  # the server reports all other errors when it tries to listen
+            except OSError as error:  # the server reports any other error when it binds
                 if error.errno == errno.EADDRNOTAVAIL:
                     continue
             return
@@ -73,16 +73,16 @@ def _check_local(address: str) -> None:
 
 
 def _source_address(addresses: Sequence[str]) -> str:
-    """Return the IP address from which this machine reaches the members. They reach this machine there, too.
+    """Return the source IP address of the route to the members, at which they can also reach this machine.
 
     Raises:
-        Unavailable: there is no way to any of them.
+        Unavailable: there is no route to any member.
     """
     for host, port in map(split_address, addresses):
         with suppress(socket.gaierror):
             for family, kind, proto, _, sockaddr in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
                 with suppress(OSError), socket.socket(family, kind, proto) as probe:
-                    probe.connect(sockaddr)  # this sends nothing: the kernel only chooses an address
+                    probe.connect(sockaddr)  # sends no packet; the kernel only selects a source address
                     ip: str = probe.getsockname()[0]
                     return f"[{ip}]" if ":" in ip else ip
     raise Unavailable(

@@ -1,4 +1,4 @@
-"""What a worker chooses itself if it has no options: its directory, its ports, another name, and when it ends."""
+"""Defaults that a worker picks at startup: a temporary directory, free ports, a unique name and a deadline."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ from raftd.storage.directory import LOCK_FILE, take_lock
 log = logging.getLogger(__name__)
 
 FALLBACK_PORTS = range(20_000, 32_000, 2)
-"""Where to look for free ports. Outgoing connections get higher ones."""
+"""Candidates for when the default ports are taken. They lie below the ephemeral port range."""
 
 SLURM_TIMEOUT_S = 20.0
 
 SLURM_MARGIN_S = 10
-"""A worker stops this long before Slurm would end its job, so that the job does not count as timed out."""
+"""A worker stops this long before its Slurm time limit, so that the job is not marked as timed out."""
 
 
 @contextmanager
 def apply_defaults(config: NodeConfig) -> Iterator[NodeConfig]:
-    """Yield the settings with free ports and a new temporary directory, if the user has not chosen others.
+    """Yield the config with free ports and a new temporary directory, unless the user has specified them.
 
     Raises:
         StorageError: the directory cannot be created.
@@ -55,14 +55,14 @@ def apply_defaults(config: NodeConfig) -> Iterator[NodeConfig]:
 
 
 def with_suffix(name: str) -> str:
-    """Return a name for a worker whose own is taken. It is random, because many workers may choose one at once."""
+    """Disambiguate a name that is taken. The suffix is random, because many workers may do this concurrently."""
     return f"{name[:59]}.{secrets.token_hex(2)}"
 
 
 @contextmanager
 def _temporary_directory() -> Iterator[Path]:
-    """Yield a new directory, which is locked until it is deleted. First delete those of workers that were killed."""
-    # Machines may share $TMPDIR, on a file system whose locks other machines do not see. No host name contains "_".
+    """Yield a locked temporary directory, after cleaning up those left behind by killed workers."""
+    # $TMPDIR may be on a shared file system whose locks are local to each host. Hostnames never contain "_".
     prefix = f"raftd-{socket.gethostname()}_worker_"
     with ExitStack() as stack:
         try:
@@ -80,14 +80,14 @@ def _temporary_directory() -> Iterator[Path]:
 
 def _remove_if_unused(directory: Path) -> None:
     with suppress(OSError, LockHeld, LocksUnsupported):
-        # A worker writes its pid into the file after it has locked it. So an empty file belongs to one that starts.
+        # A worker writes its pid only after taking the lock, so an empty lock file means that it is still starting.
         if directory.lstat().st_uid == os.getuid() and (directory / LOCK_FILE).stat().st_size:
             os.close(lock_file(str(directory / LOCK_FILE), os.O_RDONLY, fcntl.LOCK_SH))
             remove_tree(directory)
 
 
 def _free_address(preferred: str) -> str:
-    """Return this address if both of its ports are free, and otherwise one with other ports."""
+    """Return ``preferred`` if both its ports are free, or else the same host with a free pair of ports."""
     host, first = split_address(preferred)
     for port in (first, *random.sample(FALLBACK_PORTS, 100)):
         if not _is_in_use(host, port) and not _is_in_use(host, node_port(port)):
@@ -96,7 +96,7 @@ def _free_address(preferred: str) -> str:
 
 
 def _is_in_use(host: str, port: int) -> bool:
-    """Return whether a port is in use. The server reports all other errors when it tries to listen."""
+    """Return whether a port is in use. The server reports any other error when it binds."""
     try:
         socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
     except OSError as error:
@@ -105,7 +105,7 @@ def _is_in_use(host: str, port: int) -> bool:
 
 
 def ends_ms(config: NodeConfig) -> int:
-    """Return the value of ``NodeConfig.ends_ms``: the end of ``--time-limit`` or of the Slurm job, whichever is first."""
+    """Return the worker's deadline: the earlier of ``--time-limit`` and the Slurm time limit, or 0 for none."""
     deadlines = [boottime_ms() + config.time_limit] if config.time_limit else []
     if (left_s := _slurm_remaining_s()) is not None:
         deadlines.append(boottime_ms() + 1000 * max(0, left_s - SLURM_MARGIN_S))
@@ -113,7 +113,7 @@ def ends_ms(config: NodeConfig) -> int:
 
 
 def _slurm_remaining_s() -> int | None:
-    """Return how long the Slurm job of this process may still run; None without a job or a limit."""
+    """Return the Slurm job's remaining time, or None if there is no job or no limit."""
     if not (job := os.environ.get("SLURM_JOB_ID")):
         return None
     command = ("squeue", "--noheader", f"--jobs={job}", "--format=%A %L")
@@ -122,13 +122,13 @@ def _slurm_remaining_s() -> int | None:
         output = result.stdout + result.stderr
     except (OSError, subprocess.TimeoutExpired) as error:
         output = str(error)
-    # If this is the last job of an array, there is also a line for each of the others.
+    # For the last job of an array, squeue lists its siblings too.
     if match := re.search(rf"(?m)^{re.escape(job)} (?:(\d+)-)?(?:(\d+):)?(\d+):(\d+)$", output):
         days, hours, minutes, seconds = (int(part or 0) for part in match.groups())
         return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
     if f"{job} UNLIMITED" in output:
         return None
-    # Newer versions of Slurm set this variable. It is also there in a container without the commands of Slurm.
+    # Recent Slurm versions set this variable, which also works in containers without squeue.
     if (end := os.environ.get("SLURM_JOB_END_TIME", "")).isdecimal():
         return int(end) - int(time.time())
     log.warning("no end time from squeue for job %s; only --time-limit applies: %s", job, output.strip())

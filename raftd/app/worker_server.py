@@ -1,6 +1,6 @@
-"""Build, start and stop a worker: a node that executes tasks and holds no log.
+"""Wiring, startup and shutdown of a worker: a node that runs tasks but has no log.
 
-It has the parts of a member that do not need the log. It finds the leader by asking the members that it knows.
+A worker uses those member components that do not depend on the log, and discovers the leader by polling known members.
 """
 
 from __future__ import annotations
@@ -39,22 +39,23 @@ POLL_S = 1.0
 """How often to check the idle timeout and the time limit."""
 
 NO_LEADER_MS = 60_000
-"""A worker that finds no leader waits at least this long before its idle timeout ends it."""
+"""The lower bound on the idle timeout while the worker has no leader."""
 
 OUTPUT_DRAIN_S = 8.0
-"""How long a temporary worker that must stop waits for readers of its output, and then for the copies. Slurm
-kills it 30 s after SIGTERM."""
+"""How long a temporary worker waits at shutdown for output readers, and again for output replication. Slurm kills it
+30 s after SIGTERM.
+"""
 
 
 class WorkerServer:
-    """A worker. Call ``start`` and then ``stop``, once each, on the same event loop.
+    """A worker node. Call ``start`` and ``stop`` once each, on the same event loop.
 
     Args:
-        directory: its open data directory. ``stop`` closes it.
+        directory: the open data directory; ``stop`` closes it.
 
     Raises:
-        ConfigError: the certificate cannot be read, or the port is in use.
-        StorageError: a file in the data directory cannot be read.
+        ConfigError: the certificate is unreadable, or the port is in use.
+        StorageError: a file in the data directory is unreadable.
     """
 
     def __init__(self, config: NodeConfig, directory: WorkerDirectory, fatal: Fatal) -> None:
@@ -70,7 +71,7 @@ class WorkerServer:
         self._common = common = NodeComponents(config, directory, fail if config.temporary else fatal)
         self._join_file = read(config.join_file)
         self._token = self._join_file.token
-        """The token of the invitation in its certificate. The file may get another one."""
+        """The invitation token behind the current certificate. The join file's token may change later."""
         self._keys_rotated = asyncio.Event()
         self.members = LeaderDiscovery(
             partial(watch_members, common.client), self._addresses, directory.nodes(), directory.save_nodes
@@ -94,7 +95,7 @@ class WorkerServer:
         self._rpc = RpcServer(config.listen, common.local, common.faults, self.members, services)
 
     async def start(self) -> None:
-        """Serve, find the leader, and execute tasks. If a part fails to start, stop the parts that already run."""
+        """Start all components. On failure, stop those that have already started."""
         common = self._common
         async with common.starting() as stack:
             stack.push_async_callback(common.mark_stopped)
@@ -111,10 +112,10 @@ class WorkerServer:
                 common.serve_metrics(self.executor)
 
     async def finished(self) -> str:
-        """Wait until this worker must stop without a signal, and return why.
+        """Wait until the worker has to stop on its own, and return the reason.
 
         Raises:
-            Exception: why a temporary worker cannot continue. Other workers end their process at once.
+            Exception: a temporary worker's fatal error. Other workers abort the process instead.
         """
         futures = [self._failure]
         if self._config.idle_timeout:
@@ -129,12 +130,12 @@ class WorkerServer:
                 future.cancel()
 
     def _fail(self, error: BaseException) -> None:
-        """Stop in the usual way, so that the directory can be deleted. A worker has acknowledged nothing."""
+        """Shut down gracefully so that the directory is deleted. This is safe because workers acknowledge nothing."""
         if not self._failure.done():
             self._failure.set_exception(error)
 
     async def _wait_for_deadline(self) -> str:
-        while (left_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa:ASYNC110  # timers stop during sleep
+        while (left_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa:ASYNC110  # suspend pauses timers
             await asyncio.sleep(min(left_ms / 1000, until_next_multiple_s(POLL_S)))
         return "time limit reached"
 
@@ -142,31 +143,31 @@ class WorkerServer:
         attach, timeout_ms = self.executor.attach, self._config.idle_timeout
         last_activity, since_ms = None, 0
         while True:
-            # A worker without a leader has had no chance to get a task. Its time begins again when it finds one.
+            # Without a leader the worker cannot receive tasks, so finding one resets the idle timer.
             activity = attach.ended_count, attach.lease_valid
             if activity != last_activity or self._has_readers or not attach.is_idle:
                 last_activity, since_ms = activity, boottime_ms()
             elif boottime_ms() - since_ms >= max(timeout_ms, 0 if attach.lease_valid else NO_LEADER_MS):
                 await self._replicate_output()
-                if self.executor.slots.is_empty and attach.ended_count == activity[0]:  # none came meanwhile
-                    # In this turn of the loop: a task that arrives from now on must not begin.
+                if self.executor.slots.is_empty and attach.ended_count == activity[0]:  # still idle
+                    # Do this before yielding to the event loop, so that no new task can start.
                     self.executor.slots.shut_down("", 0)
                     return f"idle for {format_duration(timeout_ms)}"
             await asyncio.sleep(until_next_multiple_s(POLL_S))
 
     async def _replicate_output(self) -> None:
-        """Wait until the members have all output. Keep no complete output for clients any more: it is not copied."""
+        """Wait until all output is replicated. Discard the full output buffered for clients, which never is."""
         for output in self.executor.logs.unread:
             output.drop_client()
         await self._replicator.replicate_to_quorum()
 
     async def _leave(self) -> None:
-        """Copy the output, and then tell the leader that this worker has stopped.
+        """Replicate the remaining output, then tell the leader that this worker has stopped.
 
-        The order matters: members accept no output from a worker whose record was deleted.
+        The order matters: members reject output from a worker whose record has been deleted.
         """
         if not self.executor.is_attaching:
-            return  # the cluster refuses this worker
+            return  # the cluster has rejected this worker
         if self._config.temporary:
             await self._drain_output()
         else:
@@ -175,10 +176,10 @@ class WorkerServer:
             await self.executor.release_lease()
 
     async def _drain_output(self) -> None:
-        """Give ``raftctl run`` and the members a last chance to get the output, before the directory is deleted."""
+        """Drain the output to ``raftctl run`` and the members before the directory is deleted."""
         with suppress(TimeoutError):
             async with asyncio.timeout(OUTPUT_DRAIN_S):
-                while self._has_readers:  # noqa:ASYNC110  # this is rare and short
+                while self._has_readers:  # noqa:ASYNC110  # rare and brief
                     await asyncio.sleep(POLL_S / 10)
         try:
             async with asyncio.timeout(OUTPUT_DRAIN_S):
@@ -192,9 +193,9 @@ class WorkerServer:
         return any(output.is_awaited for output in self.executor.logs.unread)
 
     def _addresses(self) -> Sequence[str]:
-        """Read the join file again, and return its addresses. The search for the leader does this if a member fails.
+        """Reload the join file and return its addresses. Leader discovery calls this when a member fails.
 
-        If all members get new addresses at once, only a new file can tell this worker.
+        If all members change address simultaneously, an updated join file is the only way to find them.
         """
         self._join_file = reread(self._config.join_file, self._join_file)
         if is_newer(self._join_file.signing_certificates.encode(), self._common.local.tls.trusted):
@@ -202,7 +203,7 @@ class WorkerServer:
         return [address for _, address in self._join_file.addresses]
 
     async def _reload_keys(self) -> None:
-        """Take new signing keys from the join file, if this worker was cut off while they were replaced."""
+        """Pick up new signing keys from the join file, in case the worker was partitioned during a key rotation."""
         path, failures = self._directory.path, LogOnce()
         while await self._keys_rotated.wait():
             try:
@@ -220,10 +221,10 @@ class WorkerServer:
         await renew_worker(self._directory.path, self._common.client, self.members.members(), self._token)
 
     async def stop(self, *, hand_over: bool = True) -> None:
-        """Stop all parts, within a bounded time, and report the outcome of stopped attempts if the leader answers.
+        """Stop all components in bounded time, reporting interrupted attempts if the leader is reachable.
 
         Args:
-            hand_over: whether the other nodes go on. If not, there is no leader to wait for.
+            hand_over: False during a cluster-wide shutdown, when there is no leader to wait for.
         """
         self._hand_over = hand_over
         await self._common.stop()

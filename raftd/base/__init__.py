@@ -1,6 +1,6 @@
-"""What several packages need: the settings, addresses, the machine, numbers of formats, files, and pauses.
+"""Shared utilities: configuration, addresses, resource detection, format versions, file I/O and backoff.
 
-Nothing here knows about Raft or tasks. A module that only one package uses belongs in that package.
+Nothing here depends on Raft or the scheduler. A module that only one package uses belongs in that package.
 
-Read ``config`` first.
+Start with ``config``.
 """

@@ -1,4 +1,4 @@
-"""The addresses and ports of nodes, and the names of their GPUs."""
+"""Node addresses, ports and GPU identifiers."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ DEFAULT_PORT = 7411
 MAX_PORT = 65_535
 
 MAX_TEXT_CHARS = 256
-"""The limit for addresses and labels in ``raftd.scheduler.rules.nodes``. It is checked here too, because otherwise
-the node would start and every leader would refuse it."""
+"""The address and label length limit of ``raftd.scheduler.rules.nodes``. It is also enforced at startup, or the node
+would start only to be rejected by every leader.
+"""
 
 GPU_NAME = re.compile(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[\w/-]+", re.ASCII)
-"""The number or the UUID of a GPU, in ``CUDA_VISIBLE_DEVICES`` and in the label ``gpus``."""
+"""A GPU index or UUID, as used in ``CUDA_VISIBLE_DEVICES`` and the ``gpus`` label."""
 
 _ADDRESS = r"(\[(?P<v6>[0-9A-Fa-f:.%]+)\]|(?P<host>[^\s\x00-\x1f:\[\]]+)):(?P<port>[0-9]{1,5})"
 
@@ -23,7 +24,7 @@ def split_address(address: str) -> tuple[str, int]:
     """Split ``host:port``; an IPv6 host must be in brackets.
 
     Raises:
-        ConfigError: the address has another form, or the port is not 0 to 65535.
+        ConfigError: the address is malformed or the port is out of range.
     """
     match = re.fullmatch(_ADDRESS, address)
     if match is None or int(match["port"]) > MAX_PORT:
@@ -35,5 +36,5 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def node_port(port: int) -> int:
-    """Return the port for calls of other nodes; ``port`` is that for clients."""
+    """Return the node-to-node port that goes with a client port."""
     return port + 1

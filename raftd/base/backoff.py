@@ -1,4 +1,4 @@
-"""How long to wait: before the next try after a failure, and before the next periodic check."""
+"""Retry backoff and timer coalescing."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ Time = TypeVar("Time", int, float)
 
 
 class ExponentialBackoff(Generic[Time]):
-    """The pause before the next try. It doubles after each failure, from ``initial`` up to ``maximum``, in any unit."""
+    """A retry delay that doubles after each failure, from ``initial`` up to ``maximum``, in any time unit."""
 
     def __init__(self, initial: Time, maximum: Time) -> None:
         self._initial: Time = initial
@@ -16,23 +16,23 @@ class ExponentialBackoff(Generic[Time]):
         self._maximum: Time = maximum
 
     def next_delay(self) -> Time:
-        """Return the pause after this failure."""
+        """Return the current delay and advance to the next."""
         delay, self._next = self._next, min(2 * self._next, self._maximum)
         return delay
 
     def reset(self) -> None:
-        """Begin with the first pause again."""
+        """Return to the initial delay."""
         self._next = self._initial
 
 
 def until_next_multiple_s(period_s: float) -> float:
-    """Return the time until the clock of the event loop shows the next multiple of ``period_s``, in seconds.
+    """Return the seconds until the event loop's clock reaches the next multiple of ``period_s``.
 
-    A loop that sleeps for this long runs at the same moments as all others with this period, also in other processes
-    on the same machine. An idle process then wakes up once and not once for each loop. This saves CPU time,
-    because the same code takes several times as long after a pause (docs/internals/decisions/raft.md).
+    This aligns all loops with the same period, even across processes, so an idle process wakes up once instead of once
+    per loop. That saves CPU time, because code runs several times slower right after a sleep
+    (docs/internals/decisions/raft.md).
     """
-    import asyncio  # not at the top: it is slow to import, and the supervisor needs only the class above
+    import asyncio  # lazy: slow to import, and the supervisor only needs ExponentialBackoff
 
     now_s = asyncio.get_running_loop().time()
     return period_s - now_s % period_s

@@ -1,6 +1,6 @@
-"""Read small files and other input that may be damaged or hostile: up to a size, and as a declared type.
+"""Size-limited reading and typed decoding of small inputs that may be corrupt or hostile.
 
-Callers turn the two errors, ``OSError`` and ``ValueError``, into one that names the file and says what to do.
+Callers wrap ``OSError`` and ``ValueError`` in an error that names the file and gives a hint.
 """
 
 import errno
@@ -16,11 +16,11 @@ T = TypeVar("T")
 MAX_BYTES = 16 * 1024 * 1024
 MAX_TOML_BYTES = 256 * 1024
 MAX_TOML_DOTS = 2000
-"""For a key such as ``a.a.a``, ``tomllib`` needs memory that grows with the square of its length: 4 GB for 64 KB."""
+"""``tomllib`` needs quadratic memory for dotted keys such as ``a.a.a``: 4 GB for a 64 KB key."""
 
 
 def open_input(path: Path) -> BinaryIO:
-    """Open a file for reading. A named pipe without a writer is empty, and does not block. Raises ``OSError``."""
+    """Open a file for reading. A FIFO without a writer reads as empty instead of blocking. Raises ``OSError``."""
     return open(path, "rb", opener=_open_without_waiting)
 
 
@@ -31,7 +31,7 @@ def _open_without_waiting(path: str, flags: int) -> int:
 
 
 def read_small(path: Path) -> bytes:
-    """Return the contents of a file. Raises ``OSError``, also if it has more than ``MAX_BYTES``."""
+    """Return a file's contents. Raises ``OSError`` if it is unreadable or exceeds ``MAX_BYTES``."""
     with open_input(path) as file:
         data = file.read(MAX_BYTES + 1)
     if len(data) > MAX_BYTES:
@@ -42,13 +42,13 @@ def read_small(path: Path) -> bytes:
 
 
 def decode(data: bytes, expected: type[T], *, toml: bool = False, strict: bool = True) -> T:
-    """Return the value in a JSON or TOML text.
+    """Decode JSON or TOML as the ``expected`` type.
 
     Args:
-        strict: whether to refuse numbers that are written as text.
+        strict: whether to reject numbers given as strings.
 
     Raises:
-        ValueError: the text is not valid, or has another type. The message is one short line.
+        ValueError: the input is malformed or has the wrong type. The message is one short line.
     """
     try:
         if not toml:
@@ -56,7 +56,7 @@ def decode(data: bytes, expected: type[T], *, toml: bool = False, strict: bool =
         if len(data) > MAX_TOML_BYTES or data.count(b".") > MAX_TOML_DOTS:
             raise ValueError(f"it has more than {MAX_TOML_BYTES >> 10} KiB or {MAX_TOML_DOTS} dots")
         document = tomllib.loads(data.decode())
-        repr(document)  # errors show wrong values, and Python cannot print a number with 5,000 digits
+        repr(document)  # fail early: errors quote values, and Python cannot print a 5,000-digit integer
         return msgspec.convert(document, expected, strict=strict)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None

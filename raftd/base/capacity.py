@@ -1,7 +1,7 @@
-"""What this process may use of its machine: cores, memory and GPUs.
+"""Detects the cores, memory and GPUs available to this process.
 
-A container (a cgroup), an allocation of Slurm or a variable may allow less than the machine has. The lowest limit
-counts. Files and variables that do not exist set no limit, so this also works on macOS.
+A cgroup, a Slurm allocation or an environment variable may allow less than the hardware offers; the lowest limit wins.
+Missing files and variables impose no limit, so this also works on macOS.
 """
 
 import math
@@ -18,7 +18,7 @@ from raftd.base.addresses import GPU_NAME, MAX_TEXT_CHARS
 NVIDIA, AMD = "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 GPU_ORDER = "CUDA_DEVICE_ORDER"
 GPU_VARIABLES = (NVIDIA, AMD, "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", GPU_ORDER)
-"""These variables choose GPUs. AMD's HIP reads the first four, and lets the others choose among those of the second."""
+"""Variables that select GPUs. AMD's HIP reads the first four, applying the others on top of ROCR_VISIBLE_DEVICES."""
 
 DRIVER_TIMEOUT_S = 10.0
 
@@ -26,13 +26,13 @@ _DRIVERS = {
     NVIDIA: ("nvidia-smi", "--query-gpu=index", "--format=csv,noheader"),
     AMD: ("rocm-smi", "--showid", "--csv"),
 }
-"""The commands that print a line for each GPU. It begins with ``0`` or ``card0``."""
+"""Commands that print one line per GPU, starting with its index as in ``0`` or ``card0``."""
 
 _JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
 
 
 def cores(root: Path = Path("/")) -> int:
-    """Return how many cores this process may use. A part of a core counts as one. Tests pass another ``root``."""
+    """Return the number of usable cores, rounding fractional quotas up. Tests override ``root``."""
     limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
     for group in _cgroups(root):
         match _read_limits(group / "cpu.max", group / "cpu.cfs_quota_us", group / "cpu.cfs_period_us"):
@@ -42,7 +42,7 @@ def cores(root: Path = Path("/")) -> int:
 
 
 def memory_mib(root: Path = Path("/")) -> int:
-    """Return how much memory this process and its children may use."""
+    """Return the memory available to this process and its children."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for group in _cgroups(root):
         limits += _read_limits(group / "memory.max", group / "memory.high", group / "memory.limit_in_bytes")
@@ -55,32 +55,32 @@ def memory_mib(root: Path = Path("/")) -> int:
 
 
 def gpu_variable() -> str:
-    """Return the variable that chooses the GPUs of a process on this machine: ``NVIDIA`` or ``AMD``."""
+    """Return the environment variable that selects GPUs on this machine: ``NVIDIA`` or ``AMD``."""
     variables = [name for name in _DRIVERS if name in os.environ]
-    if len(variables) == 1:  # Slurm sets both, whatever the vendor is
+    if len(variables) == 1:  # Slurm sets both, regardless of vendor
         return variables[0]
     return next((name for name, command in _DRIVERS.items() if _is_installed(command[0])), NVIDIA)
 
 
 def gpus() -> tuple[str, ...]:
-    """Return the GPUs that this process may use, as ``gpu_variable`` names them. This may run the driver's program."""
+    """Return the usable GPUs, as values for ``gpu_variable``. May run nvidia-smi or rocm-smi."""
     variable = gpu_variable()
     if variable in os.environ:
-        # Like the drivers, ignore the list from its first invalid name on, such as -1 or Slurm's NoDevFiles.
+        # Like the drivers, stop at the first invalid name, such as -1 or Slurm's NoDevFiles.
         names = takewhile(GPU_NAME.fullmatch, map(str.strip, os.environ[variable].split(",")))
         return tuple(dict.fromkeys(names))
     if any(name in os.environ for name in _JOB_IDS):
-        return ()  # an allocation with GPUs has the variable; the driver would list those of other jobs
+        return ()  # a GPU allocation would set the variable, and the driver lists other jobs' GPUs
     return _query_driver(_DRIVERS[variable])
 
 
 def overhead_mib(slots: int, *, is_worker: bool) -> int:
-    """Return about how much memory a node needs for itself and its idle slots."""
+    """Estimate the memory used by the node itself and its idle slots."""
     return (50 if is_worker else 100) + 11 * slots
 
 
 def with_resource_labels(labels: Mapping[str, str], reserved_mib: int = 0) -> dict[str, str]:
-    """Return the labels of a node, with this machine's ``gpus`` and ``mem`` (less ``reserved_mib``) as defaults."""
+    """Return ``labels`` with detected defaults for ``gpus`` and ``mem`` (less ``reserved_mib``)."""
     merged = {"mem": f"{max(0, memory_mib() - reserved_mib)}M", **labels}
     if "gpus" not in labels and (names := gpus()):
         merged["gpus"] = _gpu_label(names)
@@ -89,7 +89,7 @@ def with_resource_labels(labels: Mapping[str, str], reserved_mib: int = 0) -> di
 
 def _gpu_label(names: tuple[str, ...]) -> str:
     text = ",".join(names)
-    if len(text) > MAX_TEXT_CHARS:  # seven UUIDs are too long for a label, but CUDA accepts their beginnings
+    if len(text) > MAX_TEXT_CHARS:  # seven UUIDs overflow a label, but CUDA accepts UUID prefixes
         text = re.sub(r"(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "", text)
     if len(text) > MAX_TEXT_CHARS:
         text = text[: MAX_TEXT_CHARS + 1].rpartition(",")[0]
@@ -117,7 +117,7 @@ def _query_driver(command: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _run(command: tuple[str, ...]) -> str:
-    """Run a command, and return what it has printed. Raises OSError if it fails or takes too long."""
+    """Run a command and return its output. Raises ``OSError`` on failure or timeout."""
     process = subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
@@ -125,7 +125,7 @@ def _run(command: tuple[str, ...]) -> str:
         output = process.communicate(timeout=DRIVER_TIMEOUT_S)[0].decode(errors="replace")
     except subprocess.TimeoutExpired:
         process.kill()
-        # Do not wait here: a process that hangs in the driver does not even end after SIGKILL.
+        # Reap in the background: a process stuck in the driver does not exit even on SIGKILL.
         threading.Thread(target=process.communicate, daemon=True).start()
         raise TimeoutError(f"timed out after {DRIVER_TIMEOUT_S:g} s") from None
     if process.returncode:
@@ -134,7 +134,7 @@ def _run(command: tuple[str, ...]) -> str:
 
 
 def _is_installed(program: str) -> bool:
-    import shutil  # late, like logging: each slot imports this module, and needs only `cores`
+    import shutil  # lazy, like logging: every slot imports this module but only needs `cores`
 
     return shutil.which(program) is not None
 
@@ -150,15 +150,15 @@ def _slurm_cores() -> int:
 
 
 def _env_int(name: str) -> int:
-    """Return the number in an environment variable, or 0."""
+    """Return an environment variable as an integer, or 0 if it is unset or invalid."""
     text = os.environ.get(name, "")
     return int(text) if text.isdecimal() else 0
 
 
 def _cgroups(root: Path) -> Iterator[Path]:
-    """Return the directories of this process's cgroups (versions 1 and 2) and of their parents.
+    """Yield the directories of this process's cgroups (v1 and v2) and their ancestors.
 
-    Some may not exist: a container can have its own cgroup at the top, and still be told the path on the host.
+    Some may not exist: a container can have its cgroup mounted at the root while /proc reports the host's path.
     """
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
@@ -167,7 +167,7 @@ def _cgroups(root: Path) -> Iterator[Path]:
 
 
 def _read_limits(*files: Path) -> list[int]:
-    """Return the numbers in files of a cgroup, without ``max`` and ``-1``, which mean that there is no limit."""
+    """Return the integers in cgroup files, skipping ``max`` and ``-1`` (unlimited)."""
     return [int(token) for file in files for token in _read(file).split() if token.isdecimal()]
 
 

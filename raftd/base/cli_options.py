@@ -1,4 +1,4 @@
-"""Options of a command line that are made from a table, not from the parameters of a function."""
+"""Builds Typer options from a table instead of a function signature."""
 
 import inspect
 from collections.abc import Mapping
@@ -9,12 +9,12 @@ import typer.main
 
 
 def build_options(declared: Mapping[str, tuple[Any, Any]]) -> list[Any]:
-    """Return options that can be added to the ``params`` of a command.
+    """Return options to add to a command's ``params``.
 
-    Typer builds them from a signature, because the arguments of its own classes change between its versions.
+    They are built from a synthetic signature, because Typer's constructors change between versions.
 
     Args:
-        declared: for the name of each option, its type and its ``typer.Option(DEFAULT, ...)``.
+        declared: maps each option name to its type and ``typer.Option(DEFAULT, ...)``.
     """
 
     def command() -> None: ...

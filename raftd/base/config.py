@@ -1,8 +1,7 @@
-"""The settings of one node, from options, environment variables and a TOML file.
+"""Node configuration from flags, environment variables and a TOML file, in that order of precedence.
 
-An option overrides an environment variable, which overrides the file, which overrides the default. All values are
-checked here, once. Settings of the whole cluster (limits, retention, leases) are replicated instead, because all nodes
-must use the same values: see ``raftd.scheduler.state.model.Settings``.
+All values are validated once, here. Cluster-wide settings (limits, retention, leases) must agree on all nodes, so they
+are replicated instead: see ``raftd.scheduler.state.model.Settings``.
 """
 
 import difflib
@@ -26,54 +25,54 @@ from raftd.errors import ConfigError
 ENVIRONMENT_PREFIX = "RAFTD_"
 
 MAX_LABELS = 64
-"""The limit in ``raftd.scheduler.rules.nodes``. It is checked here for the same reason as ``MAX_TEXT_CHARS``."""
+"""The label count limit of ``raftd.scheduler.rules.nodes``. Like ``MAX_TEXT_CHARS``, it is also enforced at startup."""
 
 MAX_SLOTS = 1024
 
 LINUX_ONLY = ("task_cpu_ms", "task_memory_bytes", "task_processes")
 
 NODE_STOP_S = 660
-"""How long a node may need after SIGTERM: the longest ``--grace``, and a minute. The files in contrib/ repeat it."""
+"""Worst-case shutdown time after SIGTERM: the maximum ``--grace`` plus a minute. Keep in sync with contrib/."""
 
 ALLOW_ALL = "all"
-"""In ``allow``: all kinds of tasks that this machine offers."""
+"""The ``allow`` value that enables every task kind available on this machine."""
 
 NAME = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
-"""Pattern of a node's name."""
+"""The pattern for node names."""
 
 _MEMBER = re.compile(rf"(?P<name>{NAME})=(?P<store>[0-9a-fA-F]{{1,16}})@(?P<address>\S+)")
 
 _KIB, _MIB, _GIB = 1 << 10, 1 << 20, 1 << 30
 
 _BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
-"""Words that are accepted beside true, false, 1 and 0."""
+"""Accepted in addition to true, false, 1 and 0."""
 
 
 def default_slots() -> int:
-    """Return how many slots a node has that has the machine to itself."""
-    # An idle slot needs about 11 MiB. A small container on a large machine would be killed during its start.
+    """Return the slot count for a node that has the machine to itself."""
+    # An idle slot uses about 11 MiB, so a slot per core could OOM-kill a small container on a large host at startup.
     return min(capacity.cores(), max(1, capacity.memory_mib() // 32), MAX_SLOTS)
 
 
 class Duration(int):
-    """A time in milliseconds, which users write like ``5m``."""
+    """A duration in milliseconds, parsed from text such as ``5m``."""
 
 
 class NodeConfig(msgspec.Struct, frozen=True):
-    """All settings of ``raftd run``.
+    """The configuration of ``raftd run``.
 
-    Each field with a ``Meta`` is a setting. The field ``tick_ms`` is the option ``--tick-ms``, the variable
-    ``RAFTD_TICK_MS`` and the key ``tick_ms`` of the file; its description is the help text. ``raftd run --help`` shows
-    the first twelve, so keep those that people change most often at the top.
+    Every field with a ``Meta`` is a setting, and its description is the help text. For example, ``tick_ms`` maps to the
+    flag ``--tick-ms``, the variable ``RAFTD_TICK_MS`` and the TOML key ``tick_ms``. ``raftd run --help`` shows only the
+    first twelve settings, so keep the most common ones at the top.
 
-    ``join_file`` is not a setting. That file says who the node is, and gives some settings other default values.
+    ``join_file`` is not a setting. It supplies the node's identity and overrides some defaults.
 
     Attributes:
-        temporary: this is a worker without ``--data-dir``. Its directory is deleted at its end.
-        any_host: this is a worker without ``--listen``. It listens on the address from which it reaches the members.
-        any_port: this is a worker without ``--listen`` and ``--advertise``. It takes other ports if its own are in use.
-        ends_ms: when this worker ends by itself (``raftd.slot.syscalls.boottime_ms``); 0 means never.
-        error_file: where the node writes the error that ends it (``raftd.base.last_error``).
+        temporary: a worker without ``--data-dir``. Its directory is deleted on exit.
+        any_host: a worker without ``--listen``. It listens on the address that routes to the members.
+        any_port: a worker with neither ``--listen`` nor ``--advertise``. It may fall back to other ports.
+        ends_ms: the worker's shutdown deadline (``raftd.slot.syscalls.boottime_ms``), or 0 for none.
+        error_file: where to record a fatal error (``raftd.base.last_error``).
     """
 
     data_dir: Annotated[Path, Meta(description="The directory for the node's log, blobs and output.")]
@@ -108,7 +107,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         Meta(description="Serve metrics for Prometheus at HOST:PORT, to everyone: without a token."),
     ] = ""
 
-    # The node in its cluster.
+    # Identity and cluster membership.
     join_file: Path = Path()
     temporary: bool = False
     any_host: bool = False
@@ -151,7 +150,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     ] = 0
     trace: Annotated[Path | None, Meta(description="Write each step of Raft to this file, as JSON.")] = None
 
-    # The log and the state.
+    # Log, snapshots and state.
     segment_bytes: Annotated[
         int, Meta(ge=64 * _KIB, le=_GIB, description="Size of each file of the Raft log.")
     ] = 16 * _MIB
@@ -169,7 +168,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         int, Meta(ge=0, le=1 << 40, description="Compare the states of all nodes this often; 0: never.")
     ] = 600
 
-    # Tasks. The limits are for one attempt, and 0 means no limit (docs/writing-tasks.md).
+    # Tasks. Limits apply per attempt, and 0 means unlimited (docs/writing-tasks.md).
     slot_nice: Annotated[
         int, Meta(ge=0, le=19, description="Niceness of tasks; 19 is the lowest priority.")
     ] = 5
@@ -196,7 +195,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     task_output_bytes: Annotated[int, Meta(ge=0, le=1 << 40, description="Stop a task that prints more.")] = 0
     task_processes: Annotated[int, Meta(ge=0, le=1 << 20, description="Stop a task with more processes.")] = 0
 
-    # Log messages.
+    # Logging.
     log_file_bytes: Annotated[
         int,
         Meta(ge=4 * _KIB, le=1 << 40, description="Rotate --log-file at this size; one old file is kept."),
@@ -207,17 +206,17 @@ class NodeConfig(msgspec.Struct, frozen=True):
 
     @property
     def address(self) -> str:
-        """The ``host:port`` under which other nodes reach this node."""
+        """The ``host:port`` advertised to other nodes."""
         return self.advertise or self.listen
 
 
 class Setting:
-    """One field of ``NodeConfig``: what users call it, and how their values are read.
+    """The flag name, help text and parser for one ``NodeConfig`` field.
 
     Attributes:
-        type: the type of the field, without its ``Meta``.
-        option: its option of ``raftd run``. If the option has another name than the field, that is the ``title``.
-        repeatable: whether the option can be given several times.
+        type: the field's type, without its ``Meta``.
+        option: the ``raftd run`` flag, derived from ``Meta.title`` or else the field name.
+        repeatable: whether the flag may be repeated.
     """
 
     def __init__(self, field: msgspec.structs.FieldInfo) -> None:
@@ -229,7 +228,7 @@ class Setting:
 
     @property
     def help(self) -> str:
-        """The description, with the default value."""
+        """The help text, including the default."""
         default = self._field.default
         if self.repeatable:
             return f"{self._meta.description} Repeatable."
@@ -239,7 +238,7 @@ class Setting:
 
     @property
     def forms(self) -> tuple[str, str]:
-        """What a value looks like: a placeholder for the help, and words for an error."""
+        """The expected value format, as a metavar for the help and a description for errors."""
         if get_origin(self.type) is Literal:
             *others, last = get_args(self.type)
             return "|".join((*others, last)), f"{', '.join(others)} or {last}"
@@ -254,20 +253,20 @@ class Setting:
         }.get(self.type, ("TEXT", "text"))
 
     def parse(self, source: str, value: object) -> object:
-        """Convert and check a value. ``source`` names the option, variable or file that it came from, for the error."""
+        """Parse and validate a value. ``source`` names the flag, variable or file in error messages."""
         try:
             return msgspec.convert(self._normalize(value), self._field.type, strict=False, dec_hook=_convert)
         except (msgspec.ValidationError, ConfigError):
-            text = " ".join(value) if isinstance(value, tuple) else value  # the words of a repeated option
+            text = " ".join(value) if isinstance(value, tuple) else value  # a repeated flag
             raise ConfigError(f"{source} = {text!r} must be {self.forms[1]}") from None
 
     def _normalize(self, value: object) -> object:
-        """Translate the spellings that msgspec does not know: ``yes``, ``a,b`` and ``key=value``."""
+        """Normalize syntax that msgspec does not support: ``yes``, ``a,b`` and ``key=value``."""
         if self.type is bool and isinstance(value, str):
             return _BOOLEANS.get(value.lower(), value)
         if not self.repeatable or isinstance(value, Mapping):
             return value
-        if isinstance(value, str):  # a comma before a GPU belongs to the value: gpus=0,1
+        if isinstance(value, str):  # do not split GPU lists such as gpus=0,1
             items = re.split(r"\s+|,(?![0-9]+(?:[\s,]|$)|GPU-|MIG-)", value)
         else:
             items = msgspec.convert(value, list[str])
@@ -299,10 +298,10 @@ JOIN_HINT = (
 
 
 def parse_hex_id(source: str, value: object) -> int:
-    """Parse the id of a cluster or a store. ``source`` is the name of the flag or setting, for the error.
+    """Parse a cluster or store id. ``source`` names the flag or setting in error messages.
 
     Raises:
-        ConfigError: the value is not 1 to 16 hex digits, or it is 0.
+        ConfigError: the value is zero, or not 1 to 16 hex digits.
     """
     if not isinstance(value, str) or not re.fullmatch(r"[0-9a-fA-F]{1,16}", value) or not int(value, 16):
         raise ConfigError(f"{source} {value!r:.{MAX_TEXT_CHARS}} must be 1 to 16 hex digits, and not 0")
@@ -310,11 +309,7 @@ def parse_hex_id(source: str, value: object) -> int:
 
 
 def check_name(source: str, name: str) -> str:
-    """Return ``name`` if a node can have it.
-
-    Raises:
-        ConfigError: the name does not match ``NAME``.
-    """
+    """Validate and return a node name. Raises ``ConfigError`` unless it matches ``NAME``."""
     if not re.fullmatch(NAME, name):
         raise ConfigError(
             f"{source} {name[:MAX_TEXT_CHARS]!r} is not a valid name: use at most 64 letters, digits, dots, dashes and "
@@ -324,16 +319,16 @@ def check_name(source: str, name: str) -> str:
 
 
 def split_reachable_address(source: str, address: str) -> tuple[str, int]:
-    """Split the ``host:port`` at which other nodes reach a node. Port 0 (any free port) is not allowed.
+    """Split and validate a ``host:port`` that other nodes must be able to connect to.
 
     Raises:
-        ConfigError: the port is 0, or too high for ``node_port``, or the address has another form or is too long.
+        ConfigError: the address is malformed or too long, or the port is 0 or too high for ``node_port``.
     """
     host, port = split_address(address)
     if len(address) > MAX_TEXT_CHARS:
         raise ConfigError(f"{source}: an address can have at most {MAX_TEXT_CHARS} characters")
     try:
-        host.encode("idna")  # as sockets do
+        host.encode("idna")  # as the socket module does
     except UnicodeError:
         raise ConfigError(f"{source}: {host!r} is not the name or the address of a machine") from None
     if not port or node_port(port) > MAX_PORT:
@@ -348,7 +343,7 @@ def parse_member(source: str, text: str) -> tuple[str, int, str]:
     """Parse ``NAME=STORE_ID@HOST:PORT`` into a name, a store id and an address.
 
     Raises:
-        ConfigError: the text has another form, or the port is 0.
+        ConfigError: the text is malformed, or the port is 0.
     """
     match = _MEMBER.fullmatch(text)
     if match is None:
@@ -363,7 +358,7 @@ def parse_member(source: str, text: str) -> tuple[str, int, str]:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether only this machine can reach ``host``."""
+    """Return whether ``host`` is ``localhost`` or a loopback address."""
     if host == "localhost":
         return True
     try:
@@ -373,7 +368,7 @@ def is_loopback(host: str) -> bool:
 
 
 def _is_wildcard(host: str) -> bool:
-    """Return whether ``host`` stands for all addresses of a machine. Programs can listen on it, but not call it."""
+    """Return whether ``host`` is a wildcard address, which can be bound but not advertised."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -387,17 +382,17 @@ def load(
     join_settings: Mapping[str, Any],
     nodes_dir: Path,
 ) -> NodeConfig:
-    """Combine and check all settings of a node.
+    """Merge and validate a node's configuration.
 
     Args:
-        flags: values from the command line; None or an empty list means that an option was not given.
-        environment: environment variables; ``RAFTD_SLOTS`` sets ``slots``, and so on.
+        flags: command-line values; None or an empty list means unset.
+        environment: environment variables, such as ``RAFTD_SLOTS`` for ``slots``.
         file: a TOML file, or None.
-        joined: settings from a join file. Each of the others overrides them.
-        nodes_dir: if no data directory is given, the node uses a directory with its own name in this one.
+        join_settings: settings from the join file, which have the lowest precedence.
+        nodes_dir: the parent of the default data directory, which is named after the node.
 
     Raises:
-        ConfigError: a value is wrong, a key is unknown, or two values contradict each other.
+        ConfigError: a value is invalid, a key is unknown, or two values conflict.
     """
     values: dict[str, Any] = {}
     sources = {key: f"the default of {key}" for key in SETTINGS}
@@ -433,14 +428,14 @@ def load(
 
 
 def read_labels(file: Path) -> dict[str, str]:
-    """Return the labels in a settings file. Raises ConfigError."""
+    """Read the labels from a config file. Raises ``ConfigError``."""
     return cast(
         "dict[str, str]", SETTINGS["labels"].parse(f"{file}: labels", _read_file(file).get("labels", {}))
     )
 
 
 def _suggest(key: str) -> str:
-    """Return a hint for an unknown setting: the most similar name, if there is one."""
+    """Return a hint for an unknown setting, suggesting the closest match if there is one."""
     matches = difflib.get_close_matches(key.lower().replace("-", "_"), SETTINGS, n=1, cutoff=0.75)
     return f"did you mean {matches[0]}?" if matches else "raftd run --help-all lists the settings"
 
@@ -455,7 +450,7 @@ def _read_file(file: Path) -> dict[str, Any]:
 
 
 def _validate_addresses(config: NodeConfig, sources: Mapping[str, str]) -> None:
-    """Raise ConfigError if others could not reach this node."""
+    """Raise ``ConfigError`` if other nodes could not connect to the configured addresses."""
     for key in ("listen", "advertise"):
         if address := getattr(config, key):
             split_reachable_address(sources[key], address)

@@ -1,4 +1,4 @@
-"""The calendar of schedules: the dates of a cron expression in a time zone. Dates are Unix milliseconds."""
+"""Evaluates cron expressions in a time zone. Timestamps are Unix milliseconds."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ _EXAMPLE = "minute, hour, day, month and weekday, in quotes: --cron '30 2 * * *'
 
 
 def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
-    """Yield the dates that are later than this one, in ascending order and without end.
+    """Yield the fire times after ``after_ms`` in ascending order, indefinitely.
 
     Raises:
-        InvalidRequest: the expression or the zone cannot be read, or there is no further date.
+        InvalidRequest: the expression or time zone is invalid, or the expression never fires again.
     """
-    from cronsim import CronSim  # late, because few commands of raftctl need it
+    from cronsim import CronSim  # lazy: few raftctl commands need it
 
     if len(cron) > MAX_CHARS:
         raise InvalidRequest(f"a cron expression can have {MAX_CHARS} characters, not {len(cron)}", _EXAMPLE)
@@ -44,16 +44,16 @@ def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
     tz = _load_zone(zone)
     try:
         for date in CronSim(_MACROS.get(cron, cron), datetime.fromtimestamp(after_ms // 1000, tz)):
-            # In the hour that is repeated in autumn, cronsim can return a past date.
+            # During the repeated hour at the end of DST, cronsim can return a time in the past.
             if (date_ms := int(date.timestamp()) * 1000) > after_ms:
                 yield (after_ms := date_ms)
-    except Exception as error:  # any other error would stop each leader that reads this schedule
+    except Exception as error:  # an uncaught error would crash every leader that evaluates this schedule
         raise InvalidRequest(f"{cron!r} is not a cron expression: {str(error).lower()}", _EXAMPLE) from None
     raise InvalidRequest(f"no date matches the cron expression {cron!r}", _EXAMPLE)
 
 
 def format_date(date_ms: int, zone: str) -> str:
-    """Return a date like ``2026-01-31 02:30 CET``; in UTC if this machine does not know the zone."""
+    """Format a timestamp as in ``2026-01-31 02:30 CET``, falling back to UTC for an unknown time zone."""
     date = datetime.fromtimestamp(date_ms // 1000, UTC)
     with suppress(InvalidRequest):
         date = date.astimezone(_load_zone(zone))
@@ -61,7 +61,7 @@ def format_date(date_ms: int, zone: str) -> str:
 
 
 def local_zone() -> str:
-    """Return the name of this process's time zone. Raises InvalidRequest if it is not known."""
+    """Return the local time zone's name. Raises ``InvalidRequest`` if it cannot be determined."""
     setting = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
     if not setting.startswith("/"):
         return setting or "UTC"
@@ -73,12 +73,12 @@ def local_zone() -> str:
 
 
 def _load_zone(name: str) -> tzinfo:
-    if name in ("", "UTC"):  # also on machines without a database of zones
+    if name in ("", "UTC"):  # works even without tzdata
         return UTC
     from zoneinfo import ZoneInfo
 
     with suppress(KeyError, ValueError, OSError):
-        if name != "localtime":  # it would mean another zone on each leader
+        if name != "localtime":  # could differ from leader to leader
             return ZoneInfo(name)
     raise InvalidRequest(
         f"unknown time zone {name[:MAX_CHARS]!r}",

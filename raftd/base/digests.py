@@ -1,7 +1,6 @@
-"""The digest of a blob: the BLAKE3 of its bytes, as 64 lower-case hex digits. The program ``b3sum`` prints the same.
+"""Blob digests: BLAKE3 as 64 lowercase hex digits, as printed by ``b3sum``.
 
-Each byte of a blob is hashed several times on its way, so the speed of the hash function matters
-(docs/internals/decisions/storage.md).
+Every byte is hashed several times in transit, so hash throughput matters (docs/internals/decisions/storage.md).
 """
 
 from typing import IO
@@ -12,27 +11,27 @@ READ_BYTES = 256 * 1024
 
 
 class Hash:
-    """Computes the digest of bytes that arrive in pieces."""
+    """An incremental digest."""
 
     def __init__(self) -> None:
         self._hash = blake3()
 
     def update(self, data: bytes | memoryview) -> None:
-        """Add the next piece."""
+        """Hash the next chunk."""
         self._hash.update(data)
 
     def digest(self) -> str:
-        """Return the digest of all pieces so far."""
+        """Return the digest of the data so far."""
         return self._hash.hexdigest()
 
 
 def digest_of(data: bytes | memoryview) -> str:
-    """Return the digest of these bytes."""
+    """Return the digest of ``data``."""
     return blake3(data).hexdigest()
 
 
 def digest_of_file(file: IO[bytes]) -> str:
-    """Read a file to its end, and return the digest of what was read."""
+    """Return the digest of a file from its current position to EOF."""
     hasher = Hash()
     while data := file.read(READ_BYTES):
         hasher.update(data)

@@ -1,4 +1,4 @@
-"""Durations as text, such as ``500ms`` and ``1h30m``. A number without unit means seconds."""
+"""Parses and formats durations such as ``500ms`` and ``1h30m``. A bare number means seconds."""
 
 import re
 
@@ -12,10 +12,10 @@ MAX_MS = 366 * _UNIT_MS["d"]
 
 
 def parse_duration_ms(text: str) -> int:
-    """Return a duration in milliseconds.
+    """Parse a duration into milliseconds.
 
     Raises:
-        ConfigError: the text is not a duration, or the duration is longer than a year.
+        ConfigError: the duration is malformed or longer than a year.
     """
     stripped = text.strip().lower()
     if re.fullmatch(_BARE, stripped):
@@ -31,7 +31,7 @@ def parse_duration_ms(text: str) -> int:
 
 
 def format_duration(ms: int) -> str:
-    """Return a duration with at most two units: ``850ms``, ``4.2s``, ``3m05s``, ``5d3h``."""
+    """Format a duration with at most two units: ``850ms``, ``4.2s``, ``3m05s``, ``5d3h``."""
     if ms < 1_000:
         return f"{max(ms, 0)}ms"
     if ms < 10_000:

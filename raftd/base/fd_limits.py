@@ -1,7 +1,7 @@
-"""Limits for file descriptors, and waiting for a free one.
+"""File descriptor limits, and recovery from descriptor exhaustion.
 
-Any program that can reach the port can open connections. Without a limit, connections could use up all file
-descriptors. The node could then not open the next file of its log, and would have to stop.
+Anyone who can reach the port can open connections. Without a cap they could exhaust the descriptors, and the node would
+have to stop when it cannot open its next log segment.
 """
 
 from __future__ import annotations
@@ -20,18 +20,17 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 INHERITED_LIMIT = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-"""The soft limit with which this process was started. Tasks get the same limit, because programs that use ``select()``
-fail with descriptors above 1,023."""
+"""The soft limit at process start. It is restored for tasks, because ``select()`` fails on descriptors above 1,023."""
 
 _MACOS_LIMIT = 10_240
-"""The highest limit that macOS accepts, although it reports no limit."""
+"""The highest limit that macOS accepts, even though it reports the hard limit as unlimited."""
 _MAX_CONNECTIONS = (1 << 31) - 1
 _INITIAL_DELAY_S = 0.01
 _MAX_DELAY_S = 0.5
 
 
 def raise_limit() -> None:
-    """Raise this process's limit to the highest one that the system allows."""
+    """Raise the soft limit as far as the system allows."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -40,20 +39,20 @@ def raise_limit() -> None:
 
 
 def max_connections() -> int:
-    """Return how many incoming connections may be open at the same time: half of the descriptors."""
+    """Return the cap on concurrent inbound connections: half the descriptor limit."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return _MAX_CONNECTIONS if soft == resource.RLIM_INFINITY else min(soft // 2, _MAX_CONNECTIONS)
 
 
 def is_exhausted(error: OSError) -> bool:
-    """Return whether ``error`` means that no descriptor is free in this process or in the whole system."""
+    """Return whether ``error`` indicates that the process or the system is out of descriptors."""
     return error.errno in (errno.EMFILE, errno.ENFILE)
 
 
 def wait_for_descriptor(operation: Callable[[], T]) -> T:
-    """Call ``operation`` and return its result. If it fails because no descriptor is free, wait and call it again.
+    """Call ``operation``, retrying with backoff while descriptors are exhausted.
 
-    Never call this on the event loop: the loop could then not close connections, and no descriptor would become free.
+    Never call this on the event loop: a blocked loop cannot close connections, so no descriptor would ever be freed.
     """
     backoff, has_waited = ExponentialBackoff(_INITIAL_DELAY_S, _MAX_DELAY_S), False
     while True:

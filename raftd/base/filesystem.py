@@ -1,10 +1,10 @@
-"""The file system operations of the log and of small blobs, and their implementation on top of ``os``.
+"""The file system abstraction for the log and small blobs, and its ``os`` implementation.
 
-``raftd.storage`` and ``raftd.blobs.packs`` access the disk only through these protocols, so that the simulator can
-replace the disk and let it crash at every step.
+``raftd.storage`` and ``raftd.blobs.packs`` access the disk only through these protocols, so the simulator can
+substitute its own disk and inject a crash at any step.
 
-Operations raise ``OSError``. Callers turn it into a typed error that says what they were doing. Durability follows
-POSIX: bytes are durable after ``File.sync``, names after ``fsync_dir`` of their directory.
+Operations raise ``OSError``, which callers wrap in a typed error with context. Durability follows POSIX: data is
+durable after ``File.sync``, and directory entries after ``fsync_dir``.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ _LOCK_WAIT_S = 1.0
 
 
 class File(Protocol):
-    """A file opened for writing at offsets."""
+    """A file opened for positional writes."""
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
         """Write all of ``data`` at ``offset``, or raise."""
 
     def sync(self) -> None:
-        """Wait until the bytes and the size of the file are on the medium. After an error, never call this again."""
+        """Flush the file's data and size to stable storage. Never retry this after a failure."""
 
     def close(self) -> None:
         """Close the file. This does not make anything durable."""
 
 
 class ReadableFile(Protocol):
-    """A file opened for reading in pieces. It stays readable when its name is removed."""
+    """A file opened for positional reads. It stays readable after it is unlinked."""
 
     def pread(self, length: int, offset: int) -> bytes:
-        """Return ``length`` bytes from ``offset`` on, or fewer at the end of the file."""
+        """Read ``length`` bytes at ``offset``, or fewer at EOF."""
 
     def close(self) -> None:
         """Close the file."""
 
 
 class Lock(Protocol):
-    """A lock on a file, held until it is released or the process ends."""
+    """A file lock, held until it is released or the process exits."""
 
     def release(self) -> None:
         """Release the lock."""
@@ -62,15 +62,15 @@ class LockHeld(Exception):
 
 
 class LocksUnsupported(Exception):
-    """This disk has no file locks. Contains the system's error."""
+    """The file system does not support locks. The argument is the OS error message."""
 
 
 class Inode(NamedTuple):
     """The identity of a file or directory within its file system.
 
     Attributes:
-        number: the inode number. The system reuses it after the file was removed.
-        version: distinguishes a new file from a removed one that had the same inode number; 0 if unknown.
+        number: the inode number, which may be reused after deletion.
+        version: the inode generation, which distinguishes such reuses; 0 if unknown.
     """
 
     number: int
@@ -78,10 +78,10 @@ class Inode(NamedTuple):
 
 
 class FileSystem(Protocol):
-    """A file system. Paths are strings with ``/``."""
+    """A file system. Paths are ``/``-separated strings."""
 
     def create(self, path: str) -> File:
-        """Create an empty file and open it for writing. Raises ``FileExistsError`` if the name is taken."""
+        """Create an empty file and open it for writing. Raises ``FileExistsError`` if it exists."""
 
     def open(self, path: str) -> File:
         """Open an existing file for writing."""
@@ -90,16 +90,16 @@ class FileSystem(Protocol):
         """Open an existing file for reading."""
 
     def read(self, path: str) -> bytes:
-        """Return the content of a file."""
+        """Return a file's contents."""
 
     def exists(self, path: str) -> bool:
-        """Return whether there is a file or directory of this name."""
+        """Return whether the path exists."""
 
     def listdir(self, path: str) -> list[str]:
         """Return the names in a directory, sorted."""
 
     def mkdir(self, path: str) -> None:
-        """Create a directory whose parent exists. Raises ``FileExistsError`` if the name is taken."""
+        """Create a directory, but not its parents. Raises ``FileExistsError`` if it exists."""
 
     def rename(self, source: str, target: str) -> None:
         """Atomically rename ``source`` to ``target``, replacing an existing ``target``."""
@@ -108,20 +108,20 @@ class FileSystem(Protocol):
         """Remove a file."""
 
     def fsync_dir(self, path: str) -> None:
-        """Wait until the names in this directory are on the medium."""
+        """Flush the directory's entries to stable storage."""
 
     def available_bytes(self, path: str) -> int:
-        """Return how many bytes are free for files in this directory. Quotas may allow less."""
+        """Return the free space at ``path``, ignoring quotas."""
 
     def inode(self, path: str) -> Inode:
-        """Return an identity that survives a rename, and that differs in every copy of the file or directory."""
+        """Return an identity that survives a rename but not a copy."""
 
     def lock(self, path: str) -> Lock:
-        """Lock a file for this process; create it if necessary. Raises ``LockHeld`` and ``LocksUnsupported``."""
+        """Lock a file exclusively, creating it if necessary. Raises ``LockHeld`` or ``LocksUnsupported``."""
 
 
 class RealFile:
-    """An open file descriptor, not inherited by child programs."""
+    """A ``File`` backed by a close-on-exec descriptor."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -142,7 +142,7 @@ class RealFile:
 
 
 class RealReadableFile:
-    """An open file descriptor, not inherited by child programs."""
+    """A ``ReadableFile`` backed by a close-on-exec descriptor."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -160,10 +160,7 @@ class RealReadableFile:
 
 
 def sync_fd(fd: int) -> None:
-    """Write a file's bytes to the medium.
-
-    Uses ``fdatasync``; on macOS F_FULLFSYNC, because fsync there only reaches the drive's cache.
-    """
+    """Flush a file's data to stable storage. macOS needs F_FULLFSYNC, because its fsync stops at the drive's cache."""
     if sys.platform == "darwin":
         fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
     else:
@@ -171,7 +168,7 @@ def sync_fd(fd: int) -> None:
 
 
 class RealLock:
-    """An ``flock``. The kernel releases it when the process ends, even after a crash."""
+    """An ``flock``. The kernel releases it when the process exits or crashes."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -181,10 +178,10 @@ class RealLock:
 
 
 class RealFileSystem:
-    """The file system of this machine.
+    """The local file system.
 
-    If this process has no free file descriptor, a call waits until there is one. This is not a fault of the disk, and
-    it ends by itself. To the rest of the node it looks like a slow disk, so a leader steps down if it takes too long.
+    Calls block while file descriptors are exhausted, since that is transient and not a disk failure. The rest of the
+    node sees a slow disk, so a leader steps down if it lasts too long.
     """
 
     def create(self, path: str) -> RealFile:
@@ -194,7 +191,7 @@ class RealFileSystem:
         return RealFile(_open(path, os.O_RDWR))
 
     def open_read(self, path: str) -> RealReadableFile:
-        return RealReadableFile(_open(path, os.O_RDONLY | os.O_NONBLOCK))  # a named pipe would block
+        return RealReadableFile(_open(path, os.O_RDONLY | os.O_NONBLOCK))  # a FIFO would block
 
     def read(self, path: str) -> bytes:
         with os.fdopen(_open(path, os.O_RDONLY), "rb") as file:
@@ -229,7 +226,7 @@ class RealFileSystem:
 
     def available_bytes(self, path: str) -> int:
         stats = os.statvfs(path)
-        # A file system that reports a size of 0 does not know its free space either.
+        # A total size of 0 means that the file system does not report free space either.
         return stats.f_bavail * stats.f_frsize if stats.f_blocks else sys.maxsize
 
     def inode(self, path: str) -> Inode:
@@ -250,20 +247,20 @@ BLOCK_BYTES = 4096
 
 
 _CORRUPTION_ERRNOS = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
-"""The errors of a damaged disk or file system."""
+"""Errors that indicate a failing disk or a corrupt file system."""
 
 
 class SalvageFileSystem(RealFileSystem):
-    """Reads what is left on a damaged disk. Every change fails, so that nothing can be damaged further."""
+    """Salvages data from a failing disk. It is read-only, so that it cannot make the corruption worse."""
 
     def exists(self, path: str) -> bool:
         """Treat a file whose metadata is unreadable as missing."""
         return os.path.lexists(path)
 
     def read(self, path: str) -> bytes:
-        """Return the content of a file. Blocks that the disk cannot read are filled with ones.
+        """Return a file's contents, filling unreadable blocks with 0xff.
 
-        If the file cannot even be opened because the disk or the file system is damaged, it counts as empty.
+        A file that is too corrupt to open reads as empty.
         """
         blocks = []
         try:
@@ -300,15 +297,15 @@ class SalvageFileSystem(RealFileSystem):
         raise _read_only(path)
 
     def lock(self, path: str) -> RealLock:
-        """Lock an existing file against ``RealFileSystem.lock``, without writing to it."""
+        """Take a shared lock, which excludes ``RealFileSystem.lock`` without writing to the file."""
         return RealLock(lock_file(path, os.O_RDONLY, fcntl.LOCK_SH))
 
 
 def lock_file(path: str, flags: int, operation: int) -> int:
-    """Open and lock a file. Return its descriptor. Raises ``LockHeld``, ``LocksUnsupported`` and ``OSError``.
+    """Open and lock a file, and return the descriptor. Raises ``LockHeld``, ``LocksUnsupported`` or ``OSError``.
 
-    ``raftctl`` takes a shared lock for a moment, to see whether a node runs. This must not make a starting node fail.
-    So wait up to ``_LOCK_WAIT_S`` for an exclusive lock.
+    ``raftctl`` briefly takes a shared lock to test whether a node is running. That must not fail a starting node, so
+    exclusive locks are retried for up to ``_LOCK_WAIT_S``.
     """
     deadline = time.monotonic() + _LOCK_WAIT_S
     while operation == fcntl.LOCK_EX and time.monotonic() < deadline:
@@ -340,7 +337,7 @@ def _read_only(path: str) -> OSError:
 
 
 def _inode_version(fd: int) -> int:
-    """Return ``Inode.version``. ext4, XFS and Btrfs support it; other file systems do not."""
+    """Return the inode generation on ext4, XFS and Btrfs, and 0 elsewhere."""
     if not sys.platform.startswith("linux"):
         return 0
     try:

@@ -1,7 +1,7 @@
-"""The number of the format in which nodes store and exchange data. docs/internals/formats.md says how to change it.
+"""The version of the storage and wire format. See docs/internals/formats.md before changing it.
 
-The log, snapshots, data directories, backups, join files and the ``Hello`` of each executor contain this number. Most
-of them also name the version of raftd that wrote it, so that a refusal can name both versions.
+The log, snapshots, data directories, backups, join files and each executor's ``Hello`` carry a format number. Most also
+record the raftd version that wrote them, so that a mismatch error can name both versions.
 """
 
 from __future__ import annotations
@@ -10,40 +10,40 @@ from raftd import __version__
 from raftd.errors import UnknownFormat
 
 BASE_FORMAT = 6
-"""The oldest format that this version can read. Every node that can take part in a cluster knows it, so new clusters,
-data directories, backups and join files have it. It stays the same when ``FORMAT`` is raised."""
+"""The oldest readable format. Every compatible node supports it, so it is used for new clusters, data directories,
+backups and join files. It does not change when ``FORMAT`` is bumped.
+"""
 
 FORMAT = 7
-"""The newest format that this version can read. The cluster uses it as soon as all nodes can read it."""
+"""The newest readable format. The cluster switches to it once all nodes support it."""
 
 
 def release_number(version: str) -> int:
-    """Return a version as one number, for entries of the log: 10203 for "1.2.3" and for "1.2.3.dev0"."""
+    """Encode a version as an integer for log entries: 10203 for both "1.2.3" and "1.2.3.dev0"."""
     major, minor, patch = version.split(".")[:3]
     return 10_000 * int(major) + 100 * int(minor) + int(patch)
 
 
 def release_name(number: int) -> str:
-    """Return the version for a result of ``release_number``."""
+    """Decode a ``release_number`` into a version string."""
     return f"{number // 10_000}.{number // 100 % 100}.{number % 100}"
 
 
 RELEASE = release_number(__version__)
-"""The number of this version."""
 
 TOO_OLD_HINT = "finish that work with the old version, and start a new cluster with this one"
 
 
 def check_format(what: str, number: int, version: str) -> None:
-    """Refuse data in a format that this version does not know.
+    """Reject data in an unsupported format.
 
     Args:
-        what: the data, for example "the log".
-        number: the number of its format.
-        version: the version of raftd that wrote the data; empty if it is not known.
+        what: describes the data in error messages, such as "the log".
+        number: its format number.
+        version: the raftd version that wrote it; empty if unknown.
 
     Raises:
-        UnknownFormat: the data is too old or too new.
+        UnknownFormat: the format is too old or too new.
     """
     if number < BASE_FORMAT:
         writer = f"raftd {version}" if version else "an earlier version"

@@ -1,7 +1,7 @@
-"""The size of the frames in which blobs are sent.
+"""Adaptive frame sizing for blob transfers.
 
-A large frame needs less CPU time for each byte. But a receiver sees progress only when a whole frame has arrived, and
-2 MiB take 8 seconds at 2 Mbit/s. So frames begin small, and grow with what the connection has carried recently.
+Large frames cost less CPU per byte, but the receiver only sees progress once a whole frame arrives, and 2 MiB takes 8
+seconds at 2 Mbit/s. Frames therefore start small and grow with recent throughput.
 """
 
 from math import exp
@@ -10,11 +10,11 @@ MIN_FRAME_BYTES = 64 * 1024
 MAX_FRAME_BYTES = 2 * 1024 * 1024
 
 FRAMES_PER_S = 8
-"""About how many frames a connection should carry each second. Several transfers may share it."""
+"""The target frame rate per connection, which several transfers may share."""
 
 
 class AdaptiveFrameSize:
-    """Chooses the frames for one receiver. All times are monotonic seconds."""
+    """Sizes frames for one receiver. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._sent_bytes = 0.0
@@ -25,9 +25,9 @@ class AdaptiveFrameSize:
         return max(MIN_FRAME_BYTES, min(MAX_FRAME_BYTES, int(self._bytes_per_s(now_s) / FRAMES_PER_S)))
 
     def record(self, size_bytes: int, now_s: float) -> None:
-        """Note that the connection has taken a frame."""
+        """Record a frame that the connection has accepted."""
         self._sent_bytes, self._sent_at_s = self._bytes_per_s(now_s) + size_bytes, now_s
 
     def _bytes_per_s(self, now_s: float) -> float:
-        # A moving average over about one second.
+        # An exponential moving average with a one-second time constant.
         return self._sent_bytes * exp(self._sent_at_s - now_s)

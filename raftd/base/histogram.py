@@ -1,4 +1,4 @@
-"""A histogram that takes little time to fill, for the metrics of a node."""
+"""A low-overhead histogram for node metrics."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 LATENCY_BUCKETS_S = tuple(0.0005 * 2**power for power in range(15))
-"""Limits for the latency of a disk or a network: 0.5 ms to 8 s. Each is twice as high as the one before."""
+"""Exponential buckets for disk and network latency, from 0.5 ms to 8 s."""
 
 
 class Histogram:
-    """Counts values by their size. One thread adds values; other threads may read the counts at the same time.
+    """A fixed-bucket histogram. Safe for one writer thread and concurrent readers.
 
-    The histogram of ``prometheus_client`` is not used here because adding a value to it takes several times as long,
-    and because a node imports that library only if it has metrics.
+    The ``prometheus_client`` histogram is several times slower per observation, and that library is only imported when
+    metrics are enabled.
 
     Args:
-        limits: the highest value of each bucket, in ascending order. One more bucket is for higher values.
+        limits: inclusive upper bucket bounds, in ascending order. An overflow bucket is added.
 
     Attributes:
-        counts: how many values are in each bucket.
-        total: the sum of all values.
+        counts: the number of observations per bucket.
+        total: the sum of all observations.
     """
 
     __slots__ = ("counts", "limits", "total")
@@ -31,6 +31,6 @@ class Histogram:
         self.total = 0.0
 
     def add(self, value: float) -> None:
-        """Add a value."""
+        """Record an observation."""
         self.counts[bisect_left(self.limits, value)] += 1
         self.total += value

@@ -1,6 +1,6 @@
-"""The file in which a node tells ``raftctl`` why it has ended, or has refused to start (``raftd run --error-file``).
+"""The error file (``raftd run --error-file``), which tells ``raftctl`` why a node exited or failed to start.
 
-stderr says the same to people. Programs read only this file, so the wording of an error can change freely.
+Programs read this file instead of parsing stderr, so error messages can be reworded freely.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from raftd.errors import RaftdError, Remedy
 
 
 class LastError(msgspec.Struct, frozen=True):
-    """The fields of the ``RaftdError`` that has ended a process."""
+    """A fatal ``RaftdError`` in serialized form."""
 
     message: str
     try_: str = msgspec.field(default="", name="try")
@@ -21,23 +21,23 @@ class LastError(msgspec.Struct, frozen=True):
 
 
 def encode(error: BaseException) -> bytes:
-    """Return an exception as the JSON of a `LastError`."""
+    """Encode an exception as ``LastError`` JSON."""
     if not isinstance(error, RaftdError):
         error = RaftdError(f"{type(error).__name__}: {error}")
-    # A path in these texts need not be valid UTF-8.
+    # Messages may contain paths that are not valid UTF-8.
     message, try_ = (text.encode(errors="backslashreplace").decode() for text in (error.message, error.try_))
     return msgspec.json.encode(LastError(message, try_, error.remedy))
 
 
 def write(path: Path | None, error: BaseException) -> None:
-    """Write an error to the file, if there is one."""
+    """Write the error file, if one is configured."""
     if path is not None:
-        with contextlib.suppress(OSError):  # a full disk must not hide the error itself, which goes to stderr
+        with contextlib.suppress(OSError):  # a full disk must not mask the original error on stderr
             path.write_bytes(encode(error))
 
 
 def read(path: Path) -> LastError | None:
-    """Return the error in a file; None if the node has written none, or only a part of it."""
+    """Read an error file. Return None if it is missing or truncated."""
     try:
         return decode(read_small(path), LastError)
     except (FileNotFoundError, ValueError):

@@ -1,17 +1,17 @@
-"""What a slot and its node measure about an attempt. It travels as one record from the slot to the replicated state.
+"""Per-attempt measurements, passed as one record from the slot to the replicated state.
 
-These are records like those of ``raftd.scheduler.state.model``, and the same rules hold for new fields. They are
-defined here because each slot imports them, and the model would slow down its start.
+These records follow the schema evolution rules of ``raftd.scheduler.state.model``. They live here because every slot
+needs them, and importing the model would slow down slot startup.
 """
 
 from msgspec import Struct
 
 
 class Usage(Struct, frozen=True, gc=False, array_like=True):
-    """What an attempt has used. For a job: the highest peak and the sum of the CPU times of all its attempts.
+    """An attempt's resource usage. For a job, the highest memory peak and the total CPU time across its attempts.
 
     Attributes:
-        peak_memory_bytes: 0 if it was too little to measure.
+        peak_memory_bytes: 0 if too small to measure.
     """
 
     peak_memory_bytes: int = 0
@@ -19,16 +19,15 @@ class Usage(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Measured(Struct, frozen=True, gc=False, array_like=True):
-    """What is known about an attempt after its end. Each default means that nothing is known.
+    """Observations about a finished attempt. Default values mean unknown.
 
     Attributes:
-        exit_status: how its program ended, as a shell shows it: 128 + N after signal N, and 126 or 127 if it could not
-            be started. None if it was not a program, or if its status is unknown.
-        usage: what it has used.
-        silent: it has written no output. Empty output is not copied, so only this tells it from lost output.
-        killed_after_grace: it was told to stop, and was killed because it had not ended within its grace period.
-        files_deleted: its program has succeeded, returns no files, and has left new ones in its temporary directory.
-        missing_module: it has failed because this module is not installed, before any of its calls has run.
+        exit_status: by shell convention: 128 + N for signal N, and 126 or 127 if the program could not be started. None
+            if unknown or if the task is not a program.
+        silent: it produced no output. Empty output is not replicated, so only this distinguishes it from lost output.
+        killed_after_grace: it was killed because it did not stop within its grace period.
+        files_deleted: the program succeeded and created files in its temporary directory, but returned none.
+        missing_module: the uninstalled module that made it fail before any of its calls ran.
     """
 
     exit_status: int | None = None

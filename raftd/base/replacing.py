@@ -1,7 +1,7 @@
-"""Replace a file completely or not at all: write a new one beside it, then rename that.
+"""Atomic file replacement: write a temporary file in the same directory, then rename it.
 
-The files of a node's log and identity use ``raftd.storage.identity.replace_file`` instead. It goes through
-``raftd.base.filesystem``, which waits if no descriptor is free, and which tests can crash at every step.
+Log and identity files use ``raftd.storage.identity.replace_file`` instead. It goes through ``raftd.base.filesystem``,
+which tolerates descriptor exhaustion and lets tests inject crashes.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ _PARTIAL = r"(?s)\..*\.raft-[0-9a-f]{8}\.part"
 def replacing(
     path: Path, *, mode: int = 0o666, modified_ns: int | None = None, durable: bool = False
 ) -> Iterator[BufferedRandom]:
-    """Open a new file that gets this name at the end of the ``with`` block. After an error it is deleted.
+    """Yield a temporary file that replaces ``path`` when the block exits, or is deleted on error.
 
     Args:
-        mode: its rights, without those that the umask removes. Group and others get no rights that they did not have
-            for the old file. Setuid and setgid are dropped.
-        modified_ns: its modification time, if that is not now.
-        durable: whether to wait until the file and its name would survive a loss of power.
+        mode: the permissions, subject to the umask. Group and others never gain permissions relative to the old file.
+            Setuid and setgid are dropped.
+        modified_ns: the modification time; defaults to now.
+        durable: whether to fsync the file and its directory.
 
     Raises:
-        OSError: it names ``path``. Otherwise the error of a write would not say which disk is full.
+        OSError: with ``path`` as its filename, so that a failed write identifies the full disk.
     """
-    partial = path.with_name(f".{path.name[:50]}.raft-{os.urandom(4).hex()}.part")  # a name has 255 bytes
+    partial = path.with_name(f".{path.name[:50]}.raft-{os.urandom(4).hex()}.part")  # NAME_MAX is 255
     mode &= 0o777
     with suppress(OSError):  # usually there is no old file
         mode &= path.stat().st_mode | 0o700
     try:
         with _create_locked(partial, mode) as descriptor:
-            # Close a copy before the rename: NFS reports a full disk only then, and the lock must stay.
+            # NFS only reports a full disk on close, so close before renaming. Use a duplicate to keep the lock.
             with open(partial, "r+b", opener=lambda *_: os.dup(descriptor)) as file:
                 yield file
                 if durable:
@@ -54,7 +54,7 @@ def replacing(
             finally:
                 os.close(directory)
     except BaseException as error:
-        with suppress(OSError):  # it may not exist, and the first error matters more
+        with suppress(OSError):  # it may not exist; do not mask the original error
             partial.unlink()
         if isinstance(error, OSError) and error.filename in (None, str(partial)):
             error.filename = str(path)
@@ -63,13 +63,13 @@ def replacing(
 
 @contextmanager
 def _create_locked(partial: Path, mode: int) -> Iterator[int]:
-    """Create a file, and yield a descriptor with a lock. The lock tells ``remove_abandoned`` that it is in use."""
+    """Create a file and yield its locked descriptor. The lock protects it from ``remove_abandoned``."""
     while True:
         descriptor = os.open(partial, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)
         try:
-            with suppress(OSError):  # on a file system without locks, `remove_abandoned` gets none either
+            with suppress(OSError):  # if locks are unsupported, `remove_abandoned` cannot take one either
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
-            if partial.exists():  # otherwise it was removed before it had the lock
+            if partial.exists():  # retry if it was removed before we locked it
                 yield descriptor
                 return
         finally:
@@ -77,13 +77,13 @@ def _create_locked(partial: Path, mode: int) -> Iterator[int]:
 
 
 def remove_abandoned(directory: Path) -> None:
-    """Remove the incomplete files that ``replacing`` has left in a directory because its process was killed."""
+    """Remove temporary files left behind by processes that were killed during ``replacing``."""
     try:
         names = os.listdir(directory)
-    except OSError:  # it does not exist yet, or its user may only write to it
+    except OSError:  # missing or write-only
         return
     for name in filter(re.compile(_PARTIAL).fullmatch, names):
-        with suppress(OSError):  # it is in use, has just been renamed, or belongs to another user
+        with suppress(OSError):  # in use, just renamed, or owned by another user
             descriptor = os.open(directory / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

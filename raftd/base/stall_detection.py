@@ -1,11 +1,11 @@
-"""Tells slow work from stalled work. No limit on a transfer depends on its size or on its total time.
+"""Progress-based timeouts, which tell slow transfers from stalled ones regardless of size or total duration.
 
-Code that has received, verified or synced some bytes calls ``record_progress``. A context variable carries this to the
-``MonitoredTask`` work of which that code is a part, also from a thread, and to all work that waits for it. Between nodes, an
-empty message carries it (``with_keepalives``).
+Code calls ``record_progress`` whenever it has received, verified or synced some bytes. A context variable propagates
+this, even from a thread, to the enclosing ``MonitoredTask`` and to every task waiting on it. Between nodes, progress
+travels as empty keepalive messages (``with_keepalives``).
 
-For example, a client stores a blob through n1, which sends it to n2. While n2 syncs the file, it reports to n1. So n1
-starts no further copy, and reports to the client, which goes on waiting.
+For example, a client uploads a blob to n1, which replicates it to n2. While n2 syncs the file, it sends keepalives to
+n1. As a result n1 does not start another replica, and its own keepalives stop the client from timing out.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from typing import Any, Generic, TypeVar
 T = TypeVar("T")
 
 KEEPALIVE_S = 0.25
-"""How often a node tells a caller about progress."""
+"""The interval between keepalives while an RPC is making progress."""
 
 _current: ContextVar[_Progress | None] = ContextVar("progress", default=None)
 
 
 def record_progress() -> None:
-    """Note that the current work has moved on. Any thread may call this."""
+    """Record progress for the current task. Thread-safe."""
     if (progress := _current.get()) is not None:
         progress.record()
 
 
 class _Progress:
-    """When some work has last moved on, and which other work waits for it.
+    """When a task last made progress, and the tasks waiting on it.
 
-    It is in the context of the work's task, so it must not refer to the task. That cycle would keep the result, such as
-    each frame of a download, until the next garbage collection. The collector counts objects, and not their bytes.
+    This lives in the task's context, so it must not reference the task. The cycle would retain the result, such as each
+    downloaded frame, until the next garbage collection, which is triggered by object count rather than size.
     """
 
     def __init__(self, now_s: Callable[[], float]) -> None:
@@ -49,7 +49,7 @@ class _Progress:
 
 
 class MonitoredTask(Generic[T]):
-    """Runs work in a task, and knows when it has last made progress."""
+    """Runs a coroutine as an asyncio task and tracks its progress."""
 
     def __init__(self, coro: Coroutine[Any, Any, T]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -60,35 +60,35 @@ class MonitoredTask(Generic[T]):
         self.task = self._loop.create_task(coro, context=context)
 
     def share(self) -> None:
-        """Let the progress of this work count for the current work, too."""
+        """Propagate this task's progress to the calling task."""
         if (waiter := _current.get()) is not None:
             self._progress.waiters.append(waiter)
 
     @property
     def last_progress_s(self) -> float:
-        """The event loop's time of the last progress, or of the start."""
+        """The event loop time of the last progress; initially the start time."""
         return self._progress.last_progress_s
 
     @property
     def idle_s(self) -> float:
-        """The time since the last progress, or since the start."""
+        """The time since ``last_progress_s``."""
         return self._loop.time() - self.last_progress_s
 
     async def wait(self, timeout_s: float) -> bool:
-        """Wait for at most this long. Return whether the work has ended."""
+        """Wait up to ``timeout_s``, and return whether the task is done."""
         await asyncio.wait([self.task], timeout=timeout_s)
         return self.task.done()
 
     async def stop(self) -> None:
-        """Cancel the work if it has not ended, and wait until it has cleaned up. Its result is not needed."""
+        """Cancel the task and wait for its cleanup, discarding the result."""
         self.task.cancel()
         await asyncio.gather(self.task, return_exceptions=True)
 
 
 class SharedProgress:
-    """Lets the progress of one transfer count for all others on the same connection.
+    """Shares progress among all transfers on one connection.
 
-    They wait for each other: at 2 Mbit/s, the first frame of a new one can wait 10 seconds in the buffer of the socket.
+    They block each other: at 2 Mbit/s, a new transfer's first frame can sit in the socket buffer for 10 seconds.
     """
 
     def __init__(self) -> None:
@@ -96,7 +96,7 @@ class SharedProgress:
 
     @contextmanager
     def join(self) -> Iterator[Callable[[], None]]:
-        """Let the current work take part within the block. Yield the function that notes progress for all."""
+        """Add the current task for the duration of the block. Yield a callback that records progress for all tasks."""
         self._waiters.append(current := _current.get())
         try:
             yield self._record
@@ -109,7 +109,7 @@ class SharedProgress:
 
 
 async def with_stall_timeout(coro: Coroutine[Any, Any, T], timeout_s: float) -> T:
-    """Return the result of some work. Raises ``TimeoutError`` if it makes no progress for ``timeout_s`` seconds."""
+    """Await a coroutine. Raises ``TimeoutError`` if it makes no progress for ``timeout_s``."""
     monitor = MonitoredTask(coro)
     try:
         while not await monitor.wait(timeout_s / 4):
@@ -121,7 +121,7 @@ async def with_stall_timeout(coro: Coroutine[Any, Any, T], timeout_s: float) -> 
 
 
 async def with_keepalives(responses: AsyncGenerator[T, None], keepalive: T) -> AsyncGenerator[T, None]:
-    """Yield the answers to a call. While the next one takes long but makes progress, yield ``keepalive``."""
+    """Yield an RPC's responses, inserting ``keepalive`` while the next one is slow but making progress."""
 
     async def next_response() -> T | None:
         return await anext(responses, None)

@@ -1,6 +1,7 @@
-"""Conversion between records and bytes: log entries, snapshots and protobuf messages.
+"""Serialization of log entries, snapshots and protobuf messages.
 
-The records themselves belong to ``raftd.raft`` and ``raftd.scheduler``. Nothing here opens a file or a connection.
+The records are defined in ``raftd.raft`` and ``raftd.scheduler``. This package does no storage or network I/O.
 
-Read ``entries`` first for the log, and ``mirror`` for protobuf. docs/internals/formats.md says how to change a format.
+Start with ``entries`` for the log, and ``raftd.wire.proto_mapper`` for protobuf. See docs/internals/formats.md before
+changing a format.
 """

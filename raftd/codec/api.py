@@ -1,7 +1,7 @@
-"""Conversion between records and the messages of ``protos/scheduler.proto``, for clients.
+"""Converts between scheduler records and the client API messages in ``protos/scheduler.proto``.
 
-Most messages have the same fields as a record, so a ``ProtoMapper`` converts them. The functions below handle the
-differences. For example, the message ``Task`` contains the fields of two records, ``Task`` and ``TaskSpec``.
+Most messages mirror a record, so a ``ProtoMapper`` converts them. The functions below handle the differences. For
+example, ``pb.Task`` flattens two records, ``Task`` and ``TaskSpec``.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ _SUBMISSION = ProtoMapper(
     only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms", "paused"],
     only_message=["request_id", "request_age_ms", "array", "after", "replace", "refuse_other_python"],
 )
-# The message Attempt has the fields of both the record Attempt and its ``measured``.
+# pb.Attempt flattens Attempt and its ``measured``.
 _MEASURED = ProtoMapper(
     Measured, pb.Attempt, only_record=["killed_after_grace", "missing_module"], only_message=None
 )
@@ -127,8 +127,8 @@ ProtoMapper(
     names={"next_date_ms": "next_at_ms", "run_date_ms": "last_run_at_ms"},
     only_record=["last_date_ms", "invitation", "used_dates_ms"],
 )
-# The message Task has the fields of both the record Task and its spec.
-# But no answer contains the values of environment variables: some are secrets, or a key (SURROUNDINGS_VARIABLE).
+# pb.Task flattens Task and its spec. Environment values are never returned, because they may hold secrets or a key
+# (SURROUNDINGS_VARIABLE).
 _SPEC = ProtoMapper(
     TaskSpec,
     pb.Task,
@@ -154,12 +154,12 @@ _TASK = ProtoMapper(
 
 
 def task_name(task_id: int) -> str:
-    """Return the id of a task as users see it, such as t17."""
+    """Format a task id, as in ``t17``."""
     return f"t{task_id}"
 
 
 def job_name(job_id: int | None) -> str:
-    """Return the id of a job as users see it, such as j3; empty for None."""
+    """Format a job id, as in ``j3``; empty for None."""
     return "" if job_id is None else f"j{job_id}"
 
 
@@ -167,10 +167,10 @@ def job_name(job_id: int | None) -> str:
 
 
 def decode_submission(submission: pb.Submission, created_ms: int) -> Submit:
-    """Return the command for a submission. The request id must be set.
+    """Decode a submission into a command. The request id must be set.
 
     Args:
-        created_ms: the result of ``request_ids.created_ms`` for the request id; 0 if the client did not state its age.
+        created_ms: when the request id was created (``request_ids.created_ms``); 0 if the client did not send its age.
 
     Raises:
         InvalidRequest: the kind is missing, or ``max_running`` or a dependency is invalid.
@@ -186,10 +186,10 @@ def decode_submission(submission: pb.Submission, created_ms: int) -> Submit:
     return Submit(submission.request_id, digest, created_ms, spec, array, after, replaces=submission.replace)
 
 
-# a client often sends thousands of submissions that differ only in arguments and payloads
+# Clients often send thousands of submissions that differ only in arguments and payload.
 @lru_cache(maxsize=1)
 def _decode_common(data: bytes) -> tuple[TaskSpec, TaskSpec, ArraySpec | None, tuple[Dependency, ...]]:
-    """Return the spec of an encoded submission, the part of it that its digest covers, its array and dependencies."""
+    """Decode a submission into its spec, the subset covered by the request digest, its array and its dependencies."""
     submission = pb.Submission.FromString(data)
     spec = _decode_spec(submission)
     check_max_running(submission.array.max_running)
@@ -198,13 +198,13 @@ def _decode_common(data: bytes) -> tuple[TaskSpec, TaskSpec, ArraySpec | None, t
 
 
 def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:
-    """Return the command for a graph of tasks. The request id must be set.
+    """Decode a task graph into a command. The request id must be set.
 
     Args:
-        created_ms: as for ``decode_submission``.
+        created_ms: see ``decode_submission``.
 
     Raises:
-        InvalidRequest: a task has no kind, or it has a request id or an array, which are not allowed in a graph.
+        InvalidRequest: a task has no kind, or has its own request id or array.
     """
     tasks = []
     for number, task in enumerate(graph.tasks):
@@ -220,13 +220,13 @@ def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:
 
 
 def decode_retry(item: pb.RetryItem, created_ms: int) -> Retry:
-    """Return the command for the retry of an ended task or job. The request id must be set.
+    """Decode a request to retry a finished task or job. The request id must be set.
 
     Args:
-        created_ms: as for ``decode_submission``.
+        created_ms: see ``decode_submission``.
 
     Raises:
-        InvalidRequest: the id is malformed.
+        InvalidRequest: the task or job id is malformed.
     """
     job_id = parse_id(item.job_id, "j") if item.job_id else None
     task_id = parse_id(item.task_id, "t") if job_id is None else 0
@@ -235,18 +235,18 @@ def decode_retry(item: pb.RetryItem, created_ms: int) -> Retry:
 
 
 def task_count(submission: pb.Submission) -> int:
-    """Return how many tasks a submission asks for."""
+    """Return the number of tasks in a submission."""
     return _ARRAY.from_message(submission.array).size if submission.HasField("array") else 1
 
 
 def decode_purge(request: pb.PurgeRequest, now_ms: int) -> Purge:
-    """Return the command that deletes the records of ended tasks.
+    """Decode a request to purge finished tasks.
 
     Args:
         now_ms: cluster time.
 
     Raises:
-        InvalidRequest: an id or state is unknown, or the request has both ids and an age, or neither.
+        InvalidRequest: an id or state is invalid, or the request has both ids and an age, or neither.
     """
     by_age = request.HasField("older_than_ms")
     if request.ids and (by_age or request.states):
@@ -262,12 +262,10 @@ def decode_purge(request: pb.PurgeRequest, now_ms: int) -> Purge:
 
 
 def decode_states(numbers: Iterable[int]) -> frozenset[TaskState]:
-    """Return the states for the numbers in a request.
-
-    The number for *pending* also stands for reserved tasks: these are assigned to a slot that is still busy.
+    """Decode a state filter. *Pending* includes prefetched tasks.
 
     Raises:
-        InvalidRequest: a number is unknown.
+        InvalidRequest: an enum value is unknown.
     """
     requested = set(numbers)
     states = frozenset(state for state in TaskState if state.public_state in requested)
@@ -306,7 +304,7 @@ def _decode_condition(number: int) -> Condition:
 
 
 def encode_submit_reply(request_id: str, reply: Reply) -> pb.SubmitReply:
-    """Return the answer to a submission."""
+    """Encode the reply to a submission."""
     message = pb.SubmitReply(request_id=strip_owner(request_id))
     if isinstance(reply, Rejection):
         message.refusal.CopyFrom(encode_rejection(reply))
@@ -327,7 +325,7 @@ def encode_submit_reply(request_id: str, reply: Reply) -> pb.SubmitReply:
 
 
 def encode_purge_reply(reply: Reply) -> pb.PurgeResponse:
-    """Return the message that says how many tasks a purge has deleted, and which ids it refused."""
+    """Encode the number of purged tasks and the rejected ids."""
     if not isinstance(reply, Purged):
         raise TypeError(f"unexpected reply to a Purge: {reply!r}")
     return pb.PurgeResponse(
@@ -337,12 +335,12 @@ def encode_purge_reply(reply: Reply) -> pb.PurgeResponse:
 
 
 def encode_rejection(rejection: Rejection) -> pb.Refusal:
-    """Return the message for a refusal by the state machine."""
+    """Encode a state machine rejection."""
     return _REJECTION.to_message(rejection)
 
 
 def encode_task(task: Task, dates: Dates) -> pb.Task:
-    """Return the public message of a task."""
+    """Encode a task for clients."""
     prefetched = task.state is TaskState.RESERVED
     return _TASK.to_message(
         task,
@@ -358,7 +356,7 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
             stderr=task.spec.stderr and fill_one(task.spec.stderr, task),
         ),
         request_id=strip_owner(task.request_id),
-        hidden=not task.request_id,  # all tasks have one, until ``raftd.services.ownership.shown`` removes it
+        hidden=not task.request_id,  # only empty if ``raftd.services.ownership`` has redacted it
         title=task_title(task),
         env_names=[name for name, _ in task.spec.env if name != SURROUNDINGS_VARIABLE],
         state=task.state.public_state,
@@ -374,15 +372,15 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
 
 
 def _encode_needs(needs: Needs) -> pb.Needs:
-    # 0.4.0 accepted limits above MAX_RUNNING. No cluster can reach either value, so they mean the same.
+    # 0.4.0 accepted limits above MAX_RUNNING. No cluster can reach either value, so clamping is harmless.
     return _NEEDS.to_message(needs, limits={name: min(limit, MAX_RUNNING) for name, limit in needs.limits})
 
 
 def encode_task_end(task: Task, small_blobs: Mapping[str, bytes]) -> pb.TaskEnd:
-    """Return the message about the end of a task, for the client that waits for it.
+    """Encode a finished task's outcome for the client that awaits it.
 
     Args:
-        small_blobs: the bytes of results that are small blobs, by digest. The message contains them.
+        small_blobs: the contents of small result blobs to inline, by digest.
     """
     end = pb.TaskEnd(
         request_id=strip_owner(task.request_id),
@@ -401,14 +399,14 @@ def encode_task_end(task: Task, small_blobs: Mapping[str, bytes]) -> pb.TaskEnd:
 
 
 def encode_attempt(attempt: Attempt, dates: Dates, *, reserved: bool = False) -> pb.Attempt:
-    """Return the message of an attempt.
+    """Encode an attempt.
 
     Args:
-        reserved: whether the attempt waits until its slot has finished another task.
+        reserved: whether it is prefetched and still waiting for its slot.
     """
     stopping = attempt.stopping is not None and attempt.outcome is None
-    # Compute the start from the end and the duration. The clocks of two leaders can show different times, and the
-    # duration must be right even if the leader changed during the attempt.
+    # Derive the start time from the end time, so that the duration stays correct despite clock skew if the leader
+    # changed during the attempt.
     ended_at_ms = dates.date_ms(attempt.ended_at_ms)
     duration_ms = attempt.ended_at_ms - attempt.started_at_ms
     started_at_ms = max(1, ended_at_ms - duration_ms) if attempt.started_at_ms else 0
@@ -430,10 +428,7 @@ def _encode_dependency(dependency: Dependency) -> pb.Dependency:
 
 
 def encode_page(tasks: Iterable[Task], page_bytes: int, dates: Dates) -> tuple[list[pb.Task], bool]:
-    """Return the messages of the first tasks, and whether more tasks remain.
-
-    The messages have about ``page_bytes`` together. There is always at least one if there are tasks.
-    """
+    """Encode about ``page_bytes`` of tasks, but at least one. Return the page and whether more tasks remain."""
     page: list[pb.Task] = []
     size = 0
     for task in tasks:
@@ -445,7 +440,7 @@ def encode_page(tasks: Iterable[Task], page_bytes: int, dates: Dates) -> tuple[l
 
 
 def encode_job(job: Job, dates: Dates, spec: TaskSpec) -> pb.Job:
-    """Return the message of a job. ``spec`` is that of its tasks (``job_progress.sample_spec``)."""
+    """Encode a job. ``spec`` is its task spec (``job_progress.sample_spec``)."""
     return _JOB.to_message(
         job,
         graph=not job.kind,
@@ -457,26 +452,26 @@ def encode_job(job: Job, dates: Dates, spec: TaskSpec) -> pb.Job:
 
 
 def encode_explanation(explanation: Explanation, read: pb.ReadInfo, dates: Dates) -> pb.ExplainResponse:
-    """Return the message of an explanation. ``read`` says how recent the explained state is."""
+    """Encode a scheduling explanation. ``read`` describes the freshness of the underlying state."""
     return _EXPLANATION.to_message(explanation, task=encode_task(explanation.task, dates), read=read)
 
 
 def _describe_node(node: Node) -> str:
-    """Return the properties of a node that an operator can change, such as ``cordoned, gpu=yes zone=a``."""
-    # every node has them
+    """Describe a node's operator-controlled properties, as in ``cordoned, gpu=yes zone=a``."""
+    # Omit the labels that every node has, unless an operator set them.
     hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - dict(node.operator_labels).keys()
     labels = " ".join(f"{name}={value}" for name, value in node.all_labels if name not in hidden)
     return f"{node.eligibility.name.lower()}, {labels or 'no labels'}"
 
 
 def encode_change(change: TaskChanged | NodeChanged | JobChanged | ClusterChanged, dates: Dates) -> pb.Change:
-    """Return the message of a change for the Watch stream."""
+    """Encode a change for the Watch stream."""
     message = pb.Change(index=change.index, time_ms=dates.date_ms(change.time_ms), change=str(change.change))
     message.by = change.by
     match change:
         case TaskChanged():
             message.task.CopyFrom(encode_task(change.task, dates))
-            message.task.surroundings_digest = ""  # watchers with different names share this message
+            message.task.surroundings_digest = ""  # this message is shared between different users' watches
             message.node = change.node
             message.message = change.message
         case NodeChanged():

@@ -1,6 +1,6 @@
-"""Conversion between the records of the Attach stream (``raftd.scheduler.state.attach``) and its protobuf messages.
+"""Converts Attach stream records (``raftd.scheduler.state.attach``) to and from protobuf.
 
-A receiver ignores fields that it does not know, but refuses an unknown value of an enum with ``UnknownFormat``.
+Unknown fields are ignored, but an unknown enum value raises ``UnknownFormat``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ DOWN = ProtoMapper(AttachDown, pb.AttachDown)
 
 
 def decode_up(message: pb.AttachUp, name: str, store_id: int) -> AttachUp:
-    """Return a message of the executor that has opened the stream with this name and store id."""
+    """Decode an executor's message. ``name`` and ``store_id`` identify the node that opened the stream."""
     hello = (
         _HELLO.from_message(message.hello, name=name, store_id=store_id)
         if message.HasField("hello")

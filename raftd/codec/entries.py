@@ -1,8 +1,8 @@
-"""Encoding and decoding of log entries: commands, the genesis entry and membership changes.
+"""Serialization of log entries: command batches, the genesis entry and membership changes.
 
-The encoding follows from the fields of the records (``raftd.scheduler.state.model.Record``);
-docs/internals/formats.md has the rules for changes. If a node does not know the format of an entry, it must stop: if it
-skipped the entry, its state would differ from that of the other nodes for ever.
+The encoding is derived from the record definitions (``raftd.scheduler.state.model.Record``); see
+docs/internals/formats.md for the compatibility rules. A node must stop at an entry in an unknown format, because
+skipping it would make its state diverge permanently.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class UndecodableEntry(UnknownFormat):
-    """An entry that this version cannot read although it knows the format. That is a bug of the node that wrote it."""
+    """An entry in a supported format that fails to decode. This indicates a bug in the node that wrote it."""
 
     def __init__(self, what: str) -> None:
         super().__init__(
@@ -50,7 +50,7 @@ class _Changes(Record):
 
 
 class _BatchHeader(msgspec.Struct, array_like=True):
-    """A batch of which only the header is decoded."""
+    """Decodes only the header of a batch."""
 
     header: Header
 
@@ -62,11 +62,10 @@ _CHANGES = msgspec.msgpack.Decoder(_Changes)
 
 
 def encode_batch(batch: Batch) -> bytes:
-    """Return the data of an entry with commands.
+    """Encode a command batch.
 
     Raises:
-        ValueError: a number needs more than 64 bits, or a command uses something that the format of the entry does not
-            have (``Header.format``).
+        ValueError: an integer exceeds 64 bits, or a command uses a feature newer than ``Header.format``.
     """
     check_compatible(batch.commands, batch.header.format)
     try:
@@ -76,10 +75,10 @@ def encode_batch(batch: Batch) -> bytes:
 
 
 def decode_batch(data: bytes) -> Batch:
-    """Return the commands in the data of an entry.
+    """Decode a command batch.
 
     Raises:
-        UnknownFormat: another version of raftd wrote the entry, or the data is damaged.
+        UnknownFormat: the entry is corrupt or from an incompatible version.
     """
     try:
         batch = _BATCH.decode(data)
@@ -95,41 +94,33 @@ def _check_format(header: Header) -> None:
 
 
 def registrations(data: bytes) -> Iterator[tuple[int, int]]:
-    """Yield the store id and the incarnation of each node that registers in an entry.
-
-    Raises:
-        UnknownFormat: as for ``decode_batch``.
-    """
+    """Yield the store id and incarnation of each node registration in an entry. Raises like ``decode_batch``."""
     for command in decode_batch(data).commands:
         if isinstance(command, RegisterNode):
             yield command.store_id, command.incarnation
 
 
 def encode_genesis(genesis: Genesis) -> bytes:
-    """Return the data of entry 1. Each founding member writes it itself, so it is the same in all versions."""
+    """Encode entry 1. Each initial member writes it independently, so it must be identical across versions."""
     return encode(_Genesis(BASE_FORMAT, genesis))
 
 
 def decode_genesis(data: bytes) -> Genesis:
-    """Return the genesis record from the data of entry 1.
-
-    Raises:
-        UnknownFormat: another version of raftd wrote the entry, or the data is damaged.
-    """
+    """Decode entry 1. Raises like ``decode_batch``."""
     record: _Genesis = _decode(_GENESIS, data, "the data of entry 1")
     check_format("the first entry of the log", record.format, "")
     return record.genesis
 
 
 def encode_conf_change(changes: Sequence[MembershipChange], number: int = FORMAT) -> bytes:
-    """Return the data of an entry with membership changes.
+    """Encode membership changes.
 
     Args:
-        number: the format that the cluster uses.
+        number: the cluster's active format.
 
     Raises:
-        ValueError: the changes cannot be made in one entry, a number needs more than 64 bits, or a change uses
-            something that the format does not have.
+        ValueError: the changes cannot be combined in one entry, an integer exceeds 64 bits, or a change uses a feature
+            newer than the format.
     """
     _check_changes(changes)
     check_compatible(changes, number)
@@ -140,12 +131,9 @@ def encode_conf_change(changes: Sequence[MembershipChange], number: int = FORMAT
 
 
 def decode_conf_change(data: bytes) -> tuple[MembershipChange, ...]:
-    """Return the changes in the data of an entry.
+    """Decode membership changes. Raises like ``decode_batch``.
 
-    Do not call this function for an entry without data: such an entry ends a joint configuration.
-
-    Raises:
-        UnknownFormat: another version of raftd wrote the entry, or the data is damaged.
+    The caller must handle empty entries, which leave a joint configuration.
     """
     record: _Changes = _decode(_CHANGES, data, "the data of a membership change")
     check_format("a change of the membership", record.format, "")
@@ -157,16 +145,16 @@ def decode_conf_change(data: bytes) -> tuple[MembershipChange, ...]:
 
 
 def to_core(changes: Sequence[MembershipChange]) -> ConfChange:
-    """Return the changes as the consensus core represents them, with store ids only.
+    """Convert membership changes to the Raft core's representation, which has only store ids.
 
     Raises:
-        ValueError: a store is changed twice or has no id.
+        ValueError: a store id is missing or duplicated.
     """
     return ConfChange(tuple(MemberChange(ChangeKind(change.kind), change.store_id) for change in changes))
 
 
 def _check_changes(changes: Sequence[MembershipChange]) -> None:
-    # The Raft core treats an entry without changes as the end of a joint configuration.
+    # The Raft core interprets an empty change as leaving a joint configuration.
     if not to_core(changes).changes:
         raise ValueError("a membership change must change at least one member")
 

@@ -1,4 +1,4 @@
-"""What an entry of the log contains, in a few words."""
+"""Human-readable summaries of log entries."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from raftd.scheduler.state.commands import NameBlob, RemoveBlobName
 
 NO_OP = "no-op"
 MAX_SUBJECTS = 3
-"""The content of an entry names at most this many tasks for each command."""
+"""The maximum number of tasks or names listed per command type."""
 
 
 def summarize_entry(entry: Entry) -> str:
-    """Return a few words about the content of a log entry, for example ``submit, occupy t17 t18``."""
+    """Summarize a log entry, as in ``submit, occupy t17 t18``."""
     if entry.type is EntryType.CONFIGURATION:
         return "first members"
     if entry.type is EntryType.CONF_CHANGE:
@@ -30,19 +30,19 @@ def summarize_entry(entry: Entry) -> str:
     for command in decode_batch(entry.data).commands:
         task_id, name = getattr(command, "task_id", None), getattr(command, "name", "")
         if isinstance(command, NameBlob | RemoveBlobName):
-            name = ""  # the name of a blob is enough to read it, and all roles may read the log
+            name = ""  # a blob's name grants read access, and every role may read the log
         subject = f"t{task_id}" if task_id else name
         subjects[_split_camel_case(type(command).__name__)] += [subject] * submission_count(command)
     return ", ".join(_format_command(verb, names) for verb, names in subjects.items())
 
 
 def _format_command(verb: str, subjects: Sequence[str]) -> str:
-    """Return a command with its tasks or names. If there are many, or they have none, return their number instead."""
+    """Format a command with its subjects, or with a count if they are too many or unnamed."""
     if all(subjects) and len(subjects) <= MAX_SUBJECTS:
         return " ".join((verb, *subjects))
     return verb if len(subjects) == 1 else f"{verb} ({len(subjects)})"
 
 
 def _split_camel_case(name: str) -> str:
-    """Return the name of a command as words: ``occupy new`` for ``OccupyNew``."""
+    """Convert ``OccupyNew`` to ``occupy new``."""
     return re.sub(r"(?<!^)(?=[A-Z])", " ", name).lower()

@@ -1,6 +1,6 @@
-"""Conversion between the messages of the Raft core (``raftd.raft.messages``) and those of ``protos/consensus.proto``.
+"""Converts Raft messages (``raftd.raft.messages``) to and from ``protos/consensus.proto``.
 
-A receiver ignores fields that it does not know, but refuses an unknown type of message or of entry.
+Unknown fields are ignored, but unknown message and entry types are rejected.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftd.raft.messages import (
 from raftd.wire.proto_mapper import ProtoMapper
 
 ANNOUNCEMENT = ProtoMapper(InstallSnapshot, pb.InstallSnapshot)
-"""Converts the message that is sent before the data of a snapshot."""
+"""Converts the message that precedes a snapshot's data."""
 
 _MAPPERS: dict[str, ProtoMapper[Any, Any]] = {
     "request_vote": ProtoMapper(RequestVote, pb.RequestVote),
@@ -32,19 +32,19 @@ _MAPPERS: dict[str, ProtoMapper[Any, Any]] = {
     "install_snapshot_reply": ProtoMapper(InstallSnapshotReply, pb.InstallSnapshotReply),
     "timeout_now": ProtoMapper(TimeoutNow, pb.TimeoutNow),
 }
-"""For each field of ``RaftMessage``, what converts its messages."""
+"""The mapper for each case of the ``RaftMessage`` oneof."""
 
 _FIELDS = {mapper.record: field for field, mapper in _MAPPERS.items()}
 
 
 def encode_message(message: Message) -> pb.RaftMessage:
-    """Return a message as it is sent on the stream. It must not be an ``InstallSnapshot``."""
+    """Encode any message except ``InstallSnapshot`` for the Raft stream."""
     field = _FIELDS[type(message)]
     return pb.RaftMessage(**{field: _MAPPERS[field].to_message(message)})
 
 
 def decode_message(encoded: pb.RaftMessage) -> Message:
-    """Return a message for the core. Raises ``UnknownFormat`` if its type, or that of an entry, is unknown."""
+    """Decode a message. Raises ``UnknownFormat`` for an unknown message or entry type."""
     field = encoded.WhichOneof("message")
     if field is None:
         raise UnknownFormat("this version does not know the type of a message between members")

@@ -1,10 +1,10 @@
-"""What each released format contains, and a check that a command contains nothing newer.
+"""Schemas of released formats, and the check that keeps newer features out of the log.
 
-While a cluster is upgraded, some of its nodes still have an old version, which ignores fields that it does not know. So
-until the last node has been upgraded, newer fields must have their defaults (docs/internals/formats.md).
+During a rolling upgrade, old nodes silently ignore unknown fields. New fields must therefore keep their defaults until
+every node is upgraded (docs/internals/formats.md).
 
-``formats/N.json`` lists the records and enums of format N, each with its fields or values. The format that is being
-developed has no such file yet.
+``formats/N.json`` lists the records and enums of format N with their fields and values. The format under development
+has no such file yet.
 """
 
 from __future__ import annotations
@@ -29,20 +29,16 @@ DIRECTORY = Path(__file__).parent / "formats"
 
 @cache
 def released_schema(number: int) -> Mapping[str, Sequence[str]]:
-    """Return the records and enums of a released format by name.
+    """Return a released format's records and enums by name.
 
-    Each field or value is described by a text that begins with its name and a space.
+    Each field or value is described by a string that starts with its name and a space.
     """
     schema: dict[str, list[str]] = json.loads((DIRECTORY / f"{number}.json").read_text(encoding="utf-8"))
     return schema
 
 
 def check_compatible(commands: Sequence[object], number: int) -> None:
-    """Refuse commands that nodes which only know this format would not understand.
-
-    Raises:
-        ValueError: a command uses something newer.
-    """
+    """Raise ``ValueError`` if a command uses a feature newer than format ``number``."""
     if number < FORMAT and (newer := next(newer_features(commands, number), None)):
         raise ValueError(
             f"{newer} is newer than format {number}, which the cluster uses until all nodes have been upgraded"
@@ -50,7 +46,7 @@ def check_compatible(commands: Sequence[object], number: int) -> None:
 
 
 def newer_features(value: object, number: int) -> Iterator[str]:
-    """Yield the names of all newer records, enum values, and fields without their default in a value."""
+    """Yield the names of records, enum values and non-default fields in ``value`` that postdate format ``number``."""
     if isinstance(value, tuple):
         for part in value:
             yield from newer_features(part, number)

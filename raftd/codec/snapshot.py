@@ -1,9 +1,8 @@
-"""Encoding and decoding of snapshots of the state, in slices.
+"""Incremental serialization of state machine snapshots.
 
-A snapshot is a sequence of frames. Each frame begins with its length, in four bytes. The first frame contains the
-format and the version of raftd, and each of the others a ``Slice``, a part of the state. Encoding a slice takes a few
-milliseconds at most, and the node does other work between two slices. This is possible because a frozen copy of the
-state is encoded, which does not change.
+A snapshot is a sequence of frames, each with a four-byte length prefix. The first holds the format number and raftd
+version; every other frame holds one ``Slice`` of the state. Encoding a slice takes a few milliseconds at most, and
+works on an immutable copy of the state, so the node can do other work between slices.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ _NO_SPEC = TaskSpec("")
 
 
 class Counts(Record):
-    """The number of records in a snapshot, to detect a missing slice."""
+    """Record counts per table, used to detect a missing slice."""
 
     nodes: int = 0
     jobs: int = 0
@@ -57,8 +56,7 @@ class StoredTask(Record):
     """A task as encoded by ``tables.pack``.
 
     Attributes:
-        spec: number of the task's spec in ``Slice.specs``; 0 if ``data`` contains the spec. The tasks of an array share
-            one spec.
+        spec: a key into ``Slice.specs``, or 0 if the spec is inline in ``data``. Tasks in an array share one spec.
     """
 
     data: bytes
@@ -67,10 +65,10 @@ class StoredTask(Record):
 
 
 class Slice(Record):
-    """A part of the state. Only the first slice has a ``head``, and only the last one has ``counts``.
+    """A portion of the state. Only the first slice has a ``head``, and only the last has ``counts``.
 
     Attributes:
-        array_spec: number of the spec of the array in ``arrays``, as in ``StoredTask``.
+        array_spec: like ``StoredTask.spec``, for the array in ``arrays``.
     """
 
     head: Head | None = None
@@ -90,7 +88,7 @@ _read_slice = msgspec.msgpack.Decoder(Slice).decode
 
 
 def encode_snapshot(frozen: FrozenState) -> Iterator[bytes]:
-    """Encode a frozen state (``State.freeze``). Yield the snapshot in small parts."""
+    """Encode a frozen state (``State.freeze``), yielding one frame at a time."""
     yield _frame((frozen.head.format, __version__))
     yield _frame(Slice(head=frozen.head))
     for nodes in _batches(frozen.nodes):
@@ -107,7 +105,7 @@ def encode_snapshot(frozen: FrozenState) -> Iterator[bytes]:
     for names in _batches(frozen.blob_names):
         yield _frame(Slice(blob_names=names))
     for array in frozen.arrays:
-        # A large array shares its spec with its tasks, also with those that it will create later.
+        # A large array shares its spec with its tasks, including those not yet created.
         spec_id = spec_ids.get(array.spec, 0)
         yield _frame(Slice(arrays=(replace(array, spec=_NO_SPEC) if spec_id else array,), array_spec=spec_id))
     yield _frame(
@@ -132,7 +130,7 @@ def _batches(records: Iterable[Any]) -> Iterator[tuple[Any, ...]]:
 
 
 def _task_slices(frozen: FrozenState, spec_ids: dict[TaskSpec, int]) -> Iterator[bytes]:
-    """Encode the tasks. Write equal specs that are stored separately only once, and add them to ``spec_ids``."""
+    """Encode the tasks, deduplicating shared specs and recording their keys in ``spec_ids``."""
     specs: list[tuple[int, TaskSpec]] = []
     tasks: list[StoredTask] = []
     size_bytes = 0
@@ -162,11 +160,11 @@ def _frame(slice_: Slice | tuple[int, str]) -> bytes:
 
 
 def decode_snapshot(chunks: Iterable[bytes]) -> State:
-    """Return the state in a snapshot. ``chunks`` are its bytes, cut at any places.
+    """Decode a snapshot from arbitrarily split chunks.
 
     Raises:
         UnknownFormat: the snapshot is too old or too new for this version.
-        StorageError: the snapshot is damaged or incomplete.
+        StorageError: the snapshot is corrupt or truncated.
     """
     return State.thaw(decode_frozen(chunks))
 
@@ -187,7 +185,7 @@ def decode_frozen(chunks: Iterable[bytes]) -> FrozenState:
 
 
 def _read_format(frame: bytes) -> tuple[int, str]:
-    """Return the format of a snapshot, and the version of raftd that wrote it."""
+    """Return a snapshot's format number and the raftd version that wrote it."""
     try:
         return msgspec.msgpack.decode(frame, type=tuple[int, str])
     except msgspec.DecodeError:
@@ -195,7 +193,7 @@ def _read_format(frame: bytes) -> tuple[int, str]:
 
 
 class _Reader:
-    """Collects the records from the slices (parts) of a snapshot."""
+    """Assembles a ``FrozenState`` from slices."""
 
     def __init__(self) -> None:
         self._head: Head | None = None
@@ -220,7 +218,7 @@ class _Reader:
                 self._tasks.append(task.data)
                 continue
             spec = self._spec(task.spec)
-            # Many tasks share a request id: keep one string for all of them.
+            # Intern the request id, which many tasks share.
             request_id = self._request_ids.setdefault(task.request_id, task.request_id)
             self._tasks.append(SharedSpecTask(spec, request_id, task.data))
         self._requests.update(map(pack_request, slice_.requests))

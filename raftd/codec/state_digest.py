@@ -1,4 +1,4 @@
-"""The digest of a node's replicated state, as nodes send it to each other."""
+"""The state digest that members exchange for consistency checks."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from raftd.wire.proto_mapper import ProtoMapper
 
 
 class StateDigest(Struct, frozen=True):
-    """The digest of a node's state after a log entry.
+    """The digest of a node's replicated state at a log index.
 
     Attributes:
-        index: index of the entry; 0 if the node has not computed a digest yet.
-        version: only digests of the same version can be compared, because other code can have other records.
+        index: 0 if the node has not computed a digest yet.
+        version: digests are only comparable within a version, because record definitions may differ.
     """
 
     index: int = 0

@@ -1,54 +1,55 @@
-"""All errors that ``raftd``, the SDK and ``raftctl`` can report. Each says what happened and what to do next.
+"""The error hierarchy shared by ``raftd``, the SDK and ``raftctl``. Each error carries a message and a hint.
 
-Bugs in ``raftd`` have no class here: they end the process (``raftd.raft.types.InvariantViolation``). This module
-imports no other module of the project.
+Bugs have no class here; they abort the process (``raftd.raft.types.InvariantViolation``). This module imports nothing
+else from the project.
 
 ::
 
     RaftdError
-    ├── InvalidRequest                the request can never succeed                         exit 2
+    ├── InvalidRequest                can never succeed                                      exit 2
     │   ├── UnknownKind
     │   ├── InvalidArguments
     │   ├── PayloadTooLarge
-    │   └── ConfigError               a flag, an environment variable or a settings file is wrong
+    │   └── ConfigError               invalid flag, environment variable or config file
     │       └── PortInUse
     ├── NotFound                                                                             exit 3
     │   ├── TaskNotFound  JobNotFound  NodeNotFound
     │   ├── BlobNotFound
-    │   │   └── NotInBackup           the cluster was made from a backup without this blob
-    │   └── LogsGone                  the output was not kept, or its node is gone
+    │   │   └── NotInBackup           the cluster was restored from a backup without this blob
+    │   └── LogsGone                  the output was not retained, or its node is gone
     ├── Unavailable                   may succeed later, or on another node                  exit 4
-    │   ├── NoLeader                  this node knows no leader
-    │   ├── NotLeader                 contains the leader's name and address, if known
+    │   ├── WaitsForMembers           startup is blocked until all members respond
+    │   ├── NoLeader
+    │   ├── NotLeader                 carries the leader's name and address, if known
     │   ├── NoQuorum                  the leader cannot reach a majority
     │   ├── OutcomeUnknown            the leader changed before the command was committed
-    │   ├── DeadlinePassed            the caller's deadline passed
+    │   ├── DeadlinePassed
     │   ├── ShuttingDown
     │   ├── DiskFull
-    │   ├── TransferFailed            the leadership was not transferred in time
+    │   ├── TransferFailed            a leadership transfer timed out
     │   └── PeerUnreachable
-    ├── Rejected                      not possible in the present state                      exit 6
+    ├── Rejected                      not possible in the current state                      exit 6
     │   ├── QueueFull                 retryable
     │   ├── TooManyUncommitted        retryable
-    │   ├── Overloaded                retryable; too many requests wait for an answer
-    │   ├── RequestIdConflict         the request id was used for another request
+    │   ├── Overloaded                retryable; too many pending requests
+    │   ├── RequestIdConflict         the request id was used for a different request
     │   ├── RequestExpired            the request id is too old
-    │   ├── StaleToken                the attempt is not the current one of its task
-    │   ├── TooManyWaiting            too many tasks of a node wait for other tasks
-    │   ├── NotRunning                the task does not run at the moment
+    │   ├── StaleToken                the attempt is no longer current
+    │   ├── TooManyWaiting            too many tasks on a node are blocked on other tasks
+    │   ├── NotRunning                the task is not running
     │   ├── NameTaken
     │   ├── StoreRemoved              the store was removed from the cluster
-    │   ├── InvalidChange             this change of the membership is not possible
-    │   └── ChangePending             retryable; the membership is already being changed
-    ├── Refused                       the caller may not do this                             exit 1
+    │   ├── InvalidChange             invalid membership change
+    │   └── ChangePending             retryable; another membership change is in progress
+    ├── Refused                       permission denied                                      exit 1
     │   ├── Unauthenticated
     │   ├── WrongIdentity             wrong cluster, store or node
-    │   ├── IncarnationLost           the lease of a node has ended, or the node has started again
-    │   │   └── OldCopy               the data directory is an old copy
+    │   ├── IncarnationLost           the node's lease expired, or the node restarted
+    │   │   └── OldCopy               the data directory is a stale copy
     │   └── StoreTwice                two processes use copies of one data directory
-    ├── StorageError                  a disk failed, or its data is damaged                  exit 1
-    └── UnknownFormat                 data or a request of another version                   exit 1
-        └── VersionTooOld             the cluster does not work with this version any more
+    ├── StorageError                  disk failure or corruption                             exit 1
+    └── UnknownFormat                 data or a request from an incompatible version         exit 1
+        └── VersionTooOld             the cluster requires a newer version
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ REPLACE_STORE = (
 )
 
 HANDLER_FAILED = "internal error; the log of this node has the details"
-"""What a node answers after an unexpected exception. Clients use this text to distinguish it from errors of gRPC."""
+"""The response to an unhandled exception. Clients match this text to distinguish it from gRPC's own errors."""
 
 
 class ExitCode(IntEnum):
@@ -74,40 +75,38 @@ class ExitCode(IntEnum):
     ERROR = 1
     USAGE = 2
     NOT_FOUND = 3
-    UNAVAILABLE = 4  # no leader, no quorum, or no node answers
-    TASK_FAILED = 5  # raftctl waited for a task, and the task failed or was cancelled
+    UNAVAILABLE = 4  # no leader, no quorum, or no reachable node
+    TASK_FAILED = 5  # an awaited task failed or was cancelled
     REJECTED = 6  # queue full, request id conflict, name taken
-    DEGRADED = 7  # raftctl status --check has found a problem
+    DEGRADED = 7  # raftctl status --check found a problem
     WAIT_TIMED_OUT = 124
-    NOT_RUN = 125  # raftctl run has failed, not the program
+    NOT_RUN = 125  # raftctl run itself failed, not the program
     INTERRUPTED = 130
 
 
 class Remedy(StrEnum):
-    """What helps a node that an error has ended. ``raftctl`` chooses its advice by this, not by the error's text."""
+    """How to recover a node after a fatal error. ``raftctl`` bases its advice on this, not on the message."""
 
-    NONE = "none"  # only the error's own advice
+    NONE = "none"  # nothing beyond the error's own hint
     REPLACE = "replace"  # the data directory must never be used again
-    MOVE = "move"  # the data directory is a copy, which --moved may accept; otherwise as REPLACE
+    MOVE = "move"  # the data directory is a copy that --moved may accept; otherwise like REPLACE
     REMOVE = "remove"  # the cluster has removed the node
-    RECOVER = (
-        "recover"  # an entry cannot be applied: recover the cluster, or replace the node if there is a quorum
-    )
+    RECOVER = "recover"  # unappliable entry: recover the cluster, or replace the node if a quorum remains
 
 
 class RaftdError(Exception):
-    """Base class of all expected errors, in nodes, the SDK and ``raftctl``.
+    """Base class of all expected errors in nodes, the SDK and ``raftctl``.
 
     Args:
-        message: what happened and to what, one line.
-        try_: what the reader can do next, one line, usually a command; empty if there is nothing.
+        message: one line stating what failed, and on which object.
+        try_: an optional one-line hint, usually a command to run next.
 
     Attributes:
-        code: name of the error type in messages between nodes and clients; empty if it is never sent.
-        usual_try: the ``try_`` of errors that are created without one.
-        retryable: whether the same call may work a little later.
-        exit_code: the exit code of ``raftctl`` if this error ends a command.
-        remedy: what helps a node that this error has ended.
+        code: identifies the error type on the wire; empty if it is never sent.
+        usual_try: the default for ``try_``.
+        retryable: whether the same request may succeed later.
+        exit_code: the ``raftctl`` exit code for this error.
+        remedy: how to recover a node that exited with this error.
     """
 
     code: ClassVar[str] = "error"
@@ -122,7 +121,7 @@ class RaftdError(Exception):
         self.message = message
         self.try_ = try_
         if try_:
-            self.add_note(f"try: {try_}")  # Python prints this note below the message
+            self.add_note(f"try: {try_}")  # shown in tracebacks, below the message
 
 
 class InvalidRequest(RaftdError):
@@ -133,7 +132,7 @@ class InvalidRequest(RaftdError):
 
 
 class UnknownKind(InvalidRequest):
-    """No node of the cluster has ever offered this kind of task."""
+    """No node in the cluster has ever offered this task kind."""
 
     code = "unknown_kind"
 
@@ -145,19 +144,19 @@ class InvalidArguments(InvalidRequest):
 
 
 class PayloadTooLarge(InvalidRequest):
-    """A payload, an argument list, an environment or a message is over its limit; the message names the limit."""
+    """A payload, argument list, environment or message exceeds its size limit, which the error states."""
 
     code = "payload_too_large"
 
 
 class ConfigError(InvalidRequest):
-    """A setting is wrong, or two settings contradict each other; the message names the values and their sources."""
+    """A setting is invalid or conflicts with another. The message names the values and their sources."""
 
     code = "config"
 
 
 class PortInUse(ConfigError):
-    """Another process listens on a port of this node."""
+    """Another process is listening on one of this node's ports."""
 
     code = "port_in_use"
 
@@ -170,11 +169,11 @@ class NotFound(RaftdError):
 
 
 EVICTED = "purged, or evicted by the setting tasks_kept, tasks_kept_ms or max_queue_memory_bytes"
-"""Why a finished task can be missing, for messages. The cluster does not record which cause applied."""
+"""Explains in error messages why a finished task may be missing. The cluster does not record the actual cause."""
 
 
 class TaskNotFound(NotFound):
-    """No task has this id. The records of ended tasks are deleted after some time."""
+    """No task has this id. Finished tasks are eventually evicted."""
 
     code = "task_not_found"
     usual_try = "raftctl task list"
@@ -200,19 +199,19 @@ class BlobNotFound(NotFound):
 
 
 class NotInBackup(BlobNotFound):
-    """Tasks or names refer to this blob, but the backup from which the cluster was made does not contain it."""
+    """The blob is still referenced, but was missing from the backup that the cluster was restored from."""
 
     code = "not_in_backup"
 
 
 class LogsGone(NotFound):
-    """No node has the output of this attempt."""
+    """No node has this attempt's output."""
 
     code = "logs_gone"
 
 
 class Unavailable(RaftdError):
-    """The request may succeed later or on another node. Except after ``OutcomeUnknown``, nothing was changed."""
+    """The request may succeed later or on another node. Except for ``OutcomeUnknown``, it had no effect."""
 
     code = "unavailable"
     exit_code = ExitCode.UNAVAILABLE
@@ -220,19 +219,19 @@ class Unavailable(RaftdError):
 
 
 class WaitsForMembers(Unavailable):
-    """This node does not serve until all other members have answered it, for example at its first start."""
+    """The node cannot serve until all other members have responded, for example during bootstrap."""
 
     code = "waits_for_members"
 
 
 class NoLeader(Unavailable):
-    """This node knows no leader."""
+    """This node does not know of a leader."""
 
     code = "no_leader"
 
 
 def no_leader() -> NoLeader:
-    """Return the error for a call that needs the leader while this node does not know one."""
+    """Return the error for a request that needs the leader while none is known."""
     return NoLeader("no leader is known to this node", try_="wait for an election, or start more nodes")
 
 
@@ -240,8 +239,8 @@ class NotLeader(Unavailable):
     """This node is not the leader.
 
     Attributes:
-        leader: name of the leader; empty if unknown.
-        address: address of the leader; empty if unknown.
+        leader: the leader's name; empty if unknown.
+        address: the leader's address; empty if unknown.
     """
 
     code = "not_leader"
@@ -261,96 +260,96 @@ class NoQuorum(Unavailable):
 class OutcomeUnknown(Unavailable):
     """The leader changed before the command was committed, so it may or may not take effect.
 
-    Repeat the call with the same request id: then the command takes effect only once.
+    Retry with the same request id, which makes the command idempotent.
     """
 
     code = "outcome_unknown"
 
 
 class DeadlinePassed(Unavailable):
-    """The caller's deadline passed before the answer was ready."""
+    """The caller's deadline expired before the response was ready."""
 
     code = "deadline_passed"
 
 
 class ShuttingDown(Unavailable):
-    """This node is stopping and accepts no new requests."""
+    """This node is shutting down and accepts no new requests."""
 
     code = "shutting_down"
 
 
 class DiskFull(Unavailable):
-    """The disk of this node is full. The node accepts new requests again as soon as there is space."""
+    """This node's disk is full. It accepts requests again as soon as space is freed."""
 
     code = "disk_full"
 
 
 class TransferFailed(Unavailable):
-    """No other node took over the leadership in time; the old leader continues."""
+    """The leadership transfer timed out, and the old leader remains in place."""
 
     code = "transfer_failed"
 
 
 class PeerUnreachable(Unavailable):
-    """Another node is needed for the answer and cannot be reached."""
+    """The request depends on another node, which is unreachable."""
 
     code = "peer_unreachable"
 
 
 class Rejected(RaftdError):
-    """The request is valid, but not possible in the present state of the cluster."""
+    """The request is valid, but not possible in the cluster's current state."""
 
     code = "rejected"
     exit_code = ExitCode.REJECTED
 
 
 class QueueFull(Rejected):
-    """The queue has reached its limit, which the message contains."""
+    """The queue is full. The message states the limit."""
 
     code = "queue_full"
     retryable = True
 
 
 class TooManyUncommitted(Rejected):
-    """Too many bytes of the log are not committed yet; the message contains the limit."""
+    """The log holds too much uncommitted data. The message states the limit."""
 
     code = "too_many_uncommitted"
     retryable = True
 
 
 class Overloaded(Rejected):
-    """The leader already has so many requests to answer that this request would wait too long."""
+    """The leader is shedding load because too many requests are pending."""
 
     code = "overloaded"
     retryable = True
 
 
 class RequestIdConflict(Rejected):
-    """This request id was used for another request."""
+    """This request id was already used for a different request."""
 
     code = "request_id_conflict"
 
 
 class RequestExpired(Rejected):
-    """The request id is so old that the cluster may have forgotten whether the request was executed."""
+    """The request id is too old to deduplicate: the cluster may have evicted its record."""
 
     code = "request_expired"
 
 
 class StaleToken(Rejected):
-    """The report comes from an old attempt of the task, as its fencing token shows. The report is ignored."""
+    """The report was ignored because its fencing token belongs to a stale attempt."""
 
     code = "stale_token"
 
 
 class TooManyWaiting(Rejected):
-    """Too many tasks of this node wait for other tasks; the message contains the limit."""
+    """Too many tasks on this node are blocked on other tasks. The message states the limit."""
 
     code = "too_many_waiting"
 
 
 class NotRunning(Rejected):
-    """The task does not run at the moment."""
+    """The task is not currently running."""
 
     code = "not_running"
 
@@ -362,58 +361,57 @@ class NameTaken(Rejected):
 
 
 class StoreRemoved(Rejected):
-    """This store was removed from the cluster. It can never return, because its log may lack votes and entries."""
+    """This store was removed from the cluster. It can never rejoin, because it may be missing votes and entries."""
 
     code = "store_removed"
     remedy = Remedy.REMOVE
 
 
 class InvalidChange(Rejected):
-    """This change of the membership is not possible, and repeating it does not help."""
+    """The membership change is invalid. Retrying will not help."""
 
     code = "invalid_change"
 
 
 class ChangePending(Rejected):
-    """The membership is already being changed. Only one change can happen at a time."""
+    """Another membership change is in progress. Only one is allowed at a time."""
 
     code = "change_pending"
     retryable = True
 
 
 class Refused(RaftdError):
-    """The caller is not allowed to do this."""
+    """Permission denied."""
 
     code = "refused"
 
 
 class Unauthenticated(Refused):
-    """The call has no token, or a wrong one."""
+    """The token is missing or invalid."""
 
     code = "unauthenticated"
 
 
 class WrongIdentity(Refused):
-    """The call was meant for another cluster, store or node; the message contains both identities."""
+    """The RPC was meant for another cluster, store or node. The message states both identities."""
 
     code = "wrong_identity"
 
 
 class IncarnationLost(Refused):
-    """The cluster no longer accepts messages from this incarnation of a node.
+    """The cluster has fenced off this incarnation of the node.
 
-    The incarnation is a number that grows when the node starts and when its lease ends. The node stops its tasks and
-    registers again with a higher incarnation.
+    The incarnation increases when a node restarts or its lease expires. The node stops its tasks and re-registers with
+    a higher incarnation.
     """
 
     code = "incarnation_lost"
 
 
 class OldCopy(IncarnationLost):
-    """The data directory is an old copy: it lacks a start of its store that the cluster has seen. The node stops.
+    """The data directory is a stale copy: the cluster has seen a start that it has no record of. The node stops.
 
-    A node writes each start and each new incarnation to its data directory before it sends them. So the original
-    directory contains all that the cluster has seen.
+    A node persists each start and incarnation before announcing it, so this cannot happen to the original directory.
     """
 
     code = "old_copy"
@@ -421,9 +419,9 @@ class OldCopy(IncarnationLost):
 
 
 class StoreTwice(Refused):
-    """Two processes run with copies of the same data directory: they have the same store id and incarnation.
+    """Two processes are running on copies of one data directory, with the same store id and incarnation.
 
-    Neither of them knows which votes and acknowledgements the other one has sent, so both must stop.
+    Neither knows which votes and acknowledgements the other has sent, so both must stop.
     """
 
     code = "store_twice"
@@ -431,7 +429,7 @@ class StoreTwice(Refused):
 
 
 class StorageError(RaftdError):
-    """A disk operation failed, or the data on the disk is damaged or belongs to another node."""
+    """A disk operation failed, or the stored data is corrupt or belongs to another node."""
 
     code = "storage"
 
@@ -443,7 +441,7 @@ class UnknownFormat(RaftdError):
 
 
 class VersionTooOld(UnknownFormat):
-    """The cluster uses a format that this version of raftd does not know. The node must be upgraded."""
+    """The cluster uses a format that this raftd version does not support. Upgrade the node."""
 
     code = "version_too_old"
 
@@ -455,7 +453,7 @@ def _tree(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
 
 
 def from_code(code: str, message: str, try_: str = "") -> RaftdError:
-    """Return the error that another node sent, or a plain ``RaftdError`` if this version does not know the code."""
+    """Reconstruct a remote error. An unknown code yields a plain ``RaftdError``."""
     for kind in _tree(RaftdError):
         if kind.__module__ == __name__ and kind.code == code:
             return kind(message, try_=try_)

@@ -65,42 +65,41 @@ class ConsensusServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Stream(self, request_iterator, context):
-        """Carries all messages from one member to another. Each member keeps one such stream open to each other member, so
-        a reply travels on the stream in the other direction, and no request waits for its reply. The receiver sends a
-        Receipt when it has accepted the stream, and after every fourth batch with an AppendEntriesReply. The sender waits
-        while five such batches have no receipt. If the receiver ends the stream, the status says why.
+        """Carries all messages from one member to another. Every member keeps a stream open to each peer, so replies travel
+        asynchronously on the reverse stream. The receiver sends a Receipt on accepting the stream, and after every fourth
+        batch that contains an AppendEntriesReply. The sender pauses while five such batches are unacknowledged. If the
+        receiver closes the stream, the status gives the reason.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InstallSnapshot(self, request_iterator, context):
-        """Sends one snapshot, on its own connection so that it does not delay heartbeats. The first chunk describes the
-        snapshot; the others have its bytes, in order. Answers when the receiver has the whole snapshot.
+        """Transfers a snapshot, on a separate connection so that it does not delay heartbeats. The first chunk holds the
+        metadata and the rest hold the data, in order. Returns once the receiver has the whole snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetReadIndex(self, request, context):
-        """A follower calls this before it answers a linearizable read. The leader first confirms that it still is the leader
-        (thesis, section 6.4).
+        """Called by a follower before it serves a linearizable read. The leader first confirms its leadership (thesis,
+        section 6.4).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetLatestStart(self, request, context):
-        """A node whose data directory is a copy asks all other members whether the original was started after the copy was
-        made. Members that wait for such answers themselves can already answer.
+        """Rollback detection: a node with a copied data directory checks with every peer that the original has not been
+        started since. Members serve this even while they are waiting for such responses themselves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompareStates(self, request, context):
-        """Sends the digest of the sender's state after a log entry. The answer is that of the receiver, or empty if the
-        receiver has not computed it yet.
+        """Exchanges state digests for a log index. The response is empty if the receiver has not computed its digest yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -1,11 +1,10 @@
-"""The Raft algorithm without I/O: messages, ticks and proposals go in, a ``Ready`` comes out.
+"""A sans-I/O Raft implementation: messages, ticks and proposals go in, and a ``Ready`` comes out.
 
-Clocks, disks and networks do not belong here but in ``raftd.node``, and nothing here knows about tasks. This package
-imports no asyncio, time, random, os, grpc or google; import-linter checks that.
+The host (``raftd.node``) provides the clock, storage and network. This package knows nothing about tasks, and
+import-linter forbids it to import asyncio, time, random, os, grpc or google.
 
-Read ``raw_node`` first (the API), then ``ready`` (what the host must do, and in which order), then ``core`` (how a
-message is handled).
+Start with ``raw_node`` (the API), then ``ready`` (the host's contract), then ``core`` (message dispatch).
 
-"The paper" in this package is "In Search of an Understandable Consensus Algorithm" (Ongaro and Ousterhout); "thesis"
-is Ongaro's "Consensus: Bridging Theory and Practice".
+"The paper" in this package is "In Search of an Understandable Consensus Algorithm" (Ongaro and Ousterhout); "thesis" is
+Ongaro's "Consensus: Bridging Theory and Practice".
 """

@@ -1,8 +1,8 @@
-"""Handling of ticks and messages: validate a message, compare its term, and call the rule for it.
+"""Tick and message dispatch: validate a message, check its term, and call its handler.
 
-Every message passes ``step`` first. So the rules in ``election``, ``follower`` and ``leader`` can rely on this: the
-message is addressed to this node, is well-formed, and is of the current term. The exceptions are requests for a
-pre-vote and granted pre-votes: no node has entered their term yet.
+Every message goes through ``step``, so the handlers in ``election``, ``follower`` and ``leader`` can assume that it is
+well-formed, addressed to this node, and from the current term. The exceptions are pre-vote requests and granted
+pre-votes, which carry a future term.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftd.raft.types import MAX_TERM, MAX_TERM_RISE, NO_NODE, Event, NodeId, Ro
 
 
 def tick(state: RaftState) -> None:
-    """Advance this node's clock by one tick."""
+    """Advance the logical clock by one tick."""
     state.ticks += 1
     if state.role is Role.LEADER:
         leader.tick(state)
@@ -32,7 +32,7 @@ def tick(state: RaftState) -> None:
 
 
 def skip_ticks(state: RaftState, count: int) -> None:
-    """Advance this node's clock by ticks that have no effect; see ``RawNode.skip_ticks``."""
+    """Fast-forward over ticks that have no effect; see ``RawNode.skip_ticks``."""
     state.ticks += count
     state.election_elapsed += count
     if state.role is Role.LEADER:
@@ -40,19 +40,19 @@ def skip_ticks(state: RaftState, count: int) -> None:
 
 
 def quiet_ticks(state: RaftState) -> int:
-    """Return how many of the next ticks have no effect; see ``RawNode.quiet_ticks``."""
+    """Return the number of upcoming ticks that have no effect; see ``RawNode.quiet_ticks``."""
     config = state.config
     if state.role is not Role.LEADER:
         left = state.election_timeout - state.election_elapsed
     elif state.durability or state.transfer_target != NO_NODE:
-        left = 1  # do not skip ticks: each one checks whether the write or the transfer takes too long
+        left = 1  # every tick checks whether the write or the transfer has timed out
     else:
         left = config.heartbeat_ticks - state.heartbeat_elapsed
     return max(0, min(left - 1, config.heartbeat_ticks))
 
 
 def step(state: RaftState, message: Message) -> None:
-    """Handle a message. Ignore it if it is misdirected, malformed, stale or from a node that may not send it."""
+    """Handle a message, unless it is misdirected, malformed, stale or from an ineligible sender."""
     state.cause = message
     _step(state, message)
     state.cause = None
@@ -63,14 +63,14 @@ def _step(state: RaftState, message: Message) -> None:
         return
     if state.lost is not None:
         if isinstance(message, AppendEntries) and message.heartbeat and message.term == state.term:
-            # This node has lost entries and takes no further part. It refuses every heartbeat, because the leader may
-            # not have received the first refusal.
+            # This node has lost entries and no longer participates. Keep rejecting heartbeats, in case the first
+            # rejection was lost.
             follower.refuse(state, message)
         return
     if message.term < state.term:
         if isinstance(message, RequestVoteReply):
-            # Use the commit index even of an old message: a committed entry stays committed. A removed node may be the
-            # only one that knows that its removal is committed. It takes part in no election, so its term is old.
+            # Committed entries stay committed, so even a stale message's commit index is valid. A removed node may be
+            # the only one to know that its removal is committed, and its term lags because it sits out elections.
             election.learn_commit(state, message)
         _answer_stale(state, message)
         return
@@ -104,8 +104,8 @@ def _handle_leader_message(state: RaftState, message: AppendEntries | InstallSna
 def _is_addressed(state: RaftState, message: Message) -> bool:
     """Return whether this node should handle the message.
 
-    Requests are accepted from any node, because this node's configuration may be out of date (the paper, §6). Replies
-    are accepted only from members, because this node sends requests to members only.
+    Requests are accepted from any node, because the local configuration may be out of date (the paper, §6). Replies are
+    accepted only from members, since requests are only sent to members.
     """
     if message.receiver != state.id or message.sender == state.id or message.sender <= NO_NODE:
         return False
@@ -128,7 +128,7 @@ def _is_well_formed(message: Message) -> bool:
                 and message.round >= 0
             )
         case RequestVote():
-            # A candidate cannot have an entry of the term that it campaigns for.
+            # A candidate cannot have an entry from the term it is campaigning for.
             return (
                 0 <= message.last_log_term < message.term
                 and 0 <= message.last_log_index <= MAX_TERM
@@ -169,11 +169,10 @@ def _is_well_formed_append(message: AppendEntries) -> bool:
 
 
 def _answer_stale(state: RaftState, message: Message) -> None:
-    """Tell a leader or candidate of an older term about the newer term.
+    """Reply to a stale leader or candidate with the current term, which makes it step down.
 
-    Without this answer, a node whose term is higher than that of a working leader would be stuck: it cannot follow
-    the leader, because the leader's term is old, and it cannot replace the leader, because its vote requests are
-    ignored. The answer makes the leader step down, because it contains the newer term.
+    Otherwise a node whose term is ahead of a healthy leader's would be stuck. It cannot follow a leader from an older
+    term, and cannot replace it either, because its vote requests are ignored.
     """
     if isinstance(message, AppendEntries):
         state.send(
@@ -203,10 +202,10 @@ def _answer_stale(state: RaftState, message: Message) -> None:
 
 
 def _enter_term(state: RaftState, message: Message) -> bool:
-    """Enter the term of a message from a later term, and return whether to handle the message.
+    """Advance to a message's higher term, and return whether to handle the message.
 
-    Pre-vote requests and granted pre-votes do not change this node's term, because no node has entered their term yet.
-    While this node hears from a leader, it ignores vote requests, except during a transfer of the leadership.
+    Pre-vote requests and granted pre-votes never change the term. Vote requests are ignored while a leader is active,
+    except during a leadership transfer.
     """
     if message.term - state.term > MAX_TERM_RISE:
         return False
@@ -218,8 +217,7 @@ def _enter_term(state: RaftState, message: Message) -> bool:
             if message.pre_vote:
                 return True
         case RequestVoteReply() if message.pre_vote and message.granted:
-            # A granted pre-vote contains the term of the next election. No node has entered that term yet, so this node
-            # must not enter it here.
+            # A granted pre-vote carries the next election's term, which no node has entered yet.
             return state.role is Role.PRE_CANDIDATE and message.term == state.term + 1
         case _:
             pass
@@ -231,10 +229,9 @@ def _enter_term(state: RaftState, message: Message) -> bool:
 
 
 def _accept_leader(state: RaftState, leader: NodeId) -> bool:
-    """Follow the sender as the leader of this term, unless another leader of this term is known."""
+    """Follow the sender, unless this term already has a different leader."""
     if state.leader not in (NO_NODE, leader):
-        # Raft elects at most one leader per term (the paper, §5.2). This node already knows another leader of this
-        # term, so the sender cannot be one.
+        # Raft elects at most one leader per term (the paper, §5.2), so the sender cannot be legitimate.
         return False
     if state.role is not Role.FOLLOWER or state.leader == NO_NODE:
         state.become_follower(state.term, leader, Event.HEARD_LEADER)

@@ -1,4 +1,4 @@
-"""Followers: handle the leader's appends and snapshots (the paper, §5.3 and §7)."""
+"""The follower's side of log replication and snapshot installation (the paper, §5.3 and §7)."""
 
 from __future__ import annotations
 
@@ -10,15 +10,14 @@ from raftd.raft.types import NO_NODE, Event, LostEntries, NodeId, Role
 
 
 def handle_append(state: RaftState, message: AppendEntries) -> None:
-    """Append the entries if they fit the log, and answer. The caller has checked that the sender leads this term."""
+    """Append the entries if the logs match, and reply. The caller has verified that the sender is the leader."""
     state.heard_leader()
     log = state.log
     prev = message.prev_log_index
     if prev < log.first_index - 1:
-        # This node has already deleted the entry at ``prev`` (compaction). It deletes only entries that were committed,
-        # and these agree with the leader's log. So answer with the commit index. An answer is sent only when the entry
-        # at its index is on disk. The answer to a heartbeat must not wait, or the leader would consider this node dead.
-        # So it contains an index that is on disk already.
+        # ``prev`` has been compacted. Only committed entries are compacted, and those match the leader's log, so
+        # acknowledge the commit index. That reply waits until the index is durable. A heartbeat reply must not wait, or
+        # the leader would consider this node dead, so it acknowledges an index that is already durable.
         _accept(state, message, min(prev, log.durable_index) if message.heartbeat else log.commit)
     elif not log.matches(prev, message.prev_log_term):
         if message.heartbeat:
@@ -27,22 +26,22 @@ def handle_append(state: RaftState, message: AppendEntries) -> None:
     else:
         entries = message.entries
         position = log.first_conflict(entries)
-        # Truncate only if terms conflict: a late, shorter append must not remove entries that a newer append brought.
+        # Truncate only on a term conflict: a delayed, shorter append must not undo a newer one.
         if position < len(entries):
             state.drop_messages_from(entries[position].index)
             log.append(entries[position:])
-        # The log may have further entries after those of the message. Do not commit or acknowledge them: they may be
-        # from an earlier leader, and this leader may replace them.
+        # Do not commit or acknowledge entries beyond this append. They may be from an earlier leader and could still be
+        # overwritten.
         last_matched = prev + len(entries)
         log.commit_to(min(message.leader_commit, last_matched))
         _accept(state, message, last_matched)
 
 
 def _report_lost_entries(state: RaftState, message: AppendEntries) -> None:
-    """Record that this node lost entries that it had acknowledged.
+    """Record that this node has lost acknowledged entries.
 
-    With each heartbeat the leader names the last entry that this node acknowledged in this term. If the log does not
-    have that entry, the disk has lost it: only a leader of a later term could have replaced it.
+    Each heartbeat names the last entry that this node acknowledged in the current term. Only a later leader could have
+    overwritten it, so if it is missing, the disk has lost it.
     """
     state.report_lost_entries(
         LostEntries(
@@ -53,9 +52,9 @@ def _report_lost_entries(state: RaftState, message: AppendEntries) -> None:
 
 
 def watch(state: RaftState, watched: bool) -> None:
-    """Record whether clients wait on this node for new entries. If they begin to wait, tell the leader at once.
+    """Record whether clients are watching this node, and notify the leader as soon as they start.
 
-    Every answer to a heartbeat contains this information. So send such an answer without waiting for a heartbeat.
+    Heartbeat replies carry this flag, so the notification is an unsolicited heartbeat reply.
     """
     newly_watched = watched and not state.watched
     state.watched = watched
@@ -87,21 +86,20 @@ def _accept(state: RaftState, message: AppendEntries, match_index: int) -> None:
         state, message.sender, match_index=match_index, round_=message.round, heartbeat=message.heartbeat
     )
     if message.heartbeat and match_index <= state.log.durable_index:
-        # This reply names only entries that are on disk already, so it can be sent at once (``send`` checks that the
-        # term is on disk, too). Then the leader's reads and its quorum check do not wait for this node's disk.
+        # The reply covers only durable entries, so it can go out immediately (``send`` checks that the term is durable
+        # too). This keeps the leader's reads and quorum check independent of this node's disk.
         state.send(reply)
     elif message.heartbeat or state.attested != (state.term, match_index):
         state.attested = (state.term, match_index)
         state.send_when_durable(reply)
     else:
-        # An acknowledgement up to this index is already queued, and is sent when the entries are on disk. The disk may
-        # be full for days, and the leader repeats this append after every heartbeat. So do not queue the
-        # acknowledgement again each time. Answer at once, with the last index that is on disk.
+        # An acknowledgement for this index is already waiting for the disk. The leader resends the append after every
+        # heartbeat, and a full disk can last for days, so do not queue duplicates. Reply now with the durable index.
         state.send(replace(reply, match_index=min(match_index, state.log.durable_index)))
 
 
 def refuse(state: RaftState, message: AppendEntries) -> None:
-    """Refuse an append that does not fit, and name the last entry at which the two logs may agree (the paper, §5.3)."""
+    """Reject a mismatched append, with a hint at the last entry where the logs may match (the paper, §5.3)."""
     hint_index, hint_term = state.log.last_at_or_below(message.prev_log_index, message.prev_log_term)
     state.send_when_durable(
         AppendEntriesReply(
@@ -121,16 +119,16 @@ def refuse(state: RaftState, message: AppendEntries) -> None:
 
 
 def handle_install_snapshot(state: RaftState, message: InstallSnapshot) -> None:
-    """Install a snapshot that has arrived, unless the log has all its entries. The caller has checked the sender."""
+    """Install a received snapshot, unless the log already covers it. The caller has verified the sender."""
     state.heard_leader()
     snapshot, log = message.snapshot, state.log
     if snapshot.index > log.commit:
         if log.matches(snapshot.index, snapshot.term):
-            # The log has these entries, and the snapshot proves that they are committed. Keep the entries after them.
+            # The snapshot only proves that these entries are committed. Keep the entries that follow them.
             log.commit_to(snapshot.index)
         else:
-            # Entries after the commit index may conflict with the snapshot, so it replaces the whole log. Its
-            # configuration takes effect when the snapshot is applied.
+            # Uncommitted entries may conflict with the snapshot, so it replaces the whole log. Its configuration takes
+            # effect when it is applied.
             state.drop_messages_from(log.commit + 1)
             log.restore(snapshot)
             state.restored.append(snapshot)
@@ -141,7 +139,7 @@ def handle_install_snapshot(state: RaftState, message: InstallSnapshot) -> None:
             receiver=message.sender,
             term=state.term,
             success=True,
-            # This log may already be committed to a higher index than the snapshot's.
+            # The commit index may already be past the snapshot.
             match_index=max(snapshot.index, log.commit),
         )
     )

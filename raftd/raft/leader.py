@@ -1,7 +1,7 @@
-"""The leader: propose, replicate, commit, confirm reads, step down, and transfer the leadership.
+"""The leader: proposals, replication, commitment, read confirmation, stepping down and leadership transfer.
 
-Rules of the paper: §5.3 (replication), §5.4.2 (commit), §8 (the no-op). Rules of the thesis: §3.10 (leadership
-transfer), §6.2 (step down without a quorum), §6.4 (reads), §10.2.1 (write to the disk and send in parallel).
+See the paper, §5.3 (replication), §5.4.2 (commitment) and §8 (the no-op), and thesis §3.10 (leadership transfer), §6.2
+(CheckQuorum), §6.4 (reads) and §10.2.1 (writing to disk in parallel with replication).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from raftd.raft.types import (
 )
 
 Slice = tuple[tuple[Entry, ...], int]
-"""Consecutive entries of the log, and their size in bytes."""
+"""Consecutive log entries and their size in bytes."""
 
 
 def become_leader(state: RaftState) -> None:
@@ -46,7 +46,7 @@ def become_leader(state: RaftState) -> None:
     state.quota.clear()
     state.tracker.votes.clear()
     state.tracker.reset_progress(state.log.last_index)
-    # The last entries may contain a change of the membership that is not applied yet. Assume that they do.
+    # Conservatively assume that the log's tail contains an unapplied membership change.
     state.pending_change = state.log.last_index
     own = state.tracker.progress.get(state.id)
     if own is not None:
@@ -56,13 +56,13 @@ def become_leader(state: RaftState) -> None:
 
 
 def propose(state: RaftState, datas: Sequence[bytes]) -> Proposed:
-    """Append entries to the leader's log. The next Ready (batch of work) sends them, with other new entries."""
+    """Append entries to the leader's log. The next Ready replicates all new entries together."""
     check_proposal(state, datas)
     return append_proposal(state, datas)
 
 
 def check_proposal(state: RaftState, datas: Sequence[bytes]) -> None:
-    """Raise an error if an entry is too large, too much is uncommitted, or the leadership is being transferred."""
+    """Raise if an entry is too large, the uncommitted quota is exhausted, or a leadership transfer is in progress."""
     if state.transfer_target != NO_NODE:
         raise TransferUnderWay(state.transfer_target)
     limit = state.config.max_entry_bytes
@@ -94,19 +94,19 @@ def _append(state: RaftState, datas: Sequence[bytes], type_: EntryType = EntryTy
 
 
 def tick(state: RaftState) -> None:
-    """Send heartbeats; step down if no quorum answers (thesis §6.2) or if this node's disk has stalled."""
+    """Send heartbeats, and step down if no quorum is active (thesis §6.2) or the local disk has stalled."""
     config = state.config
     state.election_elapsed += 1
     state.heartbeat_elapsed += 1
     stalled_since = state.durability.oldest_tick()
     stall_ticks = config.election_ticks if config.disk_stall_ticks is None else config.disk_stall_ticks
     if stall_ticks and stalled_since is not None and state.ticks - stalled_since > stall_ticks:
-        # Heartbeats do not need the disk. Without this check, a leader with a dead disk would keep its role for ever
-        # and commit nothing.
+        # Heartbeats do not touch the disk, so a leader with a dead disk would otherwise lead forever without committing
+        # anything.
         state.become_follower(state.term, NO_NODE, Event.DISK_STALLED)
         return
     sends_heartbeats = state.heartbeat_elapsed >= config.heartbeat_ticks
-    # Check the quorum only together with heartbeats. Otherwise an idle node would wake up for each of the two.
+    # Check the quorum only on heartbeat ticks, to save an idle node a separate wakeup.
     if sends_heartbeats and state.election_elapsed >= config.election_ticks:
         state.election_elapsed = 0
         if not state.tracker.quorum_is_active() and config.check_quorum:
@@ -144,39 +144,38 @@ def _send_heartbeat(state: RaftState, node: NodeId, progress: Progress) -> None:
 def announced_commit(state: RaftState) -> int:
     """Return the commit index to announce to followers.
 
-    A leader applies a change of the membership only when a commit index that includes the change is on the leader's
-    disk. If the leader announced this commit index earlier, followers could apply the change first. If the change
-    removes this leader, they would then refuse its messages, among them the one that asks its successor to campaign.
+    The leader applies a membership change only once a commit index covering it is durable. Announcing that index sooner
+    would let followers apply the change first. If it removes the leader, they would then reject its messages, including
+    the ``TimeoutNow`` to its successor.
     """
     return state.log.commit_before_change(state.durability.commit)
 
 
 def _urgent_commit(state: RaftState, progress: Progress) -> int:
-    """Return the commit index that the follower must learn at once.
+    """Return the commit index that the follower must learn immediately.
 
-    Usually no client waits at the follower. Then a new commit index is sent with the next append or heartbeat, which
-    saves a message and an answer for each commit. The follower must learn it at once if a client waits there, or if a
-    change of the membership was committed.
+    The commit index normally piggybacks on the next append or heartbeat, which saves a round trip per commit. It is
+    urgent only if a client is waiting on the follower or a membership change was committed.
     """
     commit = announced_commit(state)
     return commit if progress.watched else min(commit, max(progress.wanted_commit, state.pending_change))
 
 
 def flush(state: RaftState) -> None:
-    """Create the messages for what is new since the last Ready (batch of work): reads, entries and the commit index."""
+    """Generate messages for the reads, entries and commits since the last Ready."""
     if state.reads.urgent and _has_reads_to_begin(state):
         _begin_round(state)
     if not state.flush_needed:
         return
     state.flush_needed = False
-    # Followers that keep up need the same entries, so read these from the log only once.
+    # Up-to-date followers need the same entries, so read them only once.
     slices: dict[int, Slice] = {}
     for node, progress in state.tracker.peers():
         _replicate(state, node, progress, slices)
 
 
 def _has_reads_to_begin(state: RaftState) -> bool:
-    """Return whether to begin a read round (see ``reads``). This needs a committed entry of this term."""
+    """Return whether to start a read round (see ``reads``), which requires an entry committed in this term."""
     return bool(state.reads.waiting) and state.has_committed_in_term()
 
 
@@ -193,10 +192,7 @@ def _begin_round(state: RaftState, *, learners: bool = False) -> None:
 
 
 def _replicate(state: RaftState, node: NodeId, progress: Progress, slices: dict[int, Slice]) -> None:
-    """Send as many appends as the follower's window allows.
-
-    ``slices`` contains the entries that were already read from the log, by first index.
-    """
+    """Send as many appends as the follower's in-flight window allows. ``slices`` caches log reads by first index."""
     last = state.log.last_index
     if progress.state is ProgressState.PROBE:
         if not progress.probe_sent and progress.next_index <= last:
@@ -212,7 +208,7 @@ def _replicate(state: RaftState, node: NodeId, progress: Progress, slices: dict[
 
 
 def _send_append(state: RaftState, node: NodeId, progress: Progress, slices: dict[int, Slice]) -> bool:
-    """Send one append from ``next_index`` on; return False if the follower needs a snapshot instead.
+    """Send one append starting at ``next_index``. Return False if the follower needs a snapshot instead.
 
     The append is empty if there is nothing to send or the window is full.
     """
@@ -253,7 +249,7 @@ def _send_append(state: RaftState, node: NodeId, progress: Progress, slices: dic
 
 
 def want_commit(state: RaftState, node: NodeId, index: int) -> None:
-    """Tell a follower at once when this index is committed, because a read waits for it there."""
+    """Notify a follower as soon as ``index`` is committed, because a read is blocked on it."""
     progress = state.tracker.progress.get(node)
     if progress is not None and node != state.id:
         progress.wanted_commit = max(progress.wanted_commit, index)
@@ -261,16 +257,15 @@ def want_commit(state: RaftState, node: NodeId, index: int) -> None:
 
 
 def send_commit(state: RaftState, node: NodeId, progress: Progress) -> None:
-    """Send the commit index at once to a follower that is being removed and receives no later message."""
+    """Send a final commit index to a follower that is being removed."""
     if progress.state is ProgressState.REPLICATE:
         _send_append(state, node, progress, {})
 
 
 def _send_snapshot(state: RaftState, node: NodeId, progress: Progress) -> None:
-    """Send the newest snapshot, if the follower answers at the moment. Otherwise the stream would only fail."""
+    """Send the latest snapshot, unless the follower is inactive and the transfer would only fail."""
     snapshot = state.snapshot
-    # If the snapshot ends before this log begins, entries would be missing between them. This happens only if the host
-    # has deleted entries that no snapshot contains.
+    # A gap between the snapshot and the log only arises if the host has compacted entries that no snapshot covers.
     if snapshot is None or snapshot.index < state.log.first_index - 1 or not progress.recent_active:
         return
     progress.become_snapshot(snapshot.index)
@@ -285,7 +280,7 @@ def _acknowledged(state: RaftState, node: NodeId, progress: Progress, index: int
 
 
 def handle_reply(state: RaftState, message: AppendEntriesReply | InstallSnapshotReply) -> None:
-    """Handle a follower's answer to an append or a snapshot of this term."""
+    """Handle a follower's reply to an append or snapshot from this term."""
     progress = state.tracker.progress.get(message.sender)
     if progress is None or message.match_index > state.log.last_index:
         return
@@ -299,10 +294,9 @@ def handle_reply(state: RaftState, message: AppendEntriesReply | InstallSnapshot
 
 
 def can_wait(state: RaftState, message: AppendEntriesReply) -> bool:
-    """Return whether a reply can be handled later, because this leader has nothing to do for it now.
+    """Return whether a reply needs no immediate action and can be deferred.
 
-    There are two such replies: one that only shows that the follower is alive, and one that acknowledges the last entry
-    of the log when that entry is already committed.
+    This holds if it only proves liveness, or acknowledges the last log entry after that entry has been committed.
     """
     progress = state.tracker.progress.get(message.sender)
     last_index = state.log.last_index
@@ -327,9 +321,8 @@ def _handle_append_reply(state: RaftState, message: AppendEntriesReply, progress
         progress.lost_entries()
         return
     if not message.success and message.reject_index <= progress.match_index:
-        # The follower refuses an entry that it has acknowledged. Either this answer is late, or the follower has lost
-        # the entry and will report that after the next heartbeat. Do not send the append again: the follower could
-        # refuse it again and again.
+        # The follower rejected an entry that it had acknowledged. Either the reply is stale, or the follower has lost
+        # the entry and will report that after the next heartbeat. Resending could loop forever.
         return
     if progress.watched != message.watched:
         progress.watched = message.watched
@@ -343,22 +336,22 @@ def _handle_append_reply(state: RaftState, message: AppendEntriesReply, progress
         _acknowledged(state, message.sender, progress, message.match_index)
     else:
         agree_at_most, _ = state.log.last_at_or_below(message.hint_index, message.hint_term)
-        # The logs cannot agree after ``hint_index``. But if the leader has removed that entry after a snapshot,
-        # ``agree_at_most`` is higher: it is the last removed index. So use the lower one.
+        # The logs cannot match after ``hint_index``. If the leader has compacted that entry, ``agree_at_most`` is the
+        # last compacted index, which is higher, so take the minimum.
         if progress.reject(message.reject_index, min(agree_at_most, message.hint_index)):
             state.flush_needed = True
 
 
 def _handle_heartbeat_reply(state: RaftState, message: AppendEntriesReply, progress: Progress) -> None:
-    """Note that the follower is alive, and send an append if it has not acknowledged the whole log.
+    """Resume replication to a live follower that has not acknowledged the whole log.
 
-    Appends or their answers may be lost. If the window is full, the append is empty. The empty append is still
-    necessary: if all messages in the window were lost, the leader learns of the loss only from the answer to it.
+    Appends and their replies can be lost. If the window is full, an empty append is sent anyway: should the entire
+    window have been lost, its reply is the only way for the leader to find out.
     """
     if progress.state is ProgressState.SNAPSHOT:
         if state.log.term(message.hint_index) == message.hint_term:
-            # This leader is sending a snapshot. But the follower already has the entries up to ``hint_index``; its
-            # acknowledgements were lost. If this log still contains all later entries, send them instead.
+            # The follower already has the entries up to ``hint_index``, but its acknowledgements were lost. If the log
+            # still holds the rest, send those instead of waiting for the snapshot.
             _acknowledged(state, message.sender, progress, message.hint_index)
         return
     progress.probe_sent = False
@@ -367,20 +360,18 @@ def _handle_heartbeat_reply(state: RaftState, message: AppendEntriesReply, progr
 
 
 def own_writes_durable(state: RaftState) -> None:
-    """Count the leader's own entries for the quorum once its own disk has them (thesis §10.2.1)."""
+    """Count the leader's own entries toward the quorum once they are durable (thesis §10.2.1)."""
     own = state.tracker.progress.get(state.id)
     if own is not None and own.acknowledge(state.log.durable_index, state.log):
         maybe_commit(state)
-    # A change of the membership is announced to followers only when its commit index is on disk (``announced_commit``).
-    # That may be the case now.
+    # A membership change's commit index may have just become durable, and can now be announced (``announced_commit``).
     state.flush_needed = True
 
 
 def awaits_disk(state: RaftState) -> bool:
-    """Return whether the leader can commit or apply something as soon as its own disk has the last entries.
+    """Return whether completing the leader's own writes would let it commit or apply anything.
 
-    Usually the leader's own disk is faster than the followers. Then there is nothing to do until the first follower
-    answers.
+    The local disk usually beats the followers, in which case there is nothing to do until the first of them replies.
     """
     log = state.log
     if log.commit > log.durable_index or log.commit_before_change(state.durability.commit) < log.commit:
@@ -391,7 +382,7 @@ def awaits_disk(state: RaftState) -> bool:
 
 
 def maybe_commit(state: RaftState) -> None:
-    """Commit the entries that a quorum has on disk, if the last one is of this term (the paper, §5.4.2, figure 8)."""
+    """Commit the entries stored on a quorum, provided the last is from this term (the paper, §5.4.2, figure 8)."""
     log = state.log
     index = state.tracker.committed_index()
     if index > log.commit and log.term(index) == state.term:
@@ -401,15 +392,14 @@ def maybe_commit(state: RaftState) -> None:
 
 
 def begin_transfer(state: RaftState, to: NodeId) -> None:
-    """Begin to transfer the leadership to a voter (thesis §3.10).
+    """Start transferring leadership to a voter (thesis §3.10).
 
-    The leader refuses proposals, sends the target the entries that it lacks, and then tells it to campaign. The
-    target sends no pre-votes, and voters answer its requests although they have heard this leader recently. If the
-    target has not taken over after one election timeout, the leader accepts proposals again.
+    The leader stops accepting proposals, brings the target's log up to date, and tells it to campaign. The target skips
+    the pre-vote, and voters handle its requests despite recent contact with this leader. If it has not taken over
+    within one election timeout, the leader accepts proposals again.
 
-    A transfer to another node that is in progress is cancelled; one to the same node continues. If ``to`` is this
-    node itself, a transfer in progress is cancelled, but a target that has already been told to campaign may still
-    win.
+    This cancels any transfer to another node, and is a no-op if one to the same node is in progress. A transfer to the
+    leader itself only cancels, although a target that was already told to campaign may still win.
     """
     if to not in state.configuration.voters:
         raise InvalidTransfer(to)
@@ -423,25 +413,25 @@ def begin_transfer(state: RaftState, to: NodeId) -> None:
     state.transfer_target = to
     state.transfer_elapsed = 0
     state.trace(Event.TRANSFER_STARTED)
-    # Send the missing entries even if they were sent before: those messages may be lost, and there is little time.
+    # Resend the missing entries: earlier messages may have been lost, and time is short.
     state.tracker.progress[to].probe_sent = False
     state.flush_needed = True
     notify_target_if_caught_up(state, to)
 
 
 def notify_target_if_caught_up(state: RaftState, node: NodeId) -> None:
-    """Tell the target of a transfer to campaign, once it has the whole log."""
+    """Tell the transfer target to campaign once it has the whole log."""
     if node == state.transfer_target and state.tracker.progress[node].match_index == state.log.last_index:
         send_timeout_now(state, node)
 
 
 def send_timeout_now(state: RaftState, node: NodeId) -> None:
-    """Tell a node to campaign now. Voters answer its vote requests even if they have just heard from this leader."""
+    """Tell a node to campaign now. Voters handle its requests despite recent contact with this leader."""
     state.send(TimeoutNow(sender=state.id, receiver=node, term=state.term))
 
 
 def tick_transfer(state: RaftState) -> None:
-    """Give up a transfer that has not succeeded within an election timeout."""
+    """Abort a transfer that has not completed within an election timeout."""
     if state.transfer_target == NO_NODE:
         return
     state.transfer_elapsed += 1
@@ -451,7 +441,7 @@ def tick_transfer(state: RaftState) -> None:
 
 
 def notify_successor(state: RaftState) -> None:
-    """Tell the voter with the longest log to campaign, because this leader loses its vote and steps down."""
+    """Tell the most up-to-date voter to campaign, because this leader is no longer a voter and is stepping down."""
     progress = state.tracker.progress
     voters = [node for node in state.configuration.voters if node != state.id and node in progress]
     if voters:

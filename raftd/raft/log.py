@@ -1,4 +1,4 @@
-"""The log as the Raft algorithm sees it: the durable entries, which the host keeps, and the newer ones in memory."""
+"""The Raft log: durable entries held by the host, followed by an unstable tail in memory."""
 
 from __future__ import annotations
 
@@ -20,16 +20,15 @@ from raftd.raft.types import (
 class LogReader(Protocol):
     """The durable part of the log, kept in memory by the host (``raftd.storage.writer_thread``).
 
-    The host adds the entries of each Ready here, at the latest before it calls ``persisted`` for that Ready. If the log
-    already has an entry at the index of the first new one, the new entries replace it and everything after it. The
-    snapshot in a Ready replaces the whole log: the log is then empty, continues after the snapshot's last index, and
-    keeps the term of that index. The host may compact (delete) entries at any time, but only those that one of its own
-    snapshots contains.
+    The host must add a Ready's entries before calling ``persisted`` for it, first truncating any existing entries from
+    the first new index onward. A snapshot in a Ready replaces the whole log, which then continues after the snapshot's
+    last index and retains that index's term. The host may compact entries at any time, provided one of its own
+    snapshots covers them.
     """
 
     @property
     def first_index(self) -> int:
-        """The lowest index in the log; 1 until something is compacted; ``last_index + 1`` when the log is empty."""
+        """The lowest index in the log: 1 before any compaction, and ``last_index + 1`` if the log is empty."""
 
     @property
     def last_index(self) -> int:
@@ -38,23 +37,21 @@ class LogReader(Protocol):
     def term(self, index: int) -> int:
         """Return the term at an index from ``first_index - 1`` to ``last_index``.
 
-        Index 0 has term 0. After a compaction, the term of the last compacted entry is kept.
+        Index 0 has term 0. Compaction retains the term of the last compacted entry.
         """
 
     def entries(self, low: int, high: int, max_bytes: int) -> Sequence[Entry]:
-        """Return the entries low <= index < high, limited to ``max_bytes`` (as counted by ``entry_bytes``).
+        """Return the entries in [low, high), limited to ``max_bytes`` as counted by ``entry_bytes``.
 
-        If low < high, return at least one entry.
+        A non-empty range yields at least one entry.
         """
 
 
 class Log:
-    """The whole log: the host's durable entries (the reader), then the entries that are not durable yet.
+    """The durable and unstable entries as one log, with the commit and apply cursors.
 
-    It also knows which entries are committed, which were given to the host to apply, and which the host has applied.
-
-    Invariants: applied <= handed_out <= min(commit, durable_index); commit <= last_index; terms never decrease with
-    the index. A committed entry is never replaced.
+    Invariants: applied <= handed_out <= min(commit, durable_index); commit <= last_index; terms never decrease with the
+    index. A committed entry is never overwritten.
     """
 
     __slots__ = ("_changes", "_configurations", "_reader", "applied", "commit", "handed_out", "unstable")
@@ -65,7 +62,7 @@ class Log:
                 "the log of this node lost entries that it had acknowledged: entry "
                 f"{commit} is committed, but the log ends at entry {reader.last_index}"
             )
-        # Compacted entries were committed, even if the hard state on the disk has a lower commit index.
+        # Compacted entries are committed, even if the persisted commit index lags behind.
         commit = max(commit, reader.first_index - 1)
         if not reader.first_index - 1 <= applied <= commit:
             raise InvariantViolation(
@@ -75,12 +72,12 @@ class Log:
         self.unstable = Unstable(reader.last_index + 1)
         self.commit = commit
         self.handed_out = applied
-        """The index of the last committed entry that was given to the host, in a Ready, to apply."""
+        """The last committed index that a Ready has handed to the host to apply."""
         self.applied = applied
         self._changes: deque[int] = deque()
-        """The indices of CONF_CHANGE entries that are committed and were not given to the host yet."""
+        """Indices of committed CONF_CHANGE entries not yet handed to the host."""
         self._configurations = deque(self._configurations_in(applied + 1, commit + 1))
-        """The CONFIGURATION and CONF_CHANGE entries that are committed and not applied yet."""
+        """Committed but unapplied CONFIGURATION and CONF_CHANGE entries."""
 
     @property
     def first_index(self) -> int:
@@ -95,7 +92,7 @@ class Log:
 
     @property
     def durable_index(self) -> int:
-        """The highest index whose entry is on this node's disk."""
+        """The highest index persisted on this node."""
         return self.unstable.durable_index
 
     @property
@@ -104,7 +101,7 @@ class Log:
         return self._held_term(self.last_index)
 
     def term(self, index: int) -> int | None:
-        """Return the term at an index; None after the end of the log or before its beginning. Index 0 has term 0."""
+        """Return the term at an index, or None if it is out of range. Index 0 has term 0."""
         if index > self.unstable.last_index or index < self.first_index - 1:
             return None
         return self._held_term(index)
@@ -127,9 +124,9 @@ class Log:
         return last_term > local_term or (last_term == local_term and last_index >= self.last_index)
 
     def last_at_or_below(self, index: int, term: int) -> tuple[int, int]:
-        """Return the (index, term) of the last entry up to ``index`` whose term is not higher than ``term``.
+        """Return the (index, term) of the last entry at or before ``index`` whose term is at most ``term``.
 
-        Leader and follower use it to skip a whole term when their logs conflict (the end of the paper's §5.3).
+        Leader and follower use this to skip whole terms when their logs conflict (the paper, end of §5.3).
         """
         low = self.first_index - 1
         high = max(low, min(index, self.last_index))
@@ -137,7 +134,7 @@ class Log:
         return hint, self._held_term(hint)
 
     def slice(self, low: int, high: int, max_bytes: int) -> tuple[tuple[Entry, ...], int]:
-        """Return the entries low <= index < high and their size, limited to ``max_bytes`` but at least one entry."""
+        """Return the entries in [low, high) and their size, limited to ``max_bytes`` but at least one entry."""
         if low >= high:
             return (), 0
         offset = self.unstable.offset
@@ -151,7 +148,7 @@ class Log:
         return _cut(self.unstable.entries, low - offset, high - offset, 0, max_bytes)
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append entries. They replace everything from the index of the first one on."""
+        """Append entries, first truncating the log at their starting index."""
         if entries[0].index <= self.commit:
             raise InvariantViolation(
                 f"entry {entries[0].index} would replace a committed entry (commit index {self.commit})"
@@ -159,10 +156,7 @@ class Log:
         self.unstable.append(entries)
 
     def first_conflict(self, entries: Sequence[Entry]) -> int:
-        """Return the position of the first entry that this log lacks, or has with another term.
-
-        Return len(entries) if the log has all of them.
-        """
+        """Return the position of the first entry that is missing or has a different term, or ``len(entries)``."""
         last = self.last_index
         for position, entry in enumerate(entries):
             if entry.index > last or self._held_term(entry.index) != entry.term:
@@ -170,7 +164,7 @@ class Log:
         return len(entries)
 
     def commit_to(self, index: int) -> bool:
-        """Raise the commit index to ``index``; return whether it has changed. It never decreases."""
+        """Advance the commit index to ``index``, and return whether it changed. It never decreases."""
         if index <= self.commit:
             return False
         if index > self.last_index:
@@ -183,7 +177,7 @@ class Log:
         return True
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Replace the whole log by a snapshot of committed entries."""
+        """Replace the whole log with a snapshot."""
         if snapshot.index <= self.commit:
             raise InvariantViolation(
                 f"a snapshot up to entry {snapshot.index} cannot replace a log that is committed up to {self.commit}"
@@ -194,9 +188,9 @@ class Log:
         self.commit = snapshot.index
 
     def durable(self, number: int) -> Snapshot | None:
-        """Note that the writes up to this Ready number are durable.
+        """Mark the writes up to Ready ``number`` as durable.
 
-        Return the newest snapshot among them, or None. The host applies that snapshot next.
+        Return the latest snapshot among them, if any, which the host applies next.
         """
         snapshot = self.unstable.durable(number)
         if snapshot is not None:
@@ -210,11 +204,11 @@ class Log:
         return self.handed_out < self._ready_to_apply(durable_commit)
 
     def take_committed(self, max_bytes: int, durable_commit: int) -> tuple[Entry, ...]:
-        """Return the next entries to apply. They are committed, and durable here.
+        """Return the next entries to apply, which are committed and locally durable.
 
-        A CONF_CHANGE is returned only when its commit index is on disk. Example: a change removes a node. When this
-        node has applied the change, the operator sees it and may switch the removed node off. If this node now crashed
-        and forgot that the change is committed, it would still need the vote of the removed node.
+        A CONF_CHANGE is withheld until its commit index is durable too. Once a removal is applied, the operator may
+        shut the removed node down. If this node then lost the commit index in a crash, it would need that node's vote
+        again.
         """
         if not self.has_committed(durable_commit):
             return ()
@@ -228,9 +222,9 @@ class Log:
         return min(self.commit_before_change(durable_commit), self.durable_index)
 
     def commit_before_change(self, after: int) -> int:
-        """Return the index before the first committed CONF_CHANGE entry after ``after``. Without one, the commit index.
+        """Return the commit index, capped just below the first CONF_CHANGE entry after ``after``.
 
-        Ignore CONF_CHANGE entries that were already handed out to be applied.
+        Changes already handed to the host are ignored.
         """
         for index in self._changes:
             if index > after:
@@ -238,7 +232,7 @@ class Log:
         return self.commit
 
     def applied_to(self, index: int) -> None:
-        """Note that the host has applied all entries up to this index."""
+        """Record that the host has applied all entries up to ``index``."""
         if index > self.handed_out:
             raise InvariantViolation(
                 f"the host has applied entry {index}, but received only entries up to {self.handed_out}"
@@ -248,16 +242,15 @@ class Log:
             self._configurations.popleft()
 
     def has_unapplied_configuration(self) -> bool:
-        """Return whether a snapshot or a committed CONFIGURATION or CONF_CHANGE entry is not applied yet."""
+        """Return whether a snapshot or a committed CONFIGURATION or CONF_CHANGE entry has yet to be applied."""
         return self.applied < self.first_index - 1 or bool(self._configurations)
 
     def commit_changes_except_last(self) -> None:
-        """Commit every CONF_CHANGE that is followed by another one, and all entries before it. Used after a restart.
+        """After a restart, commit everything up to the second-to-last CONF_CHANGE.
 
-        A leader proposes a change only after it has applied the previous one. So if the log has two changes, the first
-        one is committed, even if the commit index on the disk is lower. This node must apply that change before it
-        campaigns. The other nodes may already use the new configuration, and a quorum of the old one may not overlap
-        with a quorum of the new one.
+        A leader proposes a change only after applying the previous one, so of two changes in the log the first is
+        committed, whatever the persisted commit index. This node must apply it before campaigning: its peers may
+        already use the newest configuration, whose quorums need not overlap with those of the old one.
         """
         changes = [
             entry.index
@@ -268,7 +261,7 @@ class Log:
             self.commit_to(changes[-2])
 
     def _configurations_in(self, low: int, high: int) -> Iterator[Entry]:
-        """Return the CONFIGURATION and CONF_CHANGE entries with low <= index < high."""
+        """Yield the CONFIGURATION and CONF_CHANGE entries in [low, high)."""
         while low < high:
             entries, _ = self.slice(low, high, _SCAN_BYTES)
             yield from (entry for entry in entries if entry.type is not EntryType.NORMAL)
@@ -281,10 +274,10 @@ _SCAN_BYTES = 1024 * 1024
 def _cut(
     entries: Sequence[Entry], start: int, stop: int, size: int, max_bytes: int
 ) -> tuple[tuple[Entry, ...], int]:
-    """Return as many of entries[start:stop] as fit into ``max_bytes``, and the total size.
+    """Return the longest prefix of entries[start:stop] that fits in ``max_bytes``, and the total size.
 
-    The total includes ``size``, the size of the entries that the caller has already collected. If ``size`` is 0, return
-    at least one entry, even if it does not fit.
+    The total includes ``size``, the bytes that the caller has already collected. If that is 0, the first entry is
+    returned even if it does not fit.
     """
     end = start
     while end < stop:
@@ -297,21 +290,16 @@ def _cut(
 
 
 class Unstable:
-    """The end of the log that is not durable yet, and the writes in progress.
+    """The log tail and received snapshot that are not yet durable, and the in-flight writes.
 
-    A snapshot from the leader is kept here, too, until it is durable.
+    This holds the entries ``offset .. last_index``. Those below ``taken`` have been handed to storage.
 
-    This class contains the entries ``offset .. last_index``. Those with an index lower than ``taken`` were given to the
-    storage and are being written.
+    An entry can be overwritten while it is being written, and later be appended again with the same index and term (the
+    ABA problem), so its term does not prove that the copy on disk is current. Instead, each in-flight write records the
+    index up to which it makes the log durable, and truncation lowers that index.
 
-    An entry can be replaced while it is being written, and can later be appended again with the same index and term
-    (the ABA problem). So the term of an entry does not show whether the entry on disk is still the right one. Therefore
-    this class records for each write in progress up to which index it makes the log durable. When entries are replaced,
-    this index is lowered.
-
-    Invariants: offset <= taken <= last_index + 1. The index that is recorded for a write covers only entries that were
-    not replaced since the write began. While a snapshot is not durable, the log begins after it: offset - 1 >= the
-    snapshot's index.
+    Invariants: offset <= taken <= last_index + 1. A write's recorded index covers only entries that have not been
+    overwritten since the write started. While a snapshot is unstable, offset - 1 >= the snapshot's index.
     """
 
     __slots__ = (
@@ -330,18 +318,18 @@ class Unstable:
         self.entries: list[Entry] = []
         self.offset = offset
         self.last_index = offset - 1
-        """The last index of the log; ``offset - 1`` if everything is durable."""
+        """The last log index; ``offset - 1`` if everything is durable."""
         self.taken = offset
         self._writes: deque[list[int]] = deque()
         """[Ready number, last index that the write makes durable], oldest first."""
         self.snapshot: Snapshot | None = None
-        """The newest snapshot that replaced the whole log and is not durable yet."""
+        """The latest restored snapshot, until it is durable."""
         self._untaken = False
-        """Whether ``snapshot`` was not given to the storage yet."""
+        """Whether ``snapshot`` has yet to be handed to storage."""
         self._snapshots: deque[tuple[int, Snapshot]] = deque()
-        """(Ready number, snapshot) of the snapshots that were given to the storage, oldest first."""
+        """(Ready number, snapshot) for each snapshot handed to storage, oldest first."""
         self._durable_below = 0
-        """While ``snapshot`` is set: the index up to which everything is durable without this snapshot."""
+        """The durable index while ``snapshot`` is unstable."""
 
     @property
     def durable_index(self) -> int:
@@ -349,10 +337,10 @@ class Unstable:
         return self.offset - 1 if self.snapshot is None else self._durable_below
 
     def restore(self, snapshot: Snapshot, commit: int) -> None:
-        """Replace the whole log by a snapshot.
+        """Replace the whole log with a snapshot.
 
-        The old entries stay on disk until the snapshot is written. Those up to ``commit`` are committed, so the
-        snapshot agrees with them, and they still count as durable.
+        The old entries stay on disk until the snapshot is written. Those up to ``commit`` are consistent with it, so
+        they still count as durable.
         """
         self._durable_below = min(commit, self.durable_index)
         for write in self._writes:
@@ -364,7 +352,7 @@ class Unstable:
         self._untaken = True
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append entries. They replace everything from the index of the first one on, also on disk."""
+        """Append entries, first truncating at their starting index. This may supersede durable entries too."""
         first = entries[0].index
         if first > self.last_index + 1:
             raise InvariantViolation(
@@ -383,7 +371,7 @@ class Unstable:
         self.last_index = self.offset + len(self.entries) - 1
 
     def take(self, number: int) -> tuple[Entry, ...]:
-        """Return the entries that were not given to the storage yet. They are written with the Ready of this number."""
+        """Return the entries not yet handed to storage, and assign them to Ready ``number``."""
         last = self.last_index
         if self.taken > last:
             return ()
@@ -393,7 +381,7 @@ class Unstable:
         return taken
 
     def take_snapshot(self, number: int) -> Snapshot | None:
-        """Return the snapshot if it was not given to the storage yet, otherwise None; see :meth:`take`."""
+        """Like :meth:`take`, for the snapshot. Return None if there is none to write."""
         if not self._untaken or self.snapshot is None:
             return None
         self._untaken = False
@@ -401,11 +389,11 @@ class Unstable:
         return self.snapshot
 
     def has_untaken(self) -> bool:
-        """Return whether there are entries or a snapshot that were not given to the storage yet."""
+        """Return whether any entries or a snapshot have yet to be handed to storage."""
         return self._untaken or self.taken <= self.last_index
 
     def durable(self, number: int) -> Snapshot | None:
-        """Note that all writes up to this Ready are on disk; return the newest snapshot among them, or None."""
+        """Mark the writes up to Ready ``number`` as durable. Return the latest snapshot among them, if any."""
         snapshot = None
         while self._snapshots and self._snapshots[0][0] <= number:
             _, snapshot = self._snapshots.popleft()

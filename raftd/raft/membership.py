@@ -1,14 +1,12 @@
-"""Changes of the membership: when a change is allowed, what it changes, and how it takes effect (thesis §4).
+"""Membership changes: validating, proposing and applying them (thesis §4).
 
-A change takes effect on each node when that node *applies* it, not when it appends it. This is safe because:
+A change takes effect on each node when it is *applied*, not when it is appended. This is safe because:
 
-- A leader proposes a change only after it has applied the previous one and committed an entry of its own term. So at
-  most one change lies between any two configurations that are in use at the same time, and any quorum of the one
-  overlaps with any quorum of the other.
-- A node does not campaign while a change is committed but not applied: the change may have taken its vote away
-  (``election``).
-- A log with two changes proves that the first is committed, even if the hard state on the disk has a lower commit
-  index. ``Log.commit_changes_except_last`` uses this after a restart. Otherwise a node could campaign with a
+- A leader proposes a change only after applying the previous one and committing an entry in its own term. Any two
+  configurations in use at the same time thus differ by at most one change, so their quorums overlap.
+- A node does not campaign while a change is committed but unapplied, since it may no longer be a voter (``election``).
+- Two changes in a log prove that the first is committed, even if the persisted commit index lags behind.
+  ``Log.commit_changes_except_last`` relies on this after a restart. Otherwise a node could campaign with a
   configuration that is two changes old (docs/internals/decisions/raft.md).
 """
 
@@ -33,7 +31,7 @@ from raftd.raft.types import (
 
 
 class ChangeKind(enum.IntEnum):
-    """The kind of a change. ADD_LEARNER for a voter demotes it; ADD_VOTER for a learner promotes it."""
+    """The type of change. ADD_LEARNER demotes an existing voter, and ADD_VOTER promotes an existing learner."""
 
     ADD_VOTER = 1
     ADD_LEARNER = 2
@@ -42,7 +40,7 @@ class ChangeKind(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class MemberChange:
-    """The change of one node."""
+    """A change to one node's membership."""
 
     kind: ChangeKind
     node: NodeId
@@ -54,7 +52,7 @@ class MemberChange:
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """The changes in one CONF_CHANGE entry; they take effect together. An empty list ends a joint configuration."""
+    """The changes in one CONF_CHANGE entry, applied atomically. An empty list leaves a joint configuration."""
 
     changes: tuple[MemberChange, ...] = ()
 
@@ -65,25 +63,25 @@ class ConfChange:
 
 
 LEAVE_JOINT = ConfChange()
-"""The change that ends a joint configuration. In the log, it is a CONF_CHANGE entry without data.
+"""The change that leaves a joint configuration, stored as an empty CONF_CHANGE entry.
 
-Every leader proposes it as soon as the configuration is joint and no other change is pending.
+A leader proposes it automatically once the configuration is joint and no other change is pending.
 """
 
 
 class InvalidConfChange(ProposalDropped):
-    """The change cannot be applied to this configuration. Trying again does not help."""
+    """The change is invalid for the current configuration. Retrying will not help."""
 
 
 def next_configuration(configuration: Configuration, change: ConfChange) -> Configuration:
     """Return the configuration after the change.
 
-    One voter can be added or removed in one step, because every majority of the old configuration overlaps with every
-    majority of the new one (thesis §4.1). Other changes use a joint configuration, in which both majorities must agree
-    (thesis §4.3). Learners do not count for either.
+    A single voter can be added or removed directly, because every old majority overlaps with every new one (thesis
+    §4.1). Larger changes use joint consensus, which requires both majorities (thesis §4.3). Learners count toward
+    neither.
 
     Raises:
-        InvalidConfChange: the change does not fit this configuration; the message says why.
+        InvalidConfChange: the change is invalid for this configuration.
     """
     if not change.changes:
         if not configuration.outgoing:
@@ -111,10 +109,9 @@ def next_configuration(configuration: Configuration, change: ConfChange) -> Conf
 
 
 def propose(state: RaftState, change: ConfChange, data: bytes) -> Proposed:
-    """Append the change.
+    """Append the change, or a no-op if changes are not currently allowed.
 
-    If no change is allowed now, append an empty NORMAL entry instead. When that entry is applied, the host sees that
-    the change was refused.
+    The host detects a dropped change when it applies the no-op in its place.
     """
     if change == LEAVE_JOINT or not data:
         raise ValueError(
@@ -130,11 +127,10 @@ def propose(state: RaftState, change: ConfChange, data: bytes) -> Proposed:
 
 
 def _may_change(state: RaftState) -> bool:
-    """Return whether a change is allowed now: one at a time, and after this term's no-op is committed (thesis §4.1).
+    """Return whether a change is allowed: one at a time, and only after this term's no-op commits (thesis §4.1).
 
-    Otherwise another change could still be committed: one that an earlier leader proposed, and that is missing in this
-    node's log. Then two new configurations would exist, and a quorum of one might not overlap with a quorum of the
-    other.
+    Until then, an earlier leader's change that is missing from this log could still be committed. That would produce
+    two new configurations whose quorums need not overlap.
     """
     return (
         state.has_committed_in_term()
@@ -144,7 +140,7 @@ def _may_change(state: RaftState) -> bool:
 
 
 def apply(state: RaftState, change: ConfChange) -> Configuration:
-    """Apply a CONF_CHANGE entry, so that it takes effect on this node."""
+    """Apply a CONF_CHANGE entry, and return the new configuration."""
     try:
         configuration = next_configuration(state.configuration, change)
     except InvalidConfChange as error:
@@ -156,12 +152,11 @@ def apply(state: RaftState, change: ConfChange) -> Configuration:
 
 
 def install(state: RaftState, configuration: Configuration) -> None:
-    """Use this configuration (members and roles) from now on."""
+    """Switch to a new configuration."""
     if state.role is Role.LEADER:
         for node, progress in state.tracker.peers():
             if node not in configuration.members():
-                # This is the last message to a removed node. From its commit index, the node can learn that it was
-                # removed.
+                # This last message lets the node learn that its removal is committed.
                 leader.send_commit(state, node, progress)
     if configuration != state.configuration:
         state.tracker.reconfigure(configuration, state.log.last_index, leads=state.role is Role.LEADER)
@@ -172,18 +167,16 @@ def install(state: RaftState, configuration: Configuration) -> None:
         if state.transfer_target not in (NO_NODE, *configuration.voters):
             state.transfer_target = NO_NODE
             state.trace(Event.TRANSFER_TARGET_REMOVED)
-        # If a voter was removed, the answers that the leader already has may now be a quorum. So check at once whether
-        # entries can be committed and reads can be confirmed.
+        # With a voter removed, the existing acknowledgements may already form a quorum for pending entries and reads.
         leader.maybe_commit(state)
         state.reads.confirm(state.tracker.confirmed_round())
         state.flush_needed = True
 
 
 def _step_down_without_vote(state: RaftState) -> None:
-    """Become a follower, because this node has lost its vote (thesis §4.2.2).
+    """Step down because this node is no longer a voter (thesis §4.2.2).
 
-    A leader does not step down before it has applied the change: until the change is committed, the cluster may need
-    this leader to commit it.
+    A leader stays until it has applied the change, because the cluster may need it to commit that change.
     """
     if state.role is Role.LEADER:
         leader.flush(state)
@@ -192,14 +185,14 @@ def _step_down_without_vote(state: RaftState) -> None:
 
 
 def applied(state: RaftState) -> None:
-    """Use the configuration of an applied snapshot, and end a joint configuration if that is possible now."""
+    """Install the configuration of any applied snapshot, and leave a joint configuration if possible."""
     while state.restored and state.restored[0].index <= state.log.applied:
         install(state, state.restored.popleft().configuration)
     leave_joint(state)
 
 
 def leave_joint(state: RaftState) -> None:
-    """End a joint configuration as soon as this is allowed, even if an earlier leader began the change."""
+    """Leave a joint configuration as soon as allowed, even if an earlier leader entered it."""
     if (
         state.role is Role.LEADER
         and state.configuration.outgoing

@@ -1,4 +1,4 @@
-"""The messages between nodes, named as in the paper. ``protos/consensus.proto`` has the same ones for gRPC."""
+"""Raft messages, named as in the paper. ``protos/consensus.proto`` defines their wire format."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ from raftd.raft.types import Entry, NodeId, Snapshot, Value
 
 
 class RequestVote(Value):
-    """A candidate asks for a vote, or (``pre_vote``) whether it would receive one (thesis §9.6).
+    """A candidate's request for a vote or a pre-vote (thesis §9.6).
 
     Attributes:
-        term: the term of the election. In a pre-vote, it is one higher than the sender's term, which does not change.
-        transfer: the old leader asked the sender to campaign (thesis §3.10), so voters do not ignore the request.
-        commit: an index that the sender knows to be committed. A receiver that has the same entry learns that it is
-            committed. This matters for a change of the membership that only the sender may know about
-            (docs/internals/decisions/raft.md).
+        term: the election's term. For a pre-vote this is the sender's term plus one; its own term does not change.
+        transfer: the campaign is part of a leadership transfer (thesis §3.10), so voters must not ignore it.
+        commit: an index that the sender knows to be committed. A receiver with the same entry commits it too, which
+            matters if only the sender knows that a membership change is committed (docs/internals/decisions/raft.md).
         commit_term: the term of the entry at ``commit``.
     """
 
@@ -29,13 +28,12 @@ class RequestVote(Value):
 
 
 class RequestVoteReply(Value):
-    """The answer to a RequestVote.
+    """The reply to a RequestVote.
 
     Attributes:
-        term: the voter's term, except that a granted pre-vote repeats the term of the request.
-        commit: the voter's commit index, but at most the end of the candidate's log. If the candidate has the same
-            entry there, it raises its own commit index to it. Set in refusals and in all answers of nodes that are no
-            longer voters; otherwise 0.
+        term: the voter's term, except that a granted pre-vote echoes the request's term.
+        commit: the voter's commit index, capped at the candidate's last index. The candidate adopts it if it has the
+            same entry. Set in rejections and in all replies from former voters; otherwise 0.
         commit_term: the term of the entry at ``commit``.
     """
 
@@ -51,15 +49,14 @@ class RequestVoteReply(Value):
 class AppendEntries(Value):
     """The leader's entries after (``prev_log_index``, ``prev_log_term``).
 
-    An append without entries is sent as a probe, to announce a new commit index, or as a heartbeat. In a *heartbeat*,
-    the previous entry is the last one that the follower has acknowledged in this term, or (0, 0) if there is none. So
-    the follower accepts every heartbeat, unless it has lost an acknowledged entry. ``leader_commit`` is at most
-    ``prev_log_index``. The answer shows that the follower is alive, but not where its log ends.
+    An empty append serves as a probe, a commit index update, or a heartbeat. In a *heartbeat*, the previous entry is
+    the last one that the follower acknowledged in this term, or (0, 0), and ``leader_commit`` is at most
+    ``prev_log_index``. A follower therefore accepts every heartbeat unless it has lost an acknowledged entry. The reply
+    proves liveness, but not where the follower's log ends.
 
     Attributes:
-        round: the number of the leader's current read round in its term; 0 before the first one. The reply repeats this
-            number. That proves that the follower still followed this leader after the round had begun (ReadIndex,
-            thesis §6.4).
+        round: the leader's current read round in this term; 0 before the first. The reply echoes it, proving that the
+            follower still recognized this leader after the round started (ReadIndex, thesis §6.4).
     """
 
     sender: NodeId
@@ -74,21 +71,19 @@ class AppendEntries(Value):
 
 
 class AppendEntriesReply(Value):
-    """A follower's answer to an append. It repeats ``round`` and ``heartbeat``.
+    """A follower's reply to an append. It echoes ``round`` and ``heartbeat``.
 
-    If the sender of the append is no longer the leader, it receives ``success=False`` with the higher term.
+    A stale leader receives ``success=False`` with the higher term.
 
     Attributes:
-        match_index: on success, the follower has the leader's log up to this index on its disk. It is at most the last
-            index of the append.
+        match_index: on success, the follower has persisted the leader's log up to this index. It is at most the
+            append's last index.
         reject_index: on failure, the append's ``prev_log_index``.
-        hint_index: on failure, the logs cannot agree after this index. It is the follower's last entry up to
-            ``reject_index`` whose term is not higher than the append's ``prev_log_term``. In the answer to a heartbeat,
-            it is the last entry on the follower's disk.
+        hint_index: on failure, the logs cannot match after this index. It is the follower's last entry at or before
+            ``reject_index`` with a term of at most ``prev_log_term``. In a heartbeat reply, it is the durable index.
         hint_term: the term of the entry at ``hint_index``.
-        lost_entries: the follower has lost entries that it had acknowledged to this leader. It neither votes nor stores
-            entries any more.
-        watched: a client of the follower waits for changes of the state, so the leader sends each commit index at once.
+        lost_entries: the follower has lost entries that it acknowledged to this leader, and no longer votes or appends.
+        watched: clients are watching the follower, so the leader should announce every commit immediately.
     """
 
     sender: NodeId
@@ -106,11 +101,11 @@ class AppendEntriesReply(Value):
 
 
 class InstallSnapshot(Value):
-    """The leader sends a snapshot, because it no longer has the entries that the receiver lacks (the paper, §7).
+    """Announces a snapshot to a follower that needs compacted entries (the paper, §7).
 
-    This message contains no data and is not sent with the other messages. The sender's host streams it, followed by the
-    snapshot's bytes, and the receiver's host passes it to ``RawNode.step`` when all bytes have arrived. The docstring
-    of the module ``ready`` lists what else the hosts must do with snapshots.
+    This message carries only metadata and travels out of band. The sender's host streams it ahead of the snapshot data,
+    and the receiver's host passes it to ``RawNode.step`` once the transfer is complete. See the ``ready`` module for
+    the full contract.
     """
 
     sender: NodeId
@@ -120,10 +115,10 @@ class InstallSnapshot(Value):
 
 
 class InstallSnapshotReply(Value):
-    """A follower's answer to a snapshot. A stale leader receives ``success=False`` with the higher term.
+    """A follower's reply to a snapshot. A stale leader receives ``success=False`` with the higher term.
 
     Attributes:
-        match_index: the follower has the leader's log up to this index on its disk, as a snapshot or as entries.
+        match_index: the follower has persisted the leader's log up to this index, as a snapshot or as entries.
     """
 
     sender: NodeId
@@ -134,7 +129,7 @@ class InstallSnapshotReply(Value):
 
 
 class TimeoutNow(Value):
-    """The leader transfers its leadership: the receiver campaigns at once (thesis §3.10)."""
+    """Tells the target of a leadership transfer to campaign immediately (thesis §3.10)."""
 
     sender: NodeId
     receiver: NodeId

@@ -1,4 +1,4 @@
-"""What a leader knows about one follower, and how much it may send to it."""
+"""Per-follower replication progress and flow control."""
 
 from __future__ import annotations
 
@@ -12,15 +12,13 @@ from raftd.raft.types import InvariantViolation
 
 
 class ProgressState(enum.Enum):
-    """How the leader sends the log to a follower.
+    """How the leader replicates to a follower.
 
-    - PROBE: the leader does not know up to which index the logs agree. It sends one append at a time.
-    - REPLICATE: the leader knows that index. It sends several appends without waiting, up to the limits of
-      ``Inflights``.
-    - SNAPSHOT: the follower lacks entries that the leader has compacted. The leader sends it a snapshot, and no entries
-      until the snapshot has arrived or its stream has failed.
-    - LOST: the follower lacks entries that it had acknowledged. It may have forgotten votes, too, so its answers no
-      longer count, and it receives only heartbeats. The operator has to replace it.
+    - PROBE: the leader is searching for the index where the logs match, with one append at a time.
+    - REPLICATE: the leader has found it and pipelines appends, up to the limits of ``Inflights``.
+    - SNAPSHOT: the follower needs compacted entries. Appends are paused until the snapshot transfer completes or fails.
+    - LOST: the follower has lost acknowledged entries, and possibly votes. Its replies are ignored, and it receives
+      only heartbeats. The operator must replace it.
     """
 
     PROBE = "probe"
@@ -30,7 +28,7 @@ class ProgressState(enum.Enum):
 
 
 class ProgressEvent(enum.StrEnum):
-    """The events that change the state of a follower."""
+    """Events that change a follower's ``ProgressState``."""
 
     ACKNOWLEDGED = "acknowledged"
     REFUSED = "refused an append"
@@ -42,7 +40,7 @@ class ProgressEvent(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProgressChange:
-    """The states in which an event can happen, and the state that it leads to."""
+    """A state transition: the valid source states and the target state."""
 
     before: tuple[ProgressState, ...]
     after: ProgressState
@@ -65,10 +63,10 @@ PROGRESS_CHANGES: Mapping[ProgressEvent, ProgressChange] = {
 
 
 class Progress:
-    """What the leader knows about one follower.
+    """A follower's progress as seen by the leader.
 
-    Invariants: match_index < next_index. Within a leader's term, match_index decreases only if the follower has lost
-    entries, and then to 0.
+    Invariants: match_index < next_index. Within a term, match_index never decreases, except that it is reset to 0 if
+    the follower loses entries.
     """
 
     __slots__ = (
@@ -79,34 +77,33 @@ class Progress:
     def __init__(self, next_index: int, inflights: Inflights, is_learner: bool) -> None:
         self.state = ProgressState.PROBE
         self.match_index = 0
-        """The follower has the leader's log up to this index on its disk."""
+        """The follower has persisted the leader's log up to this index."""
         self.acknowledged = (0, 0)
-        """(Index, term) of the last entry that the follower has acknowledged.
+        """The (index, term) of the last acknowledged entry, which the follower must keep until the leader changes.
 
-        The follower must keep this entry until another leader is elected. If the leader has already compacted an entry
-        when the follower acknowledges it, this value does not change: the leader no longer knows the entry's term.
+        It is not updated for an entry that the leader has already compacted, because its term is no longer known.
         """
         self.next_index = next_index
         """The index of the next entry to send."""
         self.inflights = inflights
         self.is_learner = is_learner
         self.pending_snapshot = 0
-        """The last index of the snapshot that is being sent; 0 unless the state is SNAPSHOT."""
+        """The last index of the in-flight snapshot; 0 unless the state is SNAPSHOT."""
         self.probe_sent = False
-        """Whether a probe was sent. The next one waits until the follower answers this probe or a heartbeat."""
+        """Whether probing is paused until the follower replies to the last probe or to a heartbeat."""
         self.recent_active = False
-        """Whether the follower has sent something since the leader last checked that a quorum answers."""
+        """Whether the follower has replied since the last quorum check."""
         self.acked_round = 0
-        """The highest number of a read round (see ``reads``) that the follower has answered."""
+        """The latest read round (see ``reads``) that the follower has acknowledged."""
         self.sent_commit = 0
-        """The highest commit index that was sent to the follower. It is not sent again without need."""
+        """The highest commit index sent to the follower, tracked to avoid redundant updates."""
         self.wanted_commit = 0
-        """A read at the follower waits for this index, so tell the follower at once that it is committed."""
+        """The index that a follower read is blocked on. Its commit is announced immediately."""
         self.watched = False
-        """Whether clients at the follower wait for new entries. If so, tell it about every commit at once."""
+        """Whether clients are watching the follower, in which case every commit is announced immediately."""
 
     def _change(self, event: ProgressEvent) -> None:
-        """Change the state, forget the appends in flight, and continue after the last acknowledged entry."""
+        """Change state, clear the in-flight window, and resume after the last acknowledged entry."""
         change = PROGRESS_CHANGES[event]
         if self.state not in change.before:
             raise InvariantViolation(
@@ -121,23 +118,22 @@ class Progress:
         self.inflights.clear()
 
     def unreachable(self) -> bool:
-        """Change from REPLICATE to PROBE, because appends may be lost. Return False in any other state."""
+        """Fall back from REPLICATE to PROBE, since appends may have been lost. Return False in any other state."""
         if self.state is not ProgressState.REPLICATE:
             return False
         self._change(ProgressEvent.UNREACHABLE)
         return True
 
     def become_snapshot(self, index: int) -> None:
-        """Record that a snapshot up to this index is being sent. The follower gets no entries in the meantime."""
+        """Pause appends while a snapshot up to ``index`` is in flight."""
         self._change(ProgressEvent.COMPACTED)
         self.pending_snapshot = index
 
     def snapshot_reported(self, arrived: bool) -> None:
-        """Note that the host has finished sending the snapshot, and return to the state PROBE.
+        """Return to PROBE after a snapshot transfer.
 
-        The next append continues after the snapshot if it arrived, otherwise after the follower's last known entry.
-        Before the leader sends this append, it waits for an answer of the follower. Until then, the follower may still
-        be busy with the snapshot, or the connection may still be broken.
+        Probing resumes after the snapshot if it arrived, and otherwise after ``match_index``. It stays paused until the
+        follower replies, since the follower may still be installing the snapshot or the connection may still be down.
         """
         if self.state is ProgressState.SNAPSHOT:
             installed = self.pending_snapshot if arrived else 0
@@ -146,10 +142,9 @@ class Progress:
             self.probe_sent = True
 
     def acknowledge(self, index: int, log: Log) -> bool:
-        """Note that the follower has the leader's log up to ``index``; return whether this is new.
+        """Record an acknowledgement up to ``index``, and return whether ``match_index`` advanced.
 
-        If a snapshot is being sent, but the log still has all entries that the follower lacks, do not wait for the
-        snapshot: send these entries at once.
+        If the follower can now catch up from the log, replication resumes without waiting for an in-flight snapshot.
         """
         advanced = index > self.match_index
         if advanced:
@@ -166,19 +161,17 @@ class Progress:
         return advanced
 
     def lost_entries(self) -> None:
-        """Record that the follower has lost acknowledged entries. From now on it does not count for a majority."""
+        """Record that the follower has lost acknowledged entries. It no longer counts toward a quorum."""
         self.match_index = self.acked_round = 0
         self.recent_active = False
         self._change(ProgressEvent.LOST_ENTRIES)
 
     def reject(self, rejected_index: int, agree_at_most: int) -> bool:
-        """Handle a refused append; return whether a new probe can be sent.
-
-        A late answer to an older append changes nothing.
+        """Handle a rejected append, and return whether to send a new probe. Stale rejections are ignored.
 
         Args:
-            rejected_index: the index of a leader's entry that the follower does not have; higher than ``match_index``.
-            agree_at_most: the logs agree up to this index at most.
+            rejected_index: the index of the entry that the follower is missing; greater than ``match_index``.
+            agree_at_most: the highest index at which the logs may match.
         """
         if self.state is ProgressState.REPLICATE:
             if rejected_index >= self.next_index:
@@ -194,13 +187,11 @@ class Progress:
 
 
 class Inflights:
-    """The appends that one follower has not answered yet, limited by count and by bytes.
+    """A sliding window of unacknowledged appends to one follower, limited by count and bytes.
 
-    An acknowledgement of an index removes all appends up to that index.
-
-    A refusal halves the number of appends that may be in flight; each acknowledged append raises it by one. Otherwise
-    a network that reorders messages would cause very many messages: every append that overtakes another one is
-    refused, and after each refusal the leader would send the whole window again.
+    Acknowledgements are cumulative. A rejection halves the count limit, and each acknowledged append raises it by one.
+    This prevents a message storm on a network that reorders messages, where every append that overtakes another is
+    rejected and would make the leader resend the whole window.
     """
 
     __slots__ = ("_window", "bytes", "count_limit", "max_bytes", "max_count")
@@ -209,7 +200,7 @@ class Inflights:
         self.max_count = max_count
         self.max_bytes = max_bytes
         self.count_limit = max_count
-        """How many appends may be in flight now. Refusals lower it to 1 at least; acknowledgements raise it again."""
+        """The current window size, between 1 and ``max_count``."""
         self.bytes = 0
         self._window: deque[tuple[int, int]] = deque()
 
@@ -217,26 +208,26 @@ class Inflights:
         return len(self._window)
 
     def is_full(self) -> bool:
-        """Return whether no more appends may be sent now. The append that exceeds the byte limit is still sent."""
+        """Return whether the window is full. The byte limit is soft: the append that crosses it is still sent."""
         return len(self._window) >= self.count_limit or self.bytes >= self.max_bytes
 
     def add(self, last_index: int, size_bytes: int) -> None:
-        """Add an append that ends at this index, which is higher than in all other appends in flight."""
+        """Track an append. ``last_index`` must increase with every call."""
         self._window.append((last_index, size_bytes))
         self.bytes += size_bytes
 
     def free_to(self, index: int) -> None:
-        """Remove all appends up to this index, because they are acknowledged."""
+        """Free the appends acknowledged up to ``index``."""
         window = self._window
         while window and window[0][0] <= index:
             self.bytes -= window.popleft()[1]
             self.count_limit = min(self.count_limit + 1, self.max_count)
 
     def refused(self) -> None:
-        """Halve ``count_limit``, because the follower refused an append. The class docstring explains the reason."""
+        """Halve the window after a rejection."""
         self.count_limit = max(1, self.count_limit // 2)
 
     def clear(self) -> None:
-        """Forget all appends, because they will be sent again."""
+        """Discard all in-flight appends, which will be resent."""
         self._window.clear()
         self.bytes = 0

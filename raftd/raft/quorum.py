@@ -1,4 +1,4 @@
-"""Majorities: functions that count votes and acknowledgements, and the tracker that holds them for one node."""
+"""Quorum arithmetic for votes and acknowledgements, and the tracker that collects them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftd.raft.types import Config, Configuration, NodeId
 
 
 class VoteResult(enum.Enum):
-    """The result of the votes that have arrived so far."""
+    """The outcome of an election so far."""
 
     PENDING = "pending"
     WON = "won"
@@ -18,15 +18,15 @@ class VoteResult(enum.Enum):
 
 
 def majority(voter_count: int) -> int:
-    """Return how many voters are a majority. Any two majorities have a voter in common."""
+    """Return the size of a majority. Any two majorities overlap."""
     return voter_count // 2 + 1
 
 
 def committed_index(configuration: Configuration, acknowledged: Callable[[NodeId], int]) -> int:
     """Return the highest index that a quorum has acknowledged; 0 if there are no voters.
 
-    In a joint configuration, both majorities must have acknowledged the index. The function also works for other
-    numbers that only grow, such as the numbers of read rounds (see ``reads``).
+    A joint configuration requires both majorities. This works for any monotonic counter, including read rounds (see
+    ``reads``).
     """
     if not configuration.voters:
         return 0
@@ -41,7 +41,7 @@ def _acknowledged_by_majority(voters: tuple[NodeId, ...], acknowledged: Callable
 
 
 def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """Return whether the election is won, lost or undecided. In a joint configuration both majorities must agree."""
+    """Tally the votes. A joint configuration requires both majorities."""
     if not configuration.voters:
         return VoteResult.LOST
     results = {_majority_result(configuration.voters, votes)}
@@ -67,7 +67,7 @@ def has_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
 
 
 class Tracker:
-    """Each member's progress (used by a leader) and the votes in the current campaign (used by a candidate)."""
+    """Tracks each member's progress on a leader, and the current campaign's votes on a candidate."""
 
     __slots__ = ("_config", "configuration", "progress", "votes")
 
@@ -78,22 +78,21 @@ class Tracker:
         self.votes: dict[NodeId, bool] = {}
 
     def reset_progress(self, last_index: int) -> None:
-        """Start a term as leader. Nothing is known about the followers' logs, so probe from the end of this log."""
+        """Reset all progress for a new leader, which probes each follower from the end of its own log."""
         self.progress = {node: self._unknown(node, last_index) for node in self.configuration.members()}
 
     def reconfigure(self, configuration: Configuration, last_index: int, *, leads: bool) -> None:
-        """Use another configuration. Members that stay keep their progress."""
+        """Switch to a new configuration. Remaining members keep their progress."""
         self.configuration = configuration
         if not leads:
             return
         known = self.progress
         self.progress = {}
         for node in configuration.members():
-            # Begin with the last entry. Otherwise there would be nothing to send to a new member, and replication would
-            # only begin after the next heartbeat.
+            # Probe a new member with the last entry. With nothing to send, replication would wait for a heartbeat.
             progress = self.progress[node] = known.get(node) or self._unknown(node, last_index - 1)
             progress.is_learner = not configuration.is_voter(node)
-            # The new member had no chance to answer yet. Count it as active until the next quorum check.
+            # A new member has had no chance to reply, so treat it as active until the next quorum check.
             progress.recent_active |= node not in known
 
     def _unknown(self, node: NodeId, last_index: int) -> Progress:
@@ -108,20 +107,20 @@ class Tracker:
         return [(node, progress) for node, progress in self.progress.items() if node != self._config.id]
 
     def record_vote(self, node: NodeId, granted: bool) -> VoteResult:
-        """Record an answer and return the result so far. Only the first answer of each node counts."""
+        """Record a vote and return the tally. Only a node's first vote counts."""
         self.votes.setdefault(node, granted)
         return vote_result(self.configuration, self.votes)
 
     def committed_index(self) -> int:
-        """Return the highest index that a quorum has on disk. Before committing it, the caller must check its term."""
+        """Return the highest index persisted on a quorum. The caller must check its term before committing it."""
         return committed_index(self.configuration, self._match_index)
 
     def confirmed_round(self) -> int:
-        """Return the number of the newest read round (see ``reads``) that a quorum has answered."""
+        """Return the latest read round (see ``reads``) that a quorum has acknowledged."""
         return committed_index(self.configuration, self._acked_round)
 
     def quorum_is_active(self) -> bool:
-        """Return whether a quorum has answered since the last call of this method."""
+        """Return whether a quorum has replied since the last call, and reset the activity flags."""
         own = self._config.id
         active = [node for node, progress in self.progress.items() if progress.recent_active or node == own]
         for progress in self.progress.values():

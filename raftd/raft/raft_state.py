@@ -1,6 +1,6 @@
-"""The state of one node's algorithm, and the operations that every role uses: send, and become a follower.
+"""A node's Raft state, and the operations common to all roles, such as sending messages and becoming a follower.
 
-The rules are functions over this state, in ``election``, ``follower`` and ``leader``; ``core`` calls them.
+The protocol rules are functions over this state in ``election``, ``follower`` and ``leader``, dispatched by ``core``.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ TransitionHook = Callable[[Transition], None]
 
 
 class RaftState:
-    """The state of one node's algorithm.
+    """A node's Raft state.
 
     Invariants: term and commit never decrease; within a term, vote changes only from ``NO_NODE`` to a node.
-    ``durability.term`` <= ``term``: the term in memory may be later than the one on disk, but no message is sent with a
-    term that is not on disk yet.
+    ``durability.term`` <= ``term``: the in-memory term may be ahead of the disk, but no message is sent until its term
+    is durable.
     """
 
     __slots__ = (
@@ -57,25 +57,25 @@ class RaftState:
     ) -> None:
         self.config = config
         self.id = config.id
-        # Everything in a snapshot is committed, even if the hard state on the disk has a lower commit index.
+        # Everything in a snapshot is committed, even if the persisted commit index lags behind.
         commit = max(hard_state.commit, 0 if snapshot is None else snapshot.index)
         self.log = Log(reader, commit, applied)
         self.log.commit_changes_except_last()
         self.tracker = Tracker(config, configuration)
         self.snapshot = snapshot
-        """The newest snapshot that the host can send to others."""
+        """The latest snapshot that the host can send to followers."""
         self.restored: deque[Snapshot] = deque()
-        """Snapshots that replaced the log and are not applied yet, oldest first."""
+        """Snapshots that replaced the log but have yet to be applied, oldest first."""
         self.durability = Durability(hard_state)
         self.reads = ReadOnly()
         self.quota = UncommittedQuota(config.max_uncommitted_bytes)
         self.on_transition = on_transition
         self.cause: Message | None = None
-        """The message that is being handled, for the trace."""
+        """The message being handled, for tracing."""
 
-        # A crash can interrupt a write so that the disk has the entries of a new term, but still the old hard state.
-        # Then enter the term of the last entry, because a term that is lower than the one of an entry is invalid. This
-        # node has not voted in that term: it sends a vote only after the hard state is on disk.
+        # A torn write can leave entries from a new term next to the old hard state. The term must never be lower than
+        # an entry's, so adopt the last entry's term. This node cannot have voted in it, because votes are only sent
+        # once the hard state is durable.
         self.term = max(hard_state.term, self.log.last_term)
         self.vote: NodeId = hard_state.vote if self.term == hard_state.term else NO_NODE
         self.role = Role.FOLLOWER
@@ -84,40 +84,41 @@ class RaftState:
         self.ticks = 0
         """Ticks since this process started."""
         self.election_elapsed = 0
-        """Ticks since this node heard from the leader or gave a vote; on a leader, since the last quorum check."""
+        """Ticks since the last leader contact or granted vote; on a leader, since the last quorum check."""
         self.heartbeat_elapsed = 0
         self.election_timeout = 0
         self.postponed: RequestVote | None = None
-        """The last pre-vote request that was ignored because a leader seemed to run; answered if this leader ends."""
+        """The last pre-vote request ignored because of an active leader. It is handled if that leader exits."""
         self.round = 0
-        """The number of the current read round (see ``reads``) in this leader's term."""
+        """The current read round (see ``reads``) in this leader's term."""
         self.pending_change = 0
-        """On a leader: the next change of the membership must wait until this index is applied."""
+        """Leader only: no membership change may be proposed until this index is applied."""
         self.transfer_target: NodeId = NO_NODE
-        """The node to which this leader transfers its leadership, or ``NO_NODE``. Proposals are refused meanwhile."""
+        """The leadership transfer target, or ``NO_NODE``. Proposals are rejected during a transfer."""
         self.transfer_elapsed = 0
         self.timeout_now_at: int | None = None
-        """The tick at which ``TimeoutNow`` arrived, if this node has not campaigned since; otherwise None."""
+        """The tick at which a pending ``TimeoutNow`` arrived, or None."""
         self.flush_needed = False
-        """Only on a leader: whether followers may lack new entries or a new commit index."""
+        """Leader only: whether there may be new entries or a new commit index to send."""
         self.watched = False
-        """Whether clients of this node wait for changes. If so, the leader sends it new commit indexes at once."""
+        """Whether clients are watching this node, in which case the leader announces every commit immediately."""
         self.lost: LostEntries | None = None
-        """Set when this node has lost entries that it had acknowledged. It may have forgotten votes, too. So from then
-        on it refuses heartbeats and ignores all other messages, until its host ends the process."""
+        """Set once this node has lost acknowledged entries, and possibly votes. It then rejects heartbeats and ignores
+        all other messages until the host aborts the process.
+        """
 
         self.messages: list[Message] = []
-        """Messages that need not wait for a write to the disk."""
+        """Messages that can be sent without waiting for the disk."""
         self.attested = (0, 0)
-        """(Term, index) of this node's last reply to a leader that had to wait until the entries were on disk."""
+        """The (term, index) of the last acknowledgement queued behind a write."""
         self.held: list[Message] = []
-        """Messages to send when all writes are on disk, including the writes of the next Ready (batch of work)."""
+        """Messages held back until all writes, including the next Ready's, are durable."""
         self.reset_election_timer()
         self.trace(Event.STARTED)
 
     @property
     def configuration(self) -> Configuration:
-        """The members and their roles, as this node uses them now."""
+        """The active configuration."""
         return self.tracker.configuration
 
     def hard_state(self) -> HardState:
@@ -125,23 +126,23 @@ class RaftState:
         return HardState(self.term, self.vote, self.log.commit)
 
     def has_committed_in_term(self) -> bool:
-        """Return whether this leader has committed an entry of its own term.
+        """Return whether this leader has committed an entry in its own term.
 
-        Before that, a new leader may not know which entries earlier leaders have committed (thesis §6.4).
+        Until then, it may not know which entries earlier leaders committed (thesis §6.4).
         """
         return self.log.term(self.log.commit) == self.term
 
     def reset_election_timer(self) -> None:
-        """Restart the election timer with a new random timeout of ET to 2 ET - 1 ticks (the paper, §5.2)."""
+        """Restart the timer with a random timeout in [election_ticks, 2 * election_ticks) (the paper, §5.2)."""
         base = self.config.election_ticks
         self.election_elapsed = 0
         self.election_timeout = base + self.config.jitter(base)
 
     def send(self, message: Message) -> None:
-        """Send a message at once if its term is on disk; otherwise when the term has been written.
+        """Send a message as soon as its term is durable.
 
-        Drop the message instead if the disk has been busy with a write for a whole election timeout. A full disk may
-        take days to recover, and the other node asks again if it still needs an answer.
+        If it would have to wait for a disk that has been stalled for an election timeout, drop it instead. A full disk
+        can last for days, and the peer will retry.
         """
         if message.term <= self.durability.term:
             self.messages.append(message)
@@ -149,39 +150,37 @@ class RaftState:
             self.held.append(message)
 
     def has_pending_write(self, ticks: int) -> bool:
-        """Return whether the disk has been busy with a write for at least this many ticks."""
+        """Return whether a write has been in flight for at least ``ticks``."""
         since = self.durability.oldest_tick()
         return since is not None and self.ticks - since >= ticks
 
     def send_when_durable(self, message: Message) -> None:
-        """Send a message when all earlier writes are on disk. One of them may be the vote that the message grants."""
+        """Send a message once all earlier writes, such as the vote that it grants, are durable."""
         self.held.append(message)
 
     def drop_messages_from(self, index: int) -> None:
-        """Drop waiting messages that acknowledge entries from this index on, because these entries are replaced now.
+        """Drop held messages that acknowledge entries from ``index`` onward, which are about to be overwritten.
 
-        The messages wait in ``held`` for the next write to disk. If they were not dropped, they would be sent after
-        that write, although the log does not have the acknowledged entries any more.
+        They would otherwise go out after the next write, vouching for entries that are no longer in the log.
         """
         self.attested = (0, 0)
         if index <= self.log.last_index and self.held:
             self.held = [message for message in self.held if _acknowledged_index(message) < index]
 
     def become_follower(self, term: int, leader: NodeId, event: Event) -> None:
-        """Become a follower of ``leader`` in ``term``, which is at least the current term.
+        """Become a follower.
 
         Args:
-            term: the term to enter, or the current one.
-            leader: the leader of that term; ``NO_NODE`` if it is not known.
-            event: the cause, for the trace and for the check of ``ROLE_CHANGES``.
+            term: the current term or a later one.
+            leader: that term's leader, or ``NO_NODE`` if unknown.
+            event: the cause, which is traced and validated against ``ROLE_CHANGES``.
         """
         if term > self.term:
             self.term = term
             self.vote = NO_NODE
             self.timeout_now_at = None
-        # A later term alone does not reset the timer. Only an append from the leader and a granted vote do (the paper,
-        # §5.2). Otherwise a node whose log is too old to win could campaign again and again, and so keep all others
-        # from campaigning.
+        # A higher term alone does not reset the timer; only leader contact or granting a vote does (the paper, §5.2).
+        # Otherwise a node whose log is too stale to win could starve the others by campaigning repeatedly.
         if leader != NO_NODE or self.role is Role.LEADER:
             self.reset_election_timer()
         if self.role is Role.LEADER:
@@ -196,19 +195,19 @@ class RaftState:
         self.trace(event)
 
     def heard_leader(self) -> None:
-        """Restart the timers because an append or a snapshot arrived from the leader of this term."""
+        """Reset the election timer after an append or snapshot from the current leader."""
         self.election_elapsed = 0
         self.postponed = None
 
     def report_lost_entries(self, error: LostEntries) -> None:
-        """Take no further part in elections and commits, because this node lost entries that it had acknowledged."""
+        """Stop participating in elections and replication, because this node has lost acknowledged entries."""
         self.lost = error
         self.leader = NO_NODE
         self.trace(Event.LOST_ENTRIES)
 
     def heard_leader_recently(self) -> bool:
-        """Return whether this node must refuse votes, because it heard from a leader recently (thesis §4.2.3)."""
-        # A leader checks its quorum with the first heartbeats after an election timeout. Until then, it still leads.
+        """Return whether recent leader contact requires this node to ignore vote requests (thesis §4.2.3)."""
+        # A leader's timer can overshoot, because its quorum check waits for the first heartbeat after the timeout.
         return (
             self.config.check_quorum
             and self.leader != NO_NODE
@@ -237,7 +236,7 @@ class RaftState:
 
 
 def _acknowledged_index(message: Message) -> int:
-    """Return the last entry that this node claims to have when it sends this message; 0 if it claims none."""
+    """Return the last index that the message claims is in this node's log, or 0."""
     match message:
         case AppendEntriesReply(success=True) | InstallSnapshotReply(success=True):
             return message.match_index
@@ -255,10 +254,9 @@ class _Write:
 
 
 class Durability:
-    """The writes that are in progress, and the term, vote and commit index that would survive a crash.
+    """Tracks in-flight writes, and the term, vote and commit index that would survive a crash.
 
-    The storage writes in order: when a write is complete, all earlier ones are, too. Only Readys (batches of work) that
-    need an fsync are recorded here.
+    Writes complete in order. Only Readys that require an fsync are tracked.
     """
 
     __slots__ = ("_outstanding", "commit", "term", "vote")
@@ -273,11 +271,11 @@ class Durability:
         return len(self._outstanding)
 
     def begin(self, number: int, tick: int, hard_state: HardState | None) -> None:
-        """Record that the host has received a Ready (batch of work) with writes that need an fsync."""
+        """Record that a Ready requiring an fsync was handed to the host."""
         self._outstanding.append(_Write(number, tick, hard_state))
 
     def complete(self, number: int) -> None:
-        """Record that the writes of the Ready with this number, and of all earlier ones, are on disk."""
+        """Mark the writes up to Ready ``number`` as durable."""
         while self._outstanding and self._outstanding[0].number <= number:
             hard_state = self._outstanding.popleft().hard_state
             if hard_state is not None:
@@ -285,15 +283,14 @@ class Durability:
                 self.commit = hard_state.commit
 
     def oldest_tick(self) -> int | None:
-        """Return the tick at which the oldest unfinished write began; None if no write is in progress."""
+        """Return the tick at which the oldest in-flight write started, or None."""
         return self._outstanding[0].tick if self._outstanding else None
 
 
 class UncommittedQuota:
-    """A limit for proposed data that is not committed yet. Without it, a leader without a quorum could fill the memory.
+    """Limits uncommitted proposal data, so that a leader without a quorum cannot run out of memory.
 
-    It counts only data that was proposed to this leader in this term. Empty entries and entries of earlier leaders
-    count as 0 bytes.
+    Only data proposed in the current term counts. Empty entries and those inherited from earlier leaders are free.
     """
 
     __slots__ = ("_open", "bytes", "limit_bytes")
@@ -307,23 +304,23 @@ class UncommittedQuota:
     def accepts(self, size_bytes: int) -> bool:
         """Return whether a proposal fits.
 
-        An empty entry always fits. If no other data is uncommitted, any entry fits: otherwise an entry that is larger
-        than the limit could never be proposed.
+        Empty entries always fit. So does any entry while nothing is uncommitted, or one larger than the limit could
+        never be proposed.
         """
         return not size_bytes or not self.bytes or self.bytes + size_bytes <= self.limit_bytes
 
     def add(self, last_index: int, size_bytes: int) -> None:
-        """Count a proposal that was appended; ``last_index`` is the index of its last entry."""
+        """Charge an appended proposal that ends at ``last_index``."""
         if size_bytes:
             self._open.append((last_index, size_bytes))
             self.bytes += size_bytes
 
     def release_to(self, index: int) -> None:
-        """Stop counting proposals up to this index, because they are committed."""
+        """Release the quota of proposals committed up to ``index``."""
         while self._open and self._open[0][0] <= index:
             self.bytes -= self._open.popleft()[1]
 
     def clear(self) -> None:
-        """Forget all proposals, because a term of leadership begins or ends."""
+        """Reset the quota on gaining or losing leadership."""
         self._open.clear()
         self.bytes = 0

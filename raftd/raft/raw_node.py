@@ -1,8 +1,8 @@
-"""The API of the algorithm: the host calls :class:`RawNode` and receives a :class:`Ready`.
+"""The Raft API: the host drives a :class:`RawNode` and processes each :class:`Ready`.
 
-It is single-threaded and has no I/O and no clock. One loop calls ``tick``, ``step``, ``propose`` and so on as events
-arrive, and then ``ready()`` while ``has_ready()`` is true. Messages are created when the Ready is made, so that
-proposals and reads that arrived since the last Ready are sent together.
+It is single-threaded, with no I/O and no clock. The host's loop calls ``tick``, ``step``, ``propose`` and so on as
+events arrive, then ``ready()`` while ``has_ready()`` is true. Messages are generated when the Ready is built, which
+batches all proposals and reads since the previous one.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ from raftd.raft.types import (
 
 
 class RawNode:
-    """One member's Raft algorithm.
+    """A single Raft peer.
 
     Args:
-        config: the settings.
-        configuration: the configuration in force after ``applied``.
-        hard_state: the term, vote and commit index that were last written to disk.
+        config: the Raft settings.
+        configuration: the cluster configuration as of ``applied``.
+        hard_state: the last persisted term, vote and commit index.
         log: the durable log.
-        applied: the last index of the snapshot that the host has restored its state from; 0 without a snapshot.
-        on_transition: called for each event in the trace.
-        snapshot: the snapshot that the host has restored its state from.
+        applied: the last index of the snapshot that the host restored its state from, or 0.
+        on_transition: called for each trace event.
+        snapshot: that snapshot's metadata.
 
     Raises:
         LostEntries: the log ends before the hard state's commit index.
@@ -62,62 +62,58 @@ class RawNode:
         snapshot: Snapshot | None = None,
     ) -> None:
         self.state = RaftState(config, configuration, hard_state, log, applied, on_transition, snapshot)
-        """The state of the algorithm. The host may read it, but changes it only with the methods of ``RawNode``."""
+        """The Raft state. The host may read it, but must only modify it through ``RawNode``."""
         self._number = 0
         self._hard_state = hard_state
         self._soft_state = SoftState(Role.FOLLOWER, self.state.leader)
 
     @property
     def lost_entries(self) -> LostEntries | None:
-        """An error if this node lacks entries that it had acknowledged. The host must then end its process."""
+        """Set if this node has lost acknowledged entries. The host must then abort the process."""
         return self.state.lost
 
     def tick(self) -> None:
-        """Advance the clock by one tick. The host decides how long a tick is (default: 50 ms)."""
+        """Advance the logical clock by one tick. The host defines the tick length (default: 50 ms)."""
         core.tick(self.state)
 
     def quiet_ticks(self) -> int:
-        """Return how many of the next ticks will have no effect if nothing else happens.
+        """Return the number of upcoming ticks that will have no effect, absent other events.
 
-        The host may sleep that long, and call ``skip_ticks`` afterwards. The result is at most ``heartbeat_ticks``, so
-        that the host wakes up often enough to notice that its process was paused.
+        The host may sleep that long and then call ``skip_ticks``. The result is capped at ``heartbeat_ticks``, so that
+        the host wakes up often enough to detect a process pause.
         """
         return core.quiet_ticks(self.state)
 
     def skip_ticks(self, count: int) -> None:
-        """Do the same as ``count`` calls of ``tick``, but faster.
-
-        ``count`` must not be more than the last result of ``quiet_ticks``.
-        """
+        """Fast-forward by ``count`` ticks, which must not exceed the last result of ``quiet_ticks``."""
         core.skip_ticks(self.state, count)
 
     def send_heartbeats_soon(self) -> None:
-        """If this node leads, send heartbeats at the next tick. Call this when the host was stalled."""
+        """Make a leader send heartbeats on the next tick. Call this after the host has stalled."""
         self.state.heartbeat_elapsed = self.state.config.heartbeat_ticks
 
     def step(self, message: Message) -> None:
         """Handle a message. Stale, misdirected and malformed messages are ignored.
 
         Raises:
-            InvariantViolation: an append of the current term would replace a committed entry. A correct leader never
-                sends that.
+            InvariantViolation: an append from the current term would overwrite a committed entry, which a correct
+                leader never does.
         """
         core.step(self.state, message)
 
     def can_wait(self, message: Message) -> bool:
-        """Return whether the host may keep a message until another event wakes the host up.
+        """Return whether the host may defer a message until its next wakeup.
 
-        Most answers to the heartbeats of an idle leader can wait, because only the next check of the quorum needs them.
-        Acknowledgements of an entry that is already committed can wait, too. The host still passes all messages to
-        ``step`` in the order in which they arrived.
+        Most heartbeat replies to an idle leader can wait, because only the next quorum check needs them. So can
+        acknowledgements of committed entries. The host must still pass all messages to ``step`` in arrival order.
         """
         return isinstance(message, AppendEntriesReply) and leader.can_wait(self.state, message)
 
     def campaign(self) -> None:
         """Start an election now.
 
-        Nothing happens on a leader, on a node that is not a voter, while a committed CONFIGURATION or CONF_CHANGE entry
-        is not applied, or while the disk is stalled.
+        This is a no-op on a leader or non-voter, while a committed CONFIGURATION or CONF_CHANGE entry is unapplied, and
+        while the disk is stalled.
         """
         election.campaign(self.state)
 
@@ -126,21 +122,21 @@ class RawNode:
         return self.propose_batch((data,))
 
     def propose_batch(self, datas: Sequence[bytes]) -> Proposed:
-        """Append several entries, all or none. Raises as :meth:`propose`, and ValueError for an empty batch."""
+        """Append several entries atomically. Raises like :meth:`propose`, or ValueError for an empty batch."""
         self._require_leader()
         if not datas:
             raise ValueError("the batch is empty")
         return leader.propose(self.state, datas)
 
     def propose_conf_change(self, change: ConfChange, data: bytes) -> Proposed:
-        """Append a CONF_CHANGE entry. Every host reads the change from ``data`` when it applies the entry.
+        """Append a CONF_CHANGE entry. Each host decodes the change from ``data`` when it applies the entry.
 
-        If another change is pending, or if this leader has not committed an entry of its own term yet, an empty
-        NORMAL entry is appended instead. So the change has succeeded only if a CONF_CHANGE entry is applied at the
-        returned index and term.
+        If another change is pending, or this leader has yet to commit an entry in its own term, an empty NORMAL entry
+        is appended instead. The change has only succeeded if a CONF_CHANGE entry is applied at the returned index and
+        term.
 
         Raises:
-            InvalidConfChange: the change does not fit the current configuration.
+            InvalidConfChange: the change is invalid for the current configuration.
             ValueError: ``data`` is empty.
             NotLeader, EntryTooLarge, UncommittedLimit, TransferUnderWay: see :meth:`propose`.
         """
@@ -148,9 +144,9 @@ class RawNode:
         return membership.propose(self.state, change, data)
 
     def apply_conf_change(self, change: ConfChange) -> Configuration:
-        """Apply the change in a CONF_CHANGE entry, and return the configuration in force from now on.
+        """Apply a CONF_CHANGE entry, and return the new configuration.
 
-        An entry without data means LEAVE_JOINT. Call this method before :meth:`applied` for the same entry.
+        Pass LEAVE_JOINT for an empty entry. Call this before :meth:`applied` for the same entry.
 
         Raises:
             InvariantViolation: no leader could have proposed this change.
@@ -158,18 +154,17 @@ class RawNode:
         return membership.apply(self.state, change)
 
     def apply_configuration(self, configuration: Configuration) -> None:
-        """Apply a CONFIGURATION entry.
+        """Apply a CONFIGURATION entry, which lists the cluster's initial members.
 
-        Such an entry lists the members with which the cluster was founded. It has an effect only on a node that joined
-        later, because the founders were started with this configuration.
+        This only affects nodes that joined later; the initial members were bootstrapped with this configuration.
         """
         membership.install(self.state, configuration)
 
     def read_index(self, context: ReadContext, *, urgent: bool = True) -> None:
         """Request a linearizable read (thesis §6.4). Raises NotLeader, ReadContextInUse.
 
-        The answer is in ``read_states`` or ``reads_dropped`` of a later Ready. A read that is not urgent waits for the
-        next heartbeat, and so needs no messages of its own.
+        The result appears in ``read_states`` or ``reads_dropped`` of a later Ready. A non-urgent read piggybacks on the
+        next heartbeat, so it costs no extra messages.
         """
         self._require_leader()
         if context in self.state.reads:
@@ -177,37 +172,33 @@ class RawNode:
         self.state.reads.add(context, urgent=urgent)
 
     def want_commit(self, node: NodeId, index: int) -> None:
-        """Tell a follower at once when this index is committed, because a read waits for it there.
+        """Notify a follower as soon as ``index`` is committed, because a read is blocked on it.
 
-        Without this call, the follower learns it only with the next append or heartbeat. Nothing happens if this node
-        does not lead.
+        The follower would otherwise have to wait for the next append or heartbeat. This is a no-op on non-leaders.
         """
         leader.want_commit(self.state, node, index)
 
     def watch(self, watched: bool) -> None:
-        """Record whether clients wait on this node for new entries.
-
-        If they do, the leader sends this node each new commit index at once.
-        """
+        """Set whether clients are watching this node, in which case the leader announces every commit immediately."""
         follower.watch(self.state, watched)
 
     def transfer_leadership(self, to: NodeId) -> None:
-        """Transfer the leadership to a voter (thesis §3.10). The soft state changes when that has succeeded.
+        """Transfer leadership to a voter (thesis §3.10). A soft state change signals success.
 
-        Proposals are refused until then, or until an election timeout has passed without success. Nothing happens if
-        ``to`` is this node.
+        Proposals are rejected until the transfer succeeds or an election timeout elapses. If ``to`` is this node, any
+        transfer in progress is cancelled.
 
         Raises:
-            NotLeader: this node does not lead.
+            NotLeader: this node is not the leader.
             InvalidTransfer: ``to`` is not a voter.
         """
         self._require_leader()
         leader.begin_transfer(self.state, to)
 
     def snapshot_taken(self, snapshot: Snapshot) -> None:
-        """Record that the host has a new snapshot on disk. Followers receive this one from now on.
+        """Register a newly persisted snapshot as the one to send to followers.
 
-        An older snapshot changes nothing. Raises ValueError if the snapshot contains entries that are not applied.
+        Older snapshots are ignored. Raises ValueError if the snapshot covers unapplied entries.
         """
         state = self.state
         if snapshot.index > state.log.applied:
@@ -218,27 +209,27 @@ class RawNode:
             state.snapshot = snapshot
 
     def report_snapshot(self, node: NodeId, ok: bool) -> None:
-        """Note that the stream of a snapshot to a node has ended. Nothing happens if this node does not lead.
+        """Report the outcome of a snapshot transfer. This is a no-op on non-leaders.
 
         Args:
             node: the receiver.
-            ok: whether the receiver's host has all bytes and has passed the message to ``step``.
+            ok: whether the receiver's host has the whole snapshot and has passed the message to ``step``.
         """
         progress = self.state.tracker.progress.get(node)
         if progress is not None:
             progress.snapshot_reported(ok)
 
     def report_unreachable(self, node: NodeId) -> None:
-        """Probe a node again, because messages to it may be lost. Nothing happens if this node does not lead."""
+        """Report that messages to a node may have been lost, so it is probed again. This is a no-op on non-leaders."""
         progress = self.state.tracker.progress.get(node)
         if progress is not None and node != self.state.id and progress.unreachable():
             self.state.flush_needed = True
 
     def report_ended(self, node: NodeId) -> None:
-        """Record that the process of another node has ended: its connection broke, and its machine refuses a new one.
+        """Report that a peer's process has exited: its connection broke, and reconnecting was refused.
 
-        If that node was the leader, this node campaigns soon and no longer refuses to vote for others. Do not call this
-        for a node that merely does not respond.
+        If it was the leader, this node campaigns early and stops ignoring vote requests. Do not call this for a peer
+        that is merely unresponsive.
         """
         election.leader_ended(self.state, node)
 
@@ -259,7 +250,7 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Return the next batch of work for the host. It may be called again before the previous batch is on disk."""
+        """Return the next batch of work for the host. The previous batch need not be durable yet."""
         state = self.state
         if state.role is Role.LEADER:
             leader.flush(state)
@@ -273,9 +264,9 @@ class RawNode:
             hard_state = self._hard_state = state.hard_state()
         snapshot = state.log.unstable.take_snapshot(self._number)
         entries = state.log.unstable.take(self._number)
-        # A new commit index alone needs no fsync: if a crash loses it, a leader sends it again. The exception is the
-        # commit index of a CONF_CHANGE. A node that forgot it might need the vote of a removed node to elect a leader
-        # (see ``Log.take_committed``). So the host receives the change only when that index is on disk.
+        # A new commit index alone needs no fsync, because a leader resends it after a crash. The exception is one that
+        # covers a CONF_CHANGE: a node that lost it might need a removed node's vote to elect a leader (see
+        # ``Log.take_committed``).
         promised = (before.term, before.vote) != (state.term, state.vote)
         must_sync = (
             bool(entries)
@@ -309,9 +300,9 @@ class RawNode:
         return ready
 
     def persisted(self, number: int) -> None:
-        """Record that the Ready with this number, and all before it, are durable.
+        """Report that all Readys up to ``number`` are durable.
 
-        Repeated and older numbers change nothing. Raises ValueError if there was no Ready with this number.
+        Duplicate and older numbers are ignored. Raises ValueError if no such Ready has been issued.
         """
         if number > self._number:
             raise ValueError(f"there was no Ready {number}; the last one was {self._number}")
@@ -327,23 +318,23 @@ class RawNode:
             leader.own_writes_durable(state)
 
     def awaits_disk(self) -> bool:
-        """Return whether this node has something to do as soon as a write in progress is on disk.
+        """Return whether this node has work to do as soon as an in-flight write completes.
 
-        If not, the host may call :meth:`persisted` later, when another event wakes it up.
+        If not, the host may defer :meth:`persisted` until its next wakeup.
         """
         return self.state.role is not Role.LEADER or leader.awaits_disk(self.state)
 
     def applied(self, index: int) -> None:
-        """Record that the host has applied the committed entries up to this index, or the snapshot that ends there.
+        """Report that the host has applied the entries or the snapshot up to ``index``.
 
-        Raises InvariantViolation if no Ready has contained that index.
+        Raises InvariantViolation if no Ready has delivered that index.
         """
         self.state.log.applied_to(index)
         membership.applied(self.state)
         election.retry_transfer_campaign(self.state)
 
     def status(self) -> Status:
-        """Return the role, the term, the log indexes and more, for status commands and metrics."""
+        """Return a summary of the Raft state, for status commands and metrics."""
         state, log = self.state, self.state.log
         return Status(
             id=state.id,

@@ -1,44 +1,39 @@
-"""What the algorithm hands to its host: the Ready (what to persist, send and apply, in which order) and the Status.
+"""The contract between Raft and its host: ``Ready`` (what to persist, send and apply) and ``Status``.
 
-The host handles each Ready in these steps:
+The host processes each Ready in these steps:
 
-1. Send ``messages`` at once, in parallel with the write (thesis §10.2.1).
-2. Give ``snapshot``, then ``entries``, then ``hard_state`` to the storage thread, which is one first-in first-out
-   queue. The entries of a Ready are written before its hard state. So a crash during the write cannot leave a commit
-   index that is higher than the last entry. ``must_sync`` says whether an fsync is needed. If only the commit index has
-   changed, no fsync is needed, except if a CONF_CHANGE was committed: the host receives that entry only when its commit
-   index is on disk.
-3. When the storage has written this Ready *and all before it*, in this order: let the ``LogReader`` begin after
-   ``snapshot``, and add ``entries`` to it; send ``messages_after_persist``; call ``RawNode.persisted(number)``. Then,
-   if there is a ``snapshot``, replace the applied state by it and call ``RawNode.applied`` with its index.
-4. Apply ``committed_entries`` in order, then call ``RawNode.applied`` with the last index. They are durable already,
-   so this need not wait for step 3. For a CONF_CHANGE entry, call ``RawNode.apply_conf_change``.
+1. Send ``messages`` immediately, in parallel with the write (thesis §10.2.1).
+2. Enqueue ``snapshot``, ``entries`` and ``hard_state``, in that order, on the storage thread's FIFO queue. Writing
+   entries before the hard state ensures that a crash cannot leave the commit index beyond the last entry. Fsync if
+   ``must_sync`` is set. A new commit index alone needs no fsync unless it covers a CONF_CHANGE, which is only delivered
+   once its commit index is durable.
+3. Once this Ready *and all earlier ones* are written, in this order: reset the ``LogReader`` to ``snapshot`` and add
+   ``entries`` to it; send ``messages_after_persist``; call ``RawNode.persisted(number)``. Then, if there is a
+   ``snapshot``, restore the state machine from it and call ``RawNode.applied`` with its index.
+4. Apply ``committed_entries`` in order, then call ``RawNode.applied`` with the last index. They are already durable, so
+   this need not wait for step 3. For a CONF_CHANGE entry, call ``RawNode.apply_conf_change``.
 
-The host may take the next Ready before the previous one is durable. It must call ``persisted`` for every Ready that has
-``must_sync`` or ``messages_after_persist``. A call also covers all earlier Readys. The host applies entries and
-snapshots in the order in which it receives them; a snapshot counts as received in step 3.
+The host may take the next Ready before the previous one is durable. It must call ``persisted`` for every Ready with
+``must_sync`` or ``messages_after_persist``; calls are cumulative. Entries and snapshots must be applied in delivery
+order, where a snapshot counts as delivered in step 3.
 
-When ``RawNode.lost_entries`` is set, this node lacks entries that it had acknowledged. The host ends the process and
-makes sure that this data directory is never used again. Before that, the host sends the messages of the next Ready and
-waits a moment. These messages tell the leader what has happened, so that the leader can report why the node is gone.
+If ``RawNode.lost_entries`` is set, the node has lost acknowledged entries. The host must abort the process and ensure
+that the data directory is never used again. It first sends the next Ready's messages and waits briefly, so that the
+leader can report why the node is gone.
 
-The algorithm sends no snapshots itself. It decides which node needs one, and what happens to the log. The host has
-these duties:
+Raft decides which follower needs a snapshot and how it affects the log, but never handles snapshot data. The host must:
 
-- Take snapshots of the applied state. Write each one under a temporary name, sync it, and rename it. Only then call
-  ``RawNode.snapshot_taken``, and compact the log up to the snapshot's index at most; keeping some entries helps slow
+- Snapshot the state machine: write to a temporary file, sync it, and rename it. Only then call
+  ``RawNode.snapshot_taken`` and compact the log, at most up to the snapshot's index. Retaining some entries helps slow
   followers.
-- For each ``InstallSnapshot`` in ``messages``, stream the message and the snapshot's bytes to the receiver over a
-  separate connection. Call ``RawNode.report_snapshot`` exactly once for it, whatever happens, with ``False`` if the
-  host no longer has that snapshot. There is one exception: if another ``InstallSnapshot`` for the same receiver comes
-  while the stream is still running, end the old stream without a report, because nothing waits for it any more.
-- When a snapshot arrives, write it under a temporary name. When it is complete and its checksum is right, pass its
-  ``InstallSnapshot`` message to ``RawNode.step``. If the next Ready contains this snapshot, step 2 above must sync the
-  file, rename it, and replace the log. If the next Ready does not contain it, this node does not need it: delete the
-  file.
-- After a crash, start from the newest complete snapshot. If that snapshot came from the leader, and the log ends before
-  it or has another entry at its index, replace the log by the snapshot: the crash happened after the rename and before
-  the log was replaced.
+- For each ``InstallSnapshot`` in ``messages``, stream the message and the snapshot data over a separate connection.
+  Always call ``RawNode.report_snapshot`` exactly once, with ``False`` if the snapshot no longer exists. The one
+  exception is a transfer superseded by another ``InstallSnapshot`` for the same receiver: cancel it without a report.
+- Write an incoming snapshot to a temporary file. Once it is complete and its checksum is verified, pass its
+  ``InstallSnapshot`` to ``RawNode.step``. If the next Ready contains the snapshot, step 2 must sync and rename the file
+  and replace the log. Otherwise it is not needed, so delete the file.
+- After a crash, recover from the latest complete snapshot. If it came from the leader, and the log ends before it or
+  conflicts at its index, the crash occurred between the rename and the log replacement, so replace the log now.
 """
 
 from __future__ import annotations
@@ -69,34 +64,34 @@ class ReadState(Value):
 
 
 class Ready(Value):
-    """One batch of work for the host. The module's docstring gives the order of the steps."""
+    """One batch of work for the host. See the module docstring for the processing order."""
 
     number: int
-    """The number of this Ready: 1, 2, 3, and so on since the process started."""
+    """A sequence number, starting at 1 in each process."""
     soft_state: SoftState | None
-    """The role and the leader; None if they have not changed since the last Ready."""
+    """The role and leader, or None if unchanged since the last Ready."""
     hard_state: HardState | None
-    """The term, vote and commit index to write to disk; None if they have not changed since the last Ready."""
+    """The term, vote and commit index to persist, or None if unchanged since the last Ready."""
     entries: tuple[Entry, ...]
-    """The entries to write to disk, with contiguous indices. The first one replaces everything from its index on."""
+    """Contiguous entries to persist, after truncating the log at their starting index."""
     must_sync: bool
     messages: tuple[Message, ...]
     messages_after_persist: tuple[Message, ...]
     committed_entries: tuple[Entry, ...]
-    """The entries to apply. They are committed, and on this node's disk."""
+    """The entries to apply, which are committed and locally durable."""
     read_states: tuple[ReadState, ...]
     reads_dropped: tuple[ReadContext, ...]
-    """Reads that will never be confirmed, because the leadership was lost. Fail or forward them."""
+    """Reads that will never be confirmed because leadership was lost. Fail or forward them."""
     snapshot: Snapshot | None = None
-    """A received snapshot. Write it to disk in place of the whole log, and replace the applied state by it."""
+    """A received snapshot. Persist it in place of the whole log, and restore the state machine from it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """One event in the trace, with the node's state after it.
+    """A trace event with the node's resulting state.
 
-    There is one for every change of role, term, vote, leader and configuration, and for each step of a leadership
-    transfer and of a snapshot's installation.
+    One is emitted for every change of role, term, vote, leader or configuration, and for each step of a leadership
+    transfer or snapshot installation.
     """
 
     node: NodeId
@@ -108,16 +103,16 @@ class Transition:
     last_index: int
     commit: int
     configuration: Configuration
-    """The members and their roles, as this node uses them now."""
+    """The active configuration."""
     transfer_target: NodeId = NO_NODE
-    """The node to which this leader transfers its leadership, or ``NO_NODE``."""
+    """The leadership transfer target, or ``NO_NODE``."""
     message: Message | None = None
-    """The message that caused the event; None for ticks, calls of the host, and completed writes."""
+    """The message that caused the event; None for ticks, API calls and completed writes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProgressStatus:
-    """What a leader knows about one member."""
+    """A member's replication progress as seen by the leader."""
 
     node: NodeId
     state: str
@@ -128,12 +123,12 @@ class ProgressStatus:
     recent_active: bool
     is_learner: bool
     pending_snapshot: int = 0
-    """The last index of the snapshot that is being sent to the member; 0 for none."""
+    """The last index of the in-flight snapshot, or 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The state of the algorithm, for status commands and metrics."""
+    """A summary of the Raft state, for status commands and metrics."""
 
     id: NodeId
     role: Role
@@ -145,15 +140,15 @@ class Status:
     first_index: int
     last_index: int
     durable_index: int
-    """The index of the last entry on this node's disk."""
+    """The highest index persisted on this node."""
     uncommitted_bytes: int
     pending_reads: int
     outstanding_readies: int
-    """The number of Readys (batches of work) whose writes need an fsync and are not on disk yet."""
+    """The number of Readys waiting for an fsync."""
     configuration: Configuration
     progress: tuple[ProgressStatus, ...]
-    """One row per member, including this node. Empty if this node does not lead."""
+    """One row per member, including this node. Empty on non-leaders."""
     transfer_target: NodeId = NO_NODE
-    """The node to which this leader transfers its leadership, or ``NO_NODE``."""
+    """The leadership transfer target, or ``NO_NODE``."""
     snapshot_index: int = 0
-    """The last index of the newest snapshot that this node can send; 0 for none."""
+    """The last index of the latest snapshot that this node can send, or 0."""

@@ -1,7 +1,6 @@
-"""The data types of the algorithm: entries, states, configurations, settings, errors, and the table of role changes.
+"""Raft data types: entries, states, configurations, settings, errors, and the role transition table.
 
-This module imports no other module of the package, so the codec, the storage and tests can use it without the
-algorithm.
+This module imports nothing else from the package, so the codec, storage and tests can use it on its own.
 """
 
 from __future__ import annotations
@@ -21,37 +20,36 @@ NodeId = int
 NO_NODE: NodeId = 0
 
 ReadContext = bytes | int
-"""The name of one linearizable read. The host chooses it; it must be unique among the pending reads."""
+"""Identifies a linearizable read. The host chooses it, and it must be unique among pending reads."""
 
 Jitter = Callable[[int], int]
-"""``jitter(n)`` returns a number in 0..n-1. There are no other random numbers, so a test can repeat a run exactly."""
+"""``jitter(n)`` returns an integer in [0, n). It is the only source of randomness, so test runs are reproducible."""
 
 MAX_TERM = 2**63 - 1
 """The highest valid term and index. Higher ones cannot be stored or incremented."""
 
 MAX_TERM_RISE = 2**32
-"""A message may raise the term of a node by at most this much.
+"""The largest term increase that a single message may cause.
 
-No real cluster has that many elections, so a new node can still accept the current term. Without this limit, one forged
-message with the highest term would prevent all further elections.
+No real cluster holds this many elections, so a new node can always catch up. Without the limit, one forged message with
+the maximum term would prevent all future elections.
 """
 
 
 @dataclass_transform(frozen_default=True)
 class Value(Struct, frozen=True, gc=False, array_like=True):
-    """Base class of the values that are created for each message.
+    """Base class for values allocated per message.
 
-    Creating a frozen dataclass takes ten times as long. The garbage collector does not track these values
-    (``gc=False``), so their fields must be immutable, too.
+    A frozen dataclass is ten times slower to construct. Instances are not tracked by the garbage collector
+    (``gc=False``), so their fields must be immutable too.
     """
 
 
 class EntryType(enum.IntEnum):
-    """How the host interprets an entry's data. The algorithm reads the type, but never the data.
+    """How the host interprets an entry's data, which is opaque to Raft.
 
-    CONFIGURATION: the complete list of the first members of a new cluster; the host calls ``apply_configuration``.
-    CONF_CHANGE: a change of the membership; the host calls ``apply_conf_change``. Without data it ends a joint
-    configuration.
+    CONFIGURATION: a new cluster's initial members; the host calls ``apply_configuration``.
+    CONF_CHANGE: a membership change; the host calls ``apply_conf_change``. An empty one leaves a joint configuration.
     """
 
     NORMAL = 0
@@ -60,7 +58,7 @@ class EntryType(enum.IntEnum):
 
 
 class Role(enum.StrEnum):
-    """The role of a node. "Learner" is not a role but a property in the configuration."""
+    """A node's role. Being a learner is a property of the configuration, not a role."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre_candidate"
@@ -69,7 +67,7 @@ class Role(enum.StrEnum):
 
 
 class Entry(Value):
-    """One entry of the replicated log (the paper, figure 2). The first index is 1. A no-op has no data."""
+    """A log entry (the paper, figure 2). Indices start at 1. A no-op has no data."""
 
     term: int
     index: int
@@ -78,16 +76,16 @@ class Entry(Value):
 
 
 ENTRY_OVERHEAD_BYTES = 24
-"""The size that an entry is assumed to have in addition to its data, for all limits in bytes."""
+"""The per-entry overhead assumed by size limits."""
 
 
 def entry_bytes(entry: Entry) -> int:
-    """Return the size of an entry for limits in bytes. (The quota of uncommitted data counts only the data.)"""
+    """Return an entry's size as counted by size limits, except the uncommitted quota, which counts only data."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
 class HardState(Value):
-    """The state that must survive a crash, besides the log. ``vote`` is 0 if no vote was given in ``term``."""
+    """The persistent state, besides the log. ``vote`` is 0 if the node has not voted in ``term``."""
 
     term: int = 0
     vote: NodeId = NO_NODE
@@ -95,7 +93,7 @@ class HardState(Value):
 
 
 class SoftState(Value):
-    """The part of the state that the host reacts to but does not store. ``leader`` is 0 if it is not known."""
+    """Volatile state that the host observes but does not persist. ``leader`` is 0 if unknown."""
 
     role: Role
     leader: NodeId
@@ -103,10 +101,10 @@ class SoftState(Value):
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The members of the cluster.
+    """The cluster membership.
 
-    ``outgoing`` is empty except in a joint configuration, where two majorities must agree (thesis §4.3). The tuples are
-    sorted and have no duplicates. A node is never in both ``voters`` and ``learners``.
+    ``outgoing`` holds the old voters of a joint configuration (thesis §4.3), and is otherwise empty. The tuples are
+    sorted and deduplicated. ``voters`` and ``learners`` are disjoint.
     """
 
     voters: tuple[NodeId, ...]
@@ -123,11 +121,11 @@ class Configuration:
             raise ValueError(f"a node cannot be both voter and learner: {sorted(both)}")
 
     def is_voter(self, node: NodeId) -> bool:
-        """Return whether the node has a vote. In a joint configuration, the old and the new voters have one."""
+        """Return whether the node is a voter, including an outgoing one."""
         return node in self.voters or node in self.outgoing
 
     def all_voters(self) -> tuple[NodeId, ...]:
-        """Return the nodes that have a vote, sorted. In a joint configuration, these are the old and the new voters."""
+        """Return all voters, including outgoing ones, sorted."""
         return tuple(sorted({*self.voters, *self.outgoing})) if self.outgoing else self.voters
 
     def members(self) -> tuple[NodeId, ...]:
@@ -137,44 +135,44 @@ class Configuration:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The metadata of a snapshot. The algorithm never sees the content."""
+    """Snapshot metadata. Raft never sees the contents."""
 
     index: int
     term: int
     """The term of the entry at ``index``."""
     configuration: Configuration
-    """The configuration in force after ``index``."""
+    """The configuration as of ``index``."""
     size_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The settings of one node's algorithm, validated on creation. Times are in ticks, sizes in bytes."""
+    """A node's Raft settings, validated on construction. Times are in ticks, sizes in bytes."""
 
     id: NodeId
     jitter: Jitter = field(repr=False)
     election_ticks: int = 10
-    """The base election timeout ET. Each node uses a random timeout of ET to 2 ET - 1 ticks."""
+    """The base election timeout. The actual timeout is randomized in [election_ticks, 2 * election_ticks)."""
     heartbeat_ticks: int = 2
     max_message_bytes: int = 1024 * 1024
     """The maximum size of the entries in one append. A single entry is always sent, even if it is larger."""
     max_inflight_messages: int = 256
-    """The maximum number of appends with entries that one follower has not answered yet."""
+    """The maximum number of unacknowledged, non-empty appends per follower."""
     max_inflight_bytes: int = 16 * 1024 * 1024
     max_uncommitted_bytes: int = 64 * 1024 * 1024
-    """The maximum size of proposed data that is not committed yet. More is refused: :class:`UncommittedLimit`."""
+    """The limit on uncommitted proposal data. Exceeding it raises :class:`UncommittedLimit`."""
     max_entry_bytes: int = 4 * 1024 * 1024
-    """The maximum size of one proposal's data. Larger proposals are refused: :class:`EntryTooLarge`."""
+    """The limit on a single proposal's data. Exceeding it raises :class:`EntryTooLarge`."""
     max_committed_bytes_per_ready: int = 4 * 1024 * 1024
     pre_vote: bool = True
-    """Ask for pre-votes before increasing the term (thesis §9.6)."""
+    """Hold a pre-vote before incrementing the term (thesis §9.6)."""
     check_quorum: bool = True
-    """A leader that gets no answers from a quorum for an election timeout steps down (thesis §6.2).
+    """Make a leader step down if no quorum replies within an election timeout (thesis §6.2).
 
-    This setting also makes nodes ignore vote requests if they have heard from a leader recently (thesis §4.2.3).
+    This also makes nodes ignore vote requests after recent contact with a leader (thesis §4.2.3).
     """
     disk_stall_ticks: int | None = None
-    """A leader steps down if its oldest unfinished write takes longer than this.
+    """A leader steps down if a write stays in flight for longer than this.
 
     None means ``election_ticks``; 0 disables the check.
     """
@@ -199,10 +197,10 @@ class Config:
 
 
 class Proposed(Value):
-    """The term and the indices with which proposals were appended to the leader's log.
+    """The log position at which proposals were appended.
 
-    When an entry is applied at ``index``, compare its term with ``term``. If they are equal, the proposals are
-    committed. If not, a later leader has replaced them.
+    If the entry eventually applied at ``index`` has this ``term``, the proposals are committed. Otherwise a later
+    leader has overwritten them.
     """
 
     term: int
@@ -211,12 +209,12 @@ class Proposed(Value):
 
     @property
     def index(self) -> int:
-        """The index of a single proposal, or of the last one of a batch."""
+        """The proposal's index, or the last index of a batch."""
         return self.last_index
 
 
 class NotLeader(RaftdError):
-    """Only a leader accepts proposals and reads. Nothing was appended. ``leader`` is 0 if it is not known."""
+    """Only the leader accepts proposals and reads. Nothing was appended. ``leader`` is 0 if unknown."""
 
     def __init__(self, leader: NodeId) -> None:
         super().__init__(
@@ -226,11 +224,11 @@ class NotLeader(RaftdError):
 
 
 class ProposalDropped(RaftdError):
-    """The leader refused the proposal. Nothing was appended, so it is safe to try again."""
+    """The leader rejected the proposal. Nothing was appended, so it is safe to retry."""
 
 
 class UncommittedLimit(ProposalDropped):
-    """Too much proposed data is not committed yet. Try again after some of it has been committed."""
+    """Too much proposal data is uncommitted. Retry once some of it commits."""
 
     def __init__(self, uncommitted_bytes: int, limit_bytes: int) -> None:
         super().__init__(
@@ -241,7 +239,7 @@ class UncommittedLimit(ProposalDropped):
 
 
 class EntryTooLarge(ProposalDropped):
-    """One proposal is larger than an entry may be. Trying again does not help."""
+    """A proposal exceeds the entry size limit. Retrying will not help."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(
@@ -252,7 +250,7 @@ class EntryTooLarge(ProposalDropped):
 
 
 class TransferUnderWay(ProposalDropped):
-    """The leader is transferring its leadership. Use the next leader, or try again here after an election timeout."""
+    """A leadership transfer is in progress. Retry on the new leader, or here after an election timeout."""
 
     def __init__(self, target: NodeId) -> None:
         super().__init__(f"the leadership is being transferred to {target:016x}")
@@ -260,7 +258,7 @@ class TransferUnderWay(ProposalDropped):
 
 
 class InvalidTransfer(RaftdError):
-    """The leadership can be transferred only to a voter."""
+    """The leadership transfer target is not a voter."""
 
     def __init__(self, target: NodeId) -> None:
         super().__init__(f"the leadership cannot be transferred to {target:016x}: it is not a voter")
@@ -268,7 +266,7 @@ class InvalidTransfer(RaftdError):
 
 
 class ReadContextInUse(RaftdError):
-    """A read with the same context is still pending, so the answers to the two reads could not be told apart."""
+    """A read with the same context is still pending, so their results would be indistinguishable."""
 
     def __init__(self, context: ReadContext) -> None:
         super().__init__(f"a read with context {context!r} is still pending")
@@ -276,17 +274,17 @@ class ReadContextInUse(RaftdError):
 
 
 class InvariantViolation(Exception):
-    """A state that is impossible in correct Raft. The cause is a bug, or a log that has lost acknowledged entries.
+    """A Raft invariant was violated, either by a bug or by the loss of acknowledged entries.
 
-    Never catch this and continue. The process must end before it acknowledges anything.
+    Never catch this and continue. The process must exit before it acknowledges anything else.
     """
 
 
 class LostEntries(StorageError, InvariantViolation):
-    """This node's log lacks entries that the node had acknowledged: its disk has lost them.
+    """This node's disk has lost acknowledged entries, and possibly votes.
 
-    It is the only broken invariant that is a ``RaftdError``, because its cause is outside the program: the operator
-    has to replace the node. The node may have forgotten votes, too.
+    This is the only invariant violation that is also a ``RaftdError``, because its cause is external. The operator must
+    replace the node.
     """
 
     code = "lost_entries"
@@ -297,9 +295,9 @@ class LostEntries(StorageError, InvariantViolation):
 
 
 class Event(enum.StrEnum):
-    """An event in the trace. Events without a row in ``ROLE_CHANGES`` do not change the role.
+    """A trace event. Events not listed in ``ROLE_CHANGES`` leave the role unchanged.
 
-    The values are part of the trace's format (docs/internals/raft.md).
+    The values are part of the trace format (docs/internals/raft.md).
     """
 
     STARTED = "started"
@@ -328,7 +326,7 @@ class Event(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RoleChange:
-    """The roles in which an event can happen, and the role of the node after it."""
+    """A role transition: the valid source roles and the target role."""
 
     before: tuple[Role, ...]
     after: Role
@@ -337,7 +335,7 @@ class RoleChange:
 _CAMPAIGNING = (Role.PRE_CANDIDATE, Role.CANDIDATE)
 _NOT_LEADING = (Role.FOLLOWER, *_CAMPAIGNING)
 
-# Every change of a role (the paper, figure 4; pre-votes: thesis §9.6). scripts/draw makes a figure from it.
+# All role transitions (the paper, figure 4; pre-vote: thesis §9.6). scripts/draw renders this table as a diagram.
 ROLE_CHANGES: Mapping[Event, RoleChange] = {
     Event.PRE_VOTE_STARTED: RoleChange(_NOT_LEADING, Role.PRE_CANDIDATE),
     Event.ELECTION_STARTED: RoleChange(_NOT_LEADING, Role.CANDIDATE),
@@ -355,7 +353,7 @@ ROLE_CHANGES: Mapping[Event, RoleChange] = {
 
 
 def role_after(role: Role, event: Event) -> Role:
-    """Return the role that the event leads to. Raise InvariantViolation if the event cannot happen in this role."""
+    """Return the role after an event. Raises InvariantViolation if the transition is invalid."""
     change = ROLE_CHANGES[event]
     if role not in change.before:
         raise InvariantViolation(f"a {role} cannot have the event {event.value!r}")

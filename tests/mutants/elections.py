@@ -84,7 +84,7 @@ MUTANTS = (
         (
             Edit(
                 ELECTION,
-                "    # `own_vote_durable` counts this node's own vote when it is on the disk.\n",
+                "    # `own_vote_durable` counts the self-vote once it is persisted.\n",
                 "    _count(state, state.tracker.record_vote(state.id, granted=True))\n",
             ),
             blind("role"),
@@ -122,8 +122,8 @@ MUTANTS = (
         (
             Edit(
                 ELECTION,
-                "    # nodes did that, no leader would be elected.\n    state.leader = NO_NODE\n",
-                "    # nodes did that, no leader would be elected.\n",
+                "    # no new leader could be elected.\n    state.leader = NO_NODE\n",
+                "    # no new leader could be elected.\n",
             ),
             blind("role"),
         ),
