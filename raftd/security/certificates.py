@@ -31,7 +31,7 @@ WORKER_LIFETIME = timedelta(days=1)
 CLOCK_SKEW = timedelta(hours=1)
 """A certificate is valid from this long before it is issued, because the clocks of machines differ."""
 
-UNLIMITED_VALIDITY = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
+FOREVER = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
 """When the certificate of a signing key is valid. The end is that of RFC 5280 for certificates that do not end."""
 
 _CURVE = ec.SECP256R1
@@ -45,12 +45,12 @@ def create_key() -> bytes:
 
 def private_key(text: bytes) -> bytes:
     """Return the private key in a PEM text that also contains its certificate."""
-    return _encode_private(_private(text))
+    return _encode_private(_load_private(text))
 
 
 def public_key(key: bytes) -> bytes:
     """Return the public key of a private key. A worker sends it to a member, which signs a certificate for it."""
-    return _encode(_private(key).public_key())
+    return _encode_public(_load_private(key).public_key())
 
 
 def derive_store_id(public: bytes) -> int:
@@ -61,7 +61,7 @@ def derive_store_id(public: bytes) -> int:
     Raises:
         InvalidRequest: this is not a public key that nodes use.
     """
-    encoded = _public(public).public_bytes(
+    encoded = _load_public(public).public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
     return (int.from_bytes(hashlib.sha256(encoded).digest()[:8]) >> 1) + 1
@@ -82,16 +82,16 @@ class Signer:
 
     def belongs_to(self, cluster_id: int) -> bool:
         """Return whether all keys were created for this cluster."""
-        subject = _subject(signer_name(cluster_id))
+        subject = _common_name(signer_name(cluster_id))
         return all(
-            x509.load_pem_x509_certificate(one).subject == subject for one in pem_blocks(self.certificate)
+            x509.load_pem_x509_certificate(pem).subject == subject for pem in pem_blocks(self.certificate)
         )
 
     @property
     def keys(self) -> dict[str, Signer]:
         """Each key by its fingerprint. It covers the private key too, so a certificate cannot come with another one."""
         pairs = zip(pem_blocks(self.key), pem_blocks(self.certificate), strict=False)
-        return {hashlib.sha256(key + one).hexdigest(): Signer(key, one) for key, one in pairs}
+        return {hashlib.sha256(key + pem).hexdigest(): Signer(key, pem) for key, pem in pairs}
 
     @property
     def token(self) -> str:
@@ -99,7 +99,7 @@ class Signer:
         return hmac.digest(pem_blocks(self.key)[0], b"token", "sha256").hex()
 
 
-def select_keys(trusted: Sequence[str], own: Signer, *received: Signer) -> Signer:
+def select_keys(trusted: Sequence[str], current: Signer, *received: Signer) -> Signer:
     """Return the keys that a member must use: those that the log names, if it has them.
 
     A member keeps its own keys if they are of a later step. It applies old entries when it has started or joined.
@@ -109,17 +109,17 @@ def select_keys(trusted: Sequence[str], own: Signer, *received: Signer) -> Signe
         own: the keys that the member uses now.
         received: what another member has sent.
     """
-    known = {name: key for signer in (own, *received) for name, key in signer.keys.items()}
+    known = {name: key for signer in (current, *received) for name, key in signer.keys.items()}
     if not trusted or not known.keys() >= set(trusted):
-        return own
+        return current
     chosen = [known[name] for name in trusted]
-    wanted = Signer(b"".join(one.key for one in chosen), b"".join(one.certificate for one in chosen))
-    return own if is_newer(own.certificate, wanted.certificate) else wanted
+    target = Signer(b"".join(key.key for key in chosen), b"".join(key.certificate for key in chosen))
+    return current if is_newer(current.certificate, target.certificate) else target
 
 
 def is_newer(trusted: bytes, other: bytes) -> bool:
     """Return whether these signing certificates are of a later step than others (``raftd.scheduler.rules.key_rotation``)."""
-    first, second = ([_begin(one) for one in pem_blocks(text)] for text in (trusted, other))
+    first, second = ([_not_before(pem) for pem in pem_blocks(text)] for text in (trusted, other))
     return (max(first), first[0], min(first)) > (max(second), second[0], min(second))
 
 
@@ -131,12 +131,10 @@ def create_signer(cluster_id: int, replaces: bytes = b"") -> Signer:
         replaces: the certificates of the present keys. The new one begins a second later. This orders the keys, and
             needs no clock.
     """
-    begin = (
-        max(map(_begin, pem_blocks(replaces))) + timedelta(seconds=1) if replaces else UNLIMITED_VALIDITY[0]
-    )
-    created = create_key()
-    key = _private(created)
-    subject = _subject(signer_name(cluster_id))
+    start = max(map(_not_before, pem_blocks(replaces))) + timedelta(seconds=1) if replaces else FOREVER[0]
+    key_pem = create_key()
+    key = _load_private(key_pem)
+    subject = _common_name(signer_name(cluster_id))
     usage = x509.KeyUsage(
         digital_signature=False,
         content_commitment=False,
@@ -149,16 +147,20 @@ def create_signer(cluster_id: int, replaces: bytes = b"") -> Signer:
         decipher_only=False,
     )
     certificate = (
-        _builder(subject, subject, key.public_key(), key.public_key(), begin, UNLIMITED_VALIDITY[1])
+        _builder(subject, subject, key.public_key(), key.public_key(), start, FOREVER[1])
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .sign(key, hashes.SHA256())
     )
-    return Signer(created, certificate.public_bytes(serialization.Encoding.PEM))
+    return Signer(key_pem, certificate.public_bytes(serialization.Encoding.PEM))
 
 
 def issue(
-    signer: Signer, public: bytes, owner: CertificateSubject, now: datetime, lifetime: timedelta | None = None
+    signer: Signer,
+    public: bytes,
+    subject: CertificateSubject,
+    now: datetime,
+    lifetime: timedelta | None = None,
 ) -> bytes:
     """Return a certificate for a node.
 
@@ -173,33 +175,33 @@ def issue(
         InvalidRequest: this is not a public key that nodes use.
     """
     if lifetime is None:
-        lifetime = MEMBER_LIFETIME if owner.is_member else WORKER_LIFETIME
-    return _sign(signer, public, owner, now - CLOCK_SKEW, now + lifetime)
+        lifetime = MEMBER_LIFETIME if subject.is_member else WORKER_LIFETIME
+    return _sign(signer, public, subject, now - CLOCK_SKEW, now + lifetime)
 
 
-def issue_non_expiring(signer: Signer, public: bytes, owner: CertificateSubject) -> bytes:
+def issue_non_expiring(signer: Signer, public: bytes, subject: CertificateSubject) -> bytes:
     """Return a certificate as ``issue`` does, which is valid whatever the clock shows.
 
     This is for local clusters: a laptop may sleep for years, or start with its clock in 1970.
     """
-    return _sign(signer, public, owner, *UNLIMITED_VALIDITY)
+    return _sign(signer, public, subject, *FOREVER)
 
 
 def _sign(
-    signer: Signer, public: bytes, owner: CertificateSubject, begins: datetime, ends: datetime
+    signer: Signer, public: bytes, subject: CertificateSubject, not_before: datetime, not_after: datetime
 ) -> bytes:
-    key = _private(signer.key)
+    key = _load_private(signer.key)
     issuer = x509.load_pem_x509_certificate(signer.certificate).subject
-    names = x509.SubjectAlternativeName([x509.DNSName(name) for name in owner.names])
+    names = x509.SubjectAlternativeName([x509.DNSName(name) for name in subject.names])
     usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
     certificate = (
         _builder(
-            _subject(store_name(owner.store_id)),
+            _common_name(store_name(subject.store_id)),
             issuer,
-            _public(public),
+            _load_public(public),
             key.public_key(),
-            begins,
-            ends,
+            not_before,
+            not_after,
         )
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(usage, critical=False)
@@ -235,19 +237,19 @@ def issuer_key_id(certificate: bytes, trusted: bytes) -> str:
 
     Only the signature shows this: a key can write any issuer into a certificate.
     """
-    found = x509.load_pem_x509_certificate(certificate)
-    for one in pem_blocks(trusted):
+    parsed = x509.load_pem_x509_certificate(certificate)
+    for pem in pem_blocks(trusted):
         with suppress(InvalidSignature, ValueError):
-            found.verify_directly_issued_by(x509.load_pem_x509_certificate(one))
-            return key_id(one)
+            parsed.verify_directly_issued_by(x509.load_pem_x509_certificate(pem))
+            return key_id(pem)
     return ""
 
 
-def is_usable(own: bytes, trusted: bytes, now: datetime) -> bool:
+def is_usable(pem: bytes, trusted: bytes, now: datetime) -> bool:
     """Return whether a PEM text with a private key also contains a valid certificate of the key that signs now."""
-    if b"BEGIN CERTIFICATE" not in own:
+    if b"BEGIN CERTIFICATE" not in pem:
         return False
-    return bool(issuer_key_id(own, pem_blocks(trusted)[0])) and not read_validity(own).is_expired(now)
+    return bool(issuer_key_id(pem, pem_blocks(trusted)[0])) and not read_validity(pem).is_expired(now)
 
 
 def read_subject(certificate: bytes) -> CertificateSubject:
@@ -263,33 +265,33 @@ def check_pem(text: bytes, *, signing: bool) -> None:
     Args:
         signing: whether these are signing keys. Each has a certificate, which it has signed itself.
     """
-    parts = pem_blocks(text)
+    blocks = pem_blocks(text)
     try:
-        keys = [_private(one).public_key() for one in parts if b"PRIVATE KEY" in one]
-        found = [x509.load_pem_x509_certificate(one) for one in parts if b"PRIVATE KEY" not in one]
-        certified = [one.public_key() for one in found]
-        for one in found if signing else ():
-            one.verify_directly_issued_by(one)
+        keys = [_load_private(pem).public_key() for pem in blocks if b"PRIVATE KEY" in pem]
+        certificates = [x509.load_pem_x509_certificate(pem) for pem in blocks if b"PRIVATE KEY" not in pem]
+        certified = [pem.public_key() for pem in certificates]
+        for pem in certificates if signing else ():
+            pem.verify_directly_issued_by(pem)
     except Exception as error:  # the library has many errors for this, without a common base class
         raise ValueError("a key or a certificate in it is not valid") from error
-    if not (found if signing else keys) or b"".join(parts).split() != text.split():
+    if not (certificates if signing else keys) or b"".join(blocks).split() != text.split():
         raise ValueError("a key or a certificate in it is missing or incomplete")
-    if keys and found and keys != certified:
+    if keys and certificates and keys != certified:
         raise ValueError("its keys and certificates do not belong together")
 
 
 def read_validity(certificate: bytes) -> Validity:
     """Return when a node's certificate was issued, and when it ends."""
-    found = x509.load_pem_x509_certificate(certificate)
-    return Validity(found.not_valid_before_utc + CLOCK_SKEW, found.not_valid_after_utc)
+    parsed = x509.load_pem_x509_certificate(certificate)
+    return Validity(parsed.not_valid_before_utc + CLOCK_SKEW, parsed.not_valid_after_utc)
 
 
-def _begin(certificate: bytes) -> datetime:
+def _not_before(certificate: bytes) -> datetime:
     """Return from when on the certificate of a signing key is valid."""
     return x509.load_pem_x509_certificate(certificate).not_valid_before_utc
 
 
-def _subject(text: str) -> x509.Name:
+def _common_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
@@ -298,8 +300,8 @@ def _builder(
     issuer: x509.Name,
     public: ec.EllipticCurvePublicKey,
     issuer_public: ec.EllipticCurvePublicKey,
-    begins: datetime,
-    ends: datetime,
+    not_before: datetime,
+    not_after: datetime,
 ) -> x509.CertificateBuilder:
     """Return what the certificates of signing keys and of nodes have in common.
 
@@ -312,29 +314,29 @@ def _builder(
         .issuer_name(issuer)
         .public_key(public)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begins)
-        .not_valid_after(ends)
+        .not_valid_before(not_before)
+        .not_valid_after(not_after)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_public), critical=False)
     )
 
 
-def _private(key: bytes) -> ec.EllipticCurvePrivateKey:
-    found = serialization.load_pem_private_key(key, None)
-    if not isinstance(found, ec.EllipticCurvePrivateKey):
+def _load_private(key: bytes) -> ec.EllipticCurvePrivateKey:
+    parsed = serialization.load_pem_private_key(key, None)
+    if not isinstance(parsed, ec.EllipticCurvePrivateKey):
         raise InvalidRequest("this is not a private key of a node or a cluster")
-    return found
+    return parsed
 
 
-def _public(key: bytes) -> ec.EllipticCurvePublicKey:
+def _load_public(key: bytes) -> ec.EllipticCurvePublicKey:
     """Read a public key, which can come from any program that has a worker's token."""
     try:
-        found = serialization.load_pem_public_key(key)
+        parsed = serialization.load_pem_public_key(key)
     except (ValueError, UnsupportedAlgorithm) as error:
         raise InvalidRequest(f"this is not a public key: {error}") from None
-    if not isinstance(found, ec.EllipticCurvePublicKey) or not isinstance(found.curve, _CURVE):
+    if not isinstance(parsed, ec.EllipticCurvePublicKey) or not isinstance(parsed.curve, _CURVE):
         raise InvalidRequest(f"a node needs a key of the curve {_CURVE.name}")
-    return found
+    return parsed
 
 
 def _encode_private(key: ec.EllipticCurvePrivateKey) -> bytes:
@@ -343,5 +345,5 @@ def _encode_private(key: ec.EllipticCurvePrivateKey) -> bytes:
     )
 
 
-def _encode(public: ec.EllipticCurvePublicKey) -> bytes:
+def _encode_public(public: ec.EllipticCurvePublicKey) -> bytes:
     return public.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)

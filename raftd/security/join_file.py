@@ -61,7 +61,7 @@ WORKER = "worker"
 INVITED_ROLES = (WORKER, "submitter", "viewer", "operator")
 """The roles of invitations. All except the first are for persons. ``raftd.rpc.permissions`` has their rights."""
 
-_COPY_AGAIN = "copy the file to this machine again"
+_RECOPY_HINT = "copy the file to this machine again"
 
 
 class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -131,10 +131,10 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         host, port = split_reachable_address("members", address)
         # The name of a machine often belongs to a loopback address on that machine itself (Debian's /etc/hosts). So
         # listen on all addresses, unless the others are on this machine, too.
-        everywhere = "[::]" if ":" in host else "0.0.0.0"
+        wildcard = "[::]" if ":" in host else "0.0.0.0"
         return {
             "name": self.name,
-            "listen": address if is_loopback(host) else f"{everywhere}:{port}",
+            "listen": address if is_loopback(host) else f"{wildcard}:{port}",
             "advertise": address,
         }
 
@@ -170,12 +170,12 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def addresses(self) -> tuple[tuple[str, str], ...]:
         """The name and the address of each member."""
-        return tuple((name, address) for name, _, address in map(_parsed, self.members))
+        return tuple((name, address) for name, _, address in map(_parse, self.members))
 
     @property
     def store_id(self) -> int:
         """The store id of a founding member."""
-        return next(store_id for name, store_id, _ in map(_parsed, self.members) if name == self.name)
+        return next(store_id for name, store_id, _ in map(_parse, self.members) if name == self.name)
 
     @property
     def nodes_dir(self) -> Path:
@@ -225,7 +225,7 @@ def prepare(
         for name, address in zip(names, addresses, strict=True)
     )
     for member in members:
-        _parsed(member)  # this refuses addresses such as 0.0.0.0, which other nodes cannot call
+        _parse(member)  # this refuses addresses such as 0.0.0.0, which other nodes cannot call
     signer = create_signer(cluster_id)
     token = secrets.token_urlsafe(32)
     return tuple(
@@ -256,15 +256,15 @@ def _member_names(addresses: Sequence[str]) -> tuple[str, ...]:
     Raises:
         ConfigError: an address is not valid, or two members would use the same port.
     """
-    places = [split_reachable_address("member", address) for address in addresses]
-    used = Counter((host, one) for host, port in places for one in (port, node_port(port)))
-    if twice := [place for place, count in used.items() if count > 1]:
-        host, port = twice[0]
+    endpoints = [split_reachable_address("member", address) for address in addresses]
+    used = Counter((host, number) for host, port in endpoints for number in (port, node_port(port)))
+    if conflicts := [endpoint for endpoint, count in used.items() if count > 1]:
+        host, port = conflicts[0]
         raise ConfigError(
             f"two members would use port {port} of {host}: each needs its own port, and the next one",
             try_="choose other ports",
         )
-    names = [host.partition(".")[0] for host, _ in places]
+    names = [host.partition(".")[0] for host, _ in endpoints]
     if len(set(names)) == len(names) and all(re.fullmatch(r"[A-Za-z][A-Za-z0-9-]*", name) for name in names):
         return tuple(names)
     return tuple(f"n{number}" for number in range(1, len(addresses) + 1))
@@ -312,7 +312,7 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
     try:
         document = decode(data, dict[str, Any], toml=True)
     except ValueError as error:
-        raise ConfigError(f"{path} is damaged, or is not a join file: {error}", try_=_COPY_AGAIN) from None
+        raise ConfigError(f"{path} is damaged, or is not a join file: {error}", try_=_RECOPY_HINT) from None
     if not isinstance(number := document.pop(FORMAT_KEY, None), int):
         raise ConfigError(f"{path} is not a join file", try_="raftctl cluster prepare writes join files")
     check_format(f"the join file {path}", number, "")
@@ -327,16 +327,16 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
 
             check_pem((content.signing_key + content.signing_certificates).encode(), signing=True)
     except (ValueError, ConfigError) as error:
-        raise ConfigError(f"the join file {path} is damaged: {error}", try_=_COPY_AGAIN) from None
+        raise ConfigError(f"the join file {path} is damaged: {error}", try_=_RECOPY_HINT) from None
     return content
 
 
-def reread(path: Path, known: JoinFile) -> JoinFile:
-    """Return what a join file contains now; ``known`` if it cannot be read any more, or is that of another cluster."""
+def reread(path: Path, fallback: JoinFile) -> JoinFile:
+    """Return what a join file contains now; ``fallback`` if it cannot be read any more, or is that of another cluster."""
     with suppress(RaftdError):
-        if (found := read(path)).cluster_id == known.cluster_id:
-            return found
-    return known
+        if (current := read(path)).cluster_id == fallback.cluster_id:
+            return current
+    return fallback
 
 
 def _check(content: JoinFile) -> None:
@@ -362,7 +362,7 @@ def _checksum(content: JoinFile) -> str:
     return f"{crc32((content.signing_key + content.signing_certificates).encode()):08x}"
 
 
-def _parsed(member: str) -> tuple[str, int, str]:
+def _parse(member: str) -> tuple[str, int, str]:
     return parse_member("members", member)
 
 

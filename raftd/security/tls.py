@@ -88,9 +88,9 @@ class CertificateSubject(Struct, frozen=True):
     @property
     def names(self) -> tuple[str, ...]:
         """The names in the certificate."""
-        of_cluster = () if self.cluster_id is None else (cluster_name(self.cluster_id),)
+        cluster = () if self.cluster_id is None else (cluster_name(self.cluster_id),)
         invited = (f"{self.invitation}.{self.invited_index}.invitation.raftd",) if self.invitation else ()
-        return (store_name(self.store_id), *of_cluster, *invited)
+        return (store_name(self.store_id), *cluster, *invited)
 
 
 def parse_subject(names: Iterable[bytes]) -> CertificateSubject:
@@ -100,9 +100,9 @@ def parse_subject(names: Iterable[bytes]) -> CertificateSubject:
         WrongIdentity: these are not the names of a node.
     """
     texts = [name.decode("ascii", "replace") for name in names]
-    stores = [int(found[1], 16) for text in texts if (found := re.fullmatch(_STORE_NAME, text))]
-    clusters = [int(found[1], 16) for text in texts if (found := re.fullmatch(_CLUSTER_NAME, text))]
-    invited = [(found[1], int(found[2])) for text in texts if (found := re.fullmatch(_INVITATION_NAME, text))]
+    stores = [int(match[1], 16) for text in texts if (match := re.fullmatch(_STORE_NAME, text))]
+    clusters = [int(match[1], 16) for text in texts if (match := re.fullmatch(_CLUSTER_NAME, text))]
+    invited = [(match[1], int(match[2])) for text in texts if (match := re.fullmatch(_INVITATION_NAME, text))]
     if len(stores) != 1 or len(texts) > 2 or len(texts) != len(stores) + len(clusters) + len(invited):
         raise WrongIdentity(
             f"the certificate does not belong to a node: its names are {', '.join(texts) or 'missing'}"
@@ -112,30 +112,30 @@ def parse_subject(names: Iterable[bytes]) -> CertificateSubject:
     return CertificateSubject(stores[0], clusters[0] if clusters else None)
 
 
-_CLOCKS = (
+_CLOCK_HINT = (
     "check the clocks of both machines; if they are right, start the node again: raftd run --join-file FILE"
 )
-_NO_MEMBER = "is a worker, or another node than expected", "use the address of a member"
-_REFUSALS = (
+_WRONG_PEER = "is a worker, or another node than expected", "use the address of a member"
+_TLS_ERRORS = (
     (
         "WRONG_VERSION_NUMBER",
         "does not encrypt its connections: it is another program",
         "check the address, and which program listens there",
     ),
-    ("certificate has expired", "has a certificate that has expired", _CLOCKS),
-    ("not yet valid", "has a certificate that is not valid yet", _CLOCKS),
+    ("certificate has expired", "has a certificate that has expired", _CLOCK_HINT),
+    ("not yet valid", "has a certificate that is not valid yet", _CLOCK_HINT),
     (
         "CERTIFICATE_VERIFY_FAILED",
         "belongs to another cluster, or the signing key of the cluster was replaced",
         "let an operator run: raftctl cluster update-file FILE. For a member's file, see docs/rules/machines.md",
     ),
-    ("Hostname Verification", *_NO_MEMBER),
-    ("is not in peer certificate", *_NO_MEMBER),  # the text of gRPC 1.76
+    ("Hostname Verification", *_WRONG_PEER),
+    ("is not in peer certificate", *_WRONG_PEER),  # the text of gRPC 1.76
 )
 """Parts of gRPC's error texts, what they say about the node, and what to do."""
 
 
-def diagnose_tls_error(details: str, encryption: TlsConfig) -> tuple[str, str] | None:
+def diagnose_tls_error(details: str, tls: TlsConfig) -> tuple[str, str] | None:
     """Return why the certificates of two machines do not fit together, and what to do about it.
 
     Args:
@@ -147,12 +147,12 @@ def diagnose_tls_error(details: str, encryption: TlsConfig) -> tuple[str, str] |
     """
     # A node refuses a certificate by closing the connection after the handshake. If a node stops during the handshake,
     # the text ends with "Handshake read failed (Socket closed)".
-    if encryption.identity and "failed to connect" in details and details.endswith(": Socket closed"):
+    if tls.identity and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
             "refuses the certificate of this node: it has expired, belongs to another cluster, or has an old key",
             "check the clocks, and start this node again; after cluster renew-key, see docs/rules/machines.md",
         )
-    return next(((said, try_) for part, said, try_ in _REFUSALS if part in details), None)
+    return next(((diagnosis, hint) for fragment, diagnosis, hint in _TLS_ERRORS if fragment in details), None)
 
 
 class TlsConfig:
@@ -224,20 +224,20 @@ class TlsConfig:
         Args:
             for_nodes: whether callers must have a certificate. gRPC for Python cannot make it optional.
         """
-        used = self.identity, self.trusted
+        current = self.identity, self.trusted
 
         def configuration() -> Any:
             roots = self.trusted if for_nodes else None
             return grpc.ssl_server_certificate_configuration([(self.identity, self.identity)], roots)
 
-        def renewed() -> Any:
-            nonlocal used
-            if used == (self.identity, self.trusted):
+        def reload() -> Any:
+            nonlocal current
+            if current == (self.identity, self.trusted):
                 return None
-            used = self.identity, self.trusted
+            current = self.identity, self.trusted
             return configuration()
 
-        return grpc.dynamic_ssl_server_credentials(configuration(), renewed, for_nodes)
+        return grpc.dynamic_ssl_server_credentials(configuration(), reload, for_nodes)
 
 
 def node_address(address: str) -> str:
@@ -246,16 +246,14 @@ def node_address(address: str) -> str:
     return f"{host}:{node_port(int(port))}"
 
 
-def open_channel(
-    address: str, options: Options, encryption: TlsConfig, store_id: int = 0
-) -> grpc.aio.Channel:
+def open_channel(address: str, options: Options, tls: TlsConfig, store_id: int = 0) -> grpc.aio.Channel:
     """Open a gRPC channel to a node.
 
     Args:
         address: ``host:port`` of the node's port for clients. Nodes call the next port.
         store_id: the store of the node; 0 if only its address is known. It must be a member then.
     """
-    return grpc.aio.secure_channel(*encryption.channel(address, options, store_id))
+    return grpc.aio.secure_channel(*tls.channel(address, options, store_id))
 
 
 @cache
@@ -286,6 +284,6 @@ def _cluster_id(trusted: bytes) -> int:
     for certificate in context.get_ca_certs():
         subject: Any = certificate["subject"]  # each part of the name is a tuple of pairs
         for (_, text), *_ in subject:
-            if found := re.fullmatch(_SIGNER_NAME, text):
-                return int(found[1], 16)
+            if match := re.fullmatch(_SIGNER_NAME, text):
+                return int(match[1], 16)
     raise ConfigError("the signing certificates do not belong to a cluster")

@@ -69,23 +69,23 @@ DROP_COPIES = "/raftd.v1.Blobs/DropCopies"
 
 DEFAULT_PAGE = 100
 MAX_PAGE = 1000
-NAMED_TASKS = 10
+MAX_LISTED_TASKS = 10
 
-DOWNLOADS_BYTES = 8 * 1024 * 1024
+DOWNLOAD_BUDGET_BYTES = 8 * 1024 * 1024
 """The frames of all downloads grow only up to this total, because ``raftd.rpc.stream_limits`` limits what waits."""
 
 
-def _reporting(report: Message) -> Callable[[Handler], Handler]:
+def _keepalive(message: Message) -> Callable[[Handler], Handler]:
     """Let a handler send this message while its next answer takes long, but makes progress."""
 
     def decorate(handler: Handler) -> Handler:
         @functools.wraps(handler)
-        async def reporting(self: object, request: object, context: Context) -> AsyncIterator[Message]:
-            async with aclosing(with_keepalives(handler(self, request, context), report)) as answers:
-                async for answer in answers:
-                    yield answer
+        async def wrapper(self: object, request: object, context: Context) -> AsyncIterator[Message]:
+            async with aclosing(with_keepalives(handler(self, request, context), message)) as responses:
+                async for response in responses:
+                    yield response
 
-        return cast("Handler", reporting)
+        return cast("Handler", wrapper)
 
     return decorate
 
@@ -100,13 +100,13 @@ class BlobsService(MemberService, BlobsServicer):
     # --- store --------------------------------------------------------------------------------------------------
 
     @rpc_handler
-    @_reporting(pb.PutResponse())
+    @_keepalive(pb.PutResponse())
     async def Put(
         self, request_iterator: AsyncIterator[pb.PutRequest], context: Context
     ) -> AsyncGenerator[pb.PutResponse, None]:
         """Store a blob on a majority of the voters; see blobs.proto."""
         blobs, requests = self._member.blobs, aiter(request_iterator)
-        first = _with_header(await anext(requests, None))
+        first = _require_header(await anext(requests, None))
         ref = BlobRef(first.header.digest, first.header.size_bytes)
         holders = await blobs.replicate_existing(ref) if ref.digest and not first.data else ()
         if not holders:
@@ -140,24 +140,24 @@ class BlobsService(MemberService, BlobsServicer):
         if not first.has_more:
             # Read the end of the stream. Otherwise gRPC keeps the message in memory until a garbage collection.
             await anext(requests, None)
-        answers = self._put_copies(decode_piece(first), requests if first.has_more else None)
+        responses = self._put_replicas(decode_piece(first), requests if first.has_more else None)
         async with aclosing(
-            with_keepalives(answers, pb.PutCopiesResponse()) if first.has_more else answers
-        ) as sent:
-            async for answer in sent:
-                yield answer
+            with_keepalives(responses, pb.PutCopiesResponse()) if first.has_more else responses
+        ) as stream:
+            async for response in stream:
+                yield response
 
-    async def _put_copies(
-        self, first: Chunk, others: AsyncIterator[pb.Copies] | None
+    async def _put_replicas(
+        self, first: Chunk, rest: AsyncIterator[pb.Copies] | None
     ) -> AsyncGenerator[pb.PutCopiesResponse, None]:
         local = self._member.blobs.local
-        if others is not None:
+        if rest is not None:
             # An earlier try may have succeeded here, and failed on another node.
             if len(first) == 1 and not is_small(*first) and await local.pin_intact(list(first)):
                 return
             yield pb.PutCopiesResponse(accepted=True)
-        await local.write(await local.receive_group(_pieces(first, others)))
-        if others is None:
+        await local.write(await local.receive_group(_chunks(first, rest)))
+        if rest is None:
             yield pb.PutCopiesResponse()
 
     @rpc_handler
@@ -208,7 +208,7 @@ class BlobsService(MemberService, BlobsServicer):
     # --- read ---------------------------------------------------------------------------------------------------
 
     @rpc_handler
-    @_reporting(pb.Copies())
+    @_keepalive(pb.Copies())
     async def GetCopies(
         self, request: pb.GetCopiesRequest, context: Context
     ) -> AsyncGenerator[pb.Copies, None]:
@@ -217,12 +217,12 @@ class BlobsService(MemberService, BlobsServicer):
         local = self._member.blobs.local
         async with aclosing(
             local.send(await local.load(request.digests), current_principal().node)
-        ) as pieces:
-            async for piece in pieces:
-                yield encode_piece(piece)
+        ) as chunks:
+            async for chunk in chunks:
+                yield encode_piece(chunk)
 
     @rpc_handler
-    @_reporting(pb.GetBlobResponse())
+    @_keepalive(pb.GetBlobResponse())
     async def Get(
         self, request: pb.GetBlobRequest, context: Context
     ) -> AsyncGenerator[pb.GetBlobResponse, None]:
@@ -233,11 +233,13 @@ class BlobsService(MemberService, BlobsServicer):
                 async for response in responses:
                     yield response
             return
-        pace, now_s = self._member.blobs.local.frame_size_for(context.peer()), asyncio.get_running_loop().time
+        sizer = self._member.blobs.local.frame_size_for(context.peer())
+        now_s = asyncio.get_running_loop().time
 
         def frame_bytes() -> int:
             return min(
-                pace.frame_bytes(now_s()), max(MIN_FRAME_BYTES, DOWNLOADS_BYTES // self._download_count)
+                sizer.frame_bytes(now_s()),
+                max(MIN_FRAME_BYTES, DOWNLOAD_BUDGET_BYTES // self._download_count),
             )
 
         self._download_count += 1
@@ -247,11 +249,11 @@ class BlobsService(MemberService, BlobsServicer):
                 while frame := await frames.read(frame_bytes()):
                     yield pb.GetBlobResponse(size_bytes=size_bytes, data=frame)
                     size_bytes = 0
-                    pace.record(len(frame), now_s())
+                    sizer.record(len(frame), now_s())
         finally:
             self._download_count -= 1
 
-    def _is_here(self, digest: str) -> bool:
+    def _is_local(self, digest: str) -> bool:
         return self._member.blobs.local.stat(digest) is not None
 
     async def _is_known(self, digest: str, context: Context) -> bool:
@@ -260,16 +262,16 @@ class BlobsService(MemberService, BlobsServicer):
         Raises:
             BlobNotFound: this node leads, and the directory does not list the blob.
         """
-        if self._is_here(digest) or self._member.blobs.directory.record(digest) is not None:
+        if self._is_local(digest) or self._member.blobs.directory.record(digest) is not None:
             return True
         if self._member.forwarder.leader() is not None and not was_forwarded(context):
             return False
         await self._member.node.read_barrier(timeout=remaining_s(context))
         if self._member.blobs.directory.record(digest) is None:
-            raise self._unknown(digest)
+            raise self._not_found(digest)
         return True
 
-    def _unknown(self, digest: str) -> BlobNotFound:
+    def _not_found(self, digest: str) -> BlobNotFound:
         """Return the error for a blob that the directory does not list."""
         if is_missing_from_backup(self._member.state, digest):
             return NotInBackup(
@@ -296,19 +298,19 @@ class BlobsService(MemberService, BlobsServicer):
         # so that they do not see a blob that they have just removed.
         if current_principal().node and (known := self._find(request)) is not None:
             return known
-        response = await self._latest(request, context)
-        response.local = self._is_here(response.blob.digest)
+        response = await self._stat_on_leader(request, context)
+        response.local = self._is_local(response.blob.digest)
         return response
 
     @on_leader(idempotent=True)
-    async def _latest(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
+    async def _stat_on_leader(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
         await self._member.node.read_barrier(timeout=remaining_s(context))
         if (response := self._find(request)) is not None:
             return response
         name = self._member.state.blob_names.get(request.name)
         if request.name and (name is None or name.removed):
             raise BlobNotFound(f"there is no blob with the name {request.name!r}", try_="raftctl blob list")
-        raise self._unknown(request.digest if name is None else name.digest)
+        raise self._not_found(request.digest if name is None else name.digest)
 
     def _find(self, request: pb.StatBlobRequest) -> pb.StatBlobResponse | None:
         """Return the requested blob as far as this node's applied state knows it."""
@@ -319,14 +321,14 @@ class BlobsService(MemberService, BlobsServicer):
                 return None
             digest = name.digest
         record = self._member.blobs.directory.record(digest)
-        return None if record is None else self._stat(queries.blob_row(self._member.state, record))
+        return None if record is None else self._encode_row(queries.blob_row(self._member.state, record))
 
-    def _stat(self, row: queries.BlobRow) -> pb.StatBlobResponse:
+    def _encode_row(self, row: queries.BlobRow) -> pb.StatBlobResponse:
         record = row.record
         return pb.StatBlobResponse(
             blob=encode_ref(record.ref),
             holders=record.holders,
-            local=self._is_here(record.ref.digest),
+            local=self._is_local(record.ref.digest),
             names=() if current_principal().role is AccessRole.WORKER else row.names,
             user_count=row.ref_count,
         )
@@ -338,28 +340,28 @@ class BlobsService(MemberService, BlobsServicer):
             raise InvalidRequest(f"{request.page_token[:80]!r} is not a page token")
         await self._member.node.read_barrier(timeout=remaining_s(context))
         state = self._member.state
-        counted = blob_replication.live_voters(state, self._member.cluster_clock.now_ms())
+        voters = blob_replication.live_voters(state, self._member.cluster_clock.now_ms())
         page = queries.blob_page(
             state,
             after=request.page_token,
             limit=min(request.page_size or DEFAULT_PAGE, MAX_PAGE),
             unused=request.unused,
             name_prefix=request.name_prefix,
-            holders=blob_replication.under_replicated(state, counted) if request.lacking else None,
+            holders=blob_replication.under_replicated(state, voters) if request.lacking else None,
         )
-        blobs = [self._stat(row) for row in page.blobs]
-        if request.lacking and (lost := [one for one in blobs if one.user_count and not one.holders]):
+        blobs = [self._encode_row(row) for row in page.blobs]
+        if request.lacking and (lost := [blob for blob in blobs if blob.user_count and not blob.holders]):
             await self._add_tasks(lost)
         return pb.ListBlobsResponse(blobs=blobs, next_page_token=page.next_after)
 
     async def _add_tasks(self, blobs: Sequence[pb.StatBlobResponse]) -> None:
         """Add the tasks that refer to these blobs. No index has them, so this reads all tasks."""
-        named = {blob_key(one.blob.digest): one.task_ids for one in blobs}
+        task_ids = {blob_key(blob.blob.digest): blob.task_ids for blob in blobs}
         for tasks in self._member.state.tasks.freeze():
             for task in map(as_task, tasks.values()):
-                for key in named.keys() & referenced_blobs(task):
-                    if len(named[key]) < NAMED_TASKS:
-                        named[key].append(task_name(task.id))
+                for key in task_ids.keys() & referenced_blobs(task):
+                    if len(task_ids[key]) < MAX_LISTED_TASKS:
+                        task_ids[key].append(task_name(task.id))
             await asyncio.sleep(0)
 
     # --- names and deletion -------------------------------------------------------------------------------------
@@ -381,19 +383,19 @@ class BlobsService(MemberService, BlobsServicer):
     @on_leader()
     async def _remove(self, request: pb.RemoveBlobsRequest, context: Context) -> pb.RemoveBlobsResponse:
         digests = tuple(map(check_digest, request.digests))
-        users = self._member.state.indexes.blob_refcounts
+        refcounts = self._member.state.indexes.blob_refcounts
         for digest in digests:
-            if count := users.get(blob_key(digest)):
+            if count := refcounts.get(blob_key(digest)):
                 raise Rejected(
                     f"{count} tasks and names refer to blob {digest[:12]}",
                     try_="remove its names, or wait until the tasks have ended, and purge those that have failed",
                 )
         # All in one entry: if this node lost the leadership between two entries, the next leader would get the whole
         # request again.
-        removed: list[Command] = [*map(RemoveBlobName, request.names), ForgetBlobs(digests, at_once=True)]
+        removals: list[Command] = [*map(RemoveBlobName, request.names), ForgetBlobs(digests, at_once=True)]
         names = filter(None, map(self._member.state.blob_names.get, request.names))
-        named = ForgetBlobs(tuple(name.digest for name in names if not name.removed), at_once=True)
-        *replies, _ = await self._member.node.propose([*removed, named], timeout=remaining_s(context))
+        cleanup = ForgetBlobs(tuple(name.digest for name in names if not name.removed), at_once=True)
+        *replies, _ = await self._member.node.propose([*removals, cleanup], timeout=remaining_s(context))
         return pb.RemoveBlobsResponse(removed_count=sum(map(_removed_count, replies)))
 
     async def write_barrier(self) -> None:
@@ -408,7 +410,7 @@ class BlobsService(MemberService, BlobsServicer):
     # --- verify and repair --------------------------------------------------------------------------------------
 
     @rpc_handler
-    @_reporting(pb.VerifyBlobResponse())
+    @_keepalive(pb.VerifyBlobResponse())
     async def Verify(
         self, request: pb.VerifyBlobRequest, context: Context
     ) -> AsyncGenerator[pb.VerifyBlobResponse, None]:
@@ -426,13 +428,13 @@ class BlobsService(MemberService, BlobsServicer):
         yield pb.VerifyBlobResponse(was_intact=was_intact)
 
     @rpc_handler
-    @_reporting(pb.HoldResponse())
+    @_keepalive(pb.HoldResponse())
     async def Hold(self, request: pb.HoldRequest, context: Context) -> AsyncGenerator[pb.HoldResponse, None]:
         """Verify or fetch a group of blobs; see blobs.proto."""
         _check_group(request.blobs)
         failures: dict[str, str] = {}
         for group in split_groups(
-            BlobRecord(decode_ref(one.blob), tuple(one.holders)) for one in request.blobs
+            BlobRecord(decode_ref(row.blob), tuple(row.holders)) for row in request.blobs
         ):
             failures |= await self._member.blobs.hold(group)
         yield pb.HoldResponse(failures=failures)
@@ -470,7 +472,7 @@ def _removed_count(reply: Reply) -> int:
     return reply.count
 
 
-def _with_header(first: pb.PutRequest | None) -> pb.PutRequest:
+def _require_header(first: pb.PutRequest | None) -> pb.PutRequest:
     """Return the first message of a put if it has a valid header."""
     if first is None or not first.HasField("header"):
         raise InvalidRequest("the first message of a put must have the header")
@@ -483,25 +485,25 @@ def _with_header(first: pb.PutRequest | None) -> pb.PutRequest:
     return first
 
 
-async def _pieces(first: Chunk, others: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Chunk]:
+async def _chunks(first: Chunk, rest: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Chunk]:
     """Yield what another node sends."""
     yield first
-    if others is not None:
-        async for request in others:
+    if rest is not None:
+        async for request in rest:
             yield decode_piece(request)
 
 
 async def _frames(first: pb.PutRequest, requests: AsyncIterator[pb.PutRequest]) -> AsyncIterator[bytes]:
     """Yield the bytes of a put."""
-    if data := _frame_of(first):
+    if data := _check_frame(first):
         yield data
     async for request in requests:
         if request.HasField("header"):
             raise InvalidRequest("only the first message of a put may have a header")
-        yield _frame_of(request)
+        yield _check_frame(request)
 
 
-def _frame_of(request: pb.PutRequest) -> bytes:
+def _check_frame(request: pb.PutRequest) -> bytes:
     data = request.data  # each access makes a copy
     if len(data) > MAX_FRAME_BYTES:
         raise PayloadTooLarge(

@@ -34,10 +34,10 @@ from raftd.transport.raft_sender import BATCHES_PER_RECEIPT, needs_receipt
 from raftd.transport.snapshot_sender import CHUNK_BYTES
 from raftd.wire.stream import respond
 
-IDLE_S = 30.0
+IDLE_TIMEOUT_S = 30.0
 """If the sender of a snapshot is silent for this long, the partial snapshot is deleted."""
 
-LEAVING_S = 1.0
+REMOVAL_GRACE_S = 1.0
 """If a sender is removed while its stream is open, its messages are still accepted for this long."""
 
 
@@ -48,7 +48,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         super().__init__(member)
         self._starts = member.directory.starts
         self._admission = Admission(member.local, member.members)
-        self._in_log = registered_incarnations(member.directory.recovered.entries)
+        self._recovered = registered_incarnations(member.directory.recovered.entries)
         """The highest incarnation of each store in the log at this node's start. The log is applied only later."""
 
     @rpc_handler
@@ -69,7 +69,7 @@ class ConsensusService(MemberService, ConsensusServicer):
             async for batch in batches:
                 if not self._accept_start(sender, batch.header, known):
                     return
-                self._take(sender, batch)
+                self._deliver(sender, batch)
                 # A stream stays open for days, and the sender may have been removed since it was opened.
                 self._admission.check_store(sender.node, sender.store_id)
                 # The member list may have an old address. A member that has moved cannot register its new address
@@ -79,9 +79,9 @@ class ConsensusService(MemberService, ConsensusServicer):
             # Accept the sender's messages for a moment longer. The sender may be the leader: its last messages announce
             # that it was removed, and then tell another node to start an election.
             with suppress(TimeoutError):
-                async with asyncio.timeout(LEAVING_S):
+                async with asyncio.timeout(REMOVAL_GRACE_S):
                     async for batch in batches:
-                        self._take(sender, batch)
+                        self._deliver(sender, batch)
             raise
         finally:
             self._member.network.connection_lost(sender.store_id)
@@ -100,22 +100,24 @@ class ConsensusService(MemberService, ConsensusServicer):
                 f"{sender.node} uses the same store as this node, {hex_id(sender.store_id)}: one of the two data "
                 "directories is a copy"
             )
-        if _lacks(header, known):
+        if _is_missing_start(header, known):
             self._admission.reject_stale_copy(
                 f"the data directory of {_describe(sender)} at {header.address} is an old copy, or was created again: "
                 f"it lacks a start that {self._member.local.name} knows (incarnation {known.incarnation})"
             )
-        if _lacks(header, self._latest_start(sender.node, sender.store_id)):
+        if _is_missing_start(header, self._latest_start(sender.node, sender.store_id)):
             return False
         try:
             self._starts.record(sender.store_id, Start(header.incarnation, header.start))
         except StorageFailed as error:
             # If this node answered without a record, and then restarted, it would not know of this start.
-            why = f"{self._member.local.name} cannot record the start of {_describe(sender)}: {error.message}"
-            raise PeerUnreachable(why) from error
+            text = (
+                f"{self._member.local.name} cannot record the start of {_describe(sender)}: {error.message}"
+            )
+            raise PeerUnreachable(text) from error
         return True
 
-    def _take(self, sender: Principal, batch: pb.RaftBatch) -> None:
+    def _deliver(self, sender: Principal, batch: pb.RaftBatch) -> None:
         messages = [decode_message(message) for message in batch.messages]
         for message in messages:
             _check_sender(message, sender)
@@ -128,37 +130,37 @@ class ConsensusService(MemberService, ConsensusServicer):
     ) -> pb.SnapshotReceived:
         """Receive one snapshot; see consensus.proto. An interrupted transfer leaves no files."""
         chunks = aiter(request_iterator)
-        first = await self._next(chunks)
+        first = await self._next_chunk(chunks)
         if first is None:
             raise InvalidRequest("the snapshot has no chunks")
         # The sender has already shown the known start on its stream for messages.
         sender = current_principal()
-        announcement = _announcement(first)
+        announcement = _parse_announcement(first)
         if not self._accept_start(sender, first.header, Start()):
             raise PeerUnreachable(f"this snapshot is not from the latest known start of {sender.node}")
         _check_sender(announcement, sender)
         size_bytes = announcement.snapshot.size_bytes
-        intake = self._member.snapshots.begin(announcement)
+        receiver = self._member.snapshots.begin(announcement)
         try:
             offset = 0
-            while (chunk := await self._next(chunks)) is not None:
+            while (chunk := await self._next_chunk(chunks)) is not None:
                 _check_chunk(chunk, offset, size_bytes)
-                await intake.write(chunk.data)
+                await receiver.write(chunk.data)
                 offset += len(chunk.data)
             if offset != size_bytes:
                 raise InvalidRequest(f"the stream ends after {offset} of {size_bytes} bytes of a snapshot")
-            await intake.finish()
+            await receiver.finish()
         finally:
-            await intake.abort()
+            await receiver.abort()
         return pb.SnapshotReceived()
 
-    async def _next(self, chunks: AsyncIterator[pb.SnapshotChunk]) -> pb.SnapshotChunk | None:
+    async def _next_chunk(self, chunks: AsyncIterator[pb.SnapshotChunk]) -> pb.SnapshotChunk | None:
         try:
-            async with asyncio.timeout(IDLE_S):
+            async with asyncio.timeout(IDLE_TIMEOUT_S):
                 return await anext(chunks, None)
         except TimeoutError:
             raise DeadlinePassed(
-                f"the sender of a snapshot has sent nothing for {IDLE_S:.0f} s", try_="send it again"
+                f"the sender of a snapshot has sent nothing for {IDLE_TIMEOUT_S:.0f} s", try_="send it again"
             ) from None
 
     @rpc_handler
@@ -187,9 +189,9 @@ class ConsensusService(MemberService, ConsensusServicer):
 
     def _latest_start(self, name: str, store_id: NodeId) -> Start:
         """Return the latest start of a store that this node has heard of, or that has registered in the log."""
-        heard, node = self._starts.latest(store_id), self._member.state.nodes.get(name)
+        seen, node = self._starts.latest(store_id), self._member.state.nodes.get(name)
         applied = node.incarnation if node is not None and node.store_id == store_id else 0
-        return Start(max(heard.incarnation, applied, self._in_log.get(store_id, 0)), heard.number)
+        return Start(max(seen.incarnation, applied, self._recovered.get(store_id, 0)), seen.number)
 
 
 async def _with_receipts(
@@ -209,7 +211,7 @@ def latest_start_response(
     start: Start, members: Iterable[RemoteNode], removed: Iterable[NodeId]
 ) -> pb.LatestStartResponse:
     """Return the answer to ``GetLatestStart``."""
-    known = [pb.KnownMember(name=one.name, store_id=one.store_id, address=one.address) for one in members]
+    known = [pb.KnownMember(name=node.name, store_id=node.store_id, address=node.address) for node in members]
     return pb.LatestStartResponse(
         incarnation=start.incarnation, start=start.number, members=known, removed_stores=removed
     )
@@ -219,7 +221,7 @@ def _describe(sender: Principal) -> str:
     return f"{sender.node} (store {hex_id(sender.store_id)})"
 
 
-def _lacks(header: pb.PeerHeader, start: Start) -> bool:
+def _is_missing_start(header: pb.PeerHeader, start: Start) -> bool:
     """Return whether the sender has not shown that its data directory contains this start of its store.
 
     The incarnations are compared, too, because the log has no numbers of starts.
@@ -227,7 +229,7 @@ def _lacks(header: pb.PeerHeader, start: Start) -> bool:
     return start.number not in (0, header.start, header.shown_start) or header.incarnation < start.incarnation
 
 
-def _announcement(chunk: pb.SnapshotChunk) -> InstallSnapshot:
+def _parse_announcement(chunk: pb.SnapshotChunk) -> InstallSnapshot:
     if not chunk.HasField("announcement"):
         raise InvalidRequest("the first chunk of a snapshot must have the announcement")
     try:

@@ -42,16 +42,16 @@ Response = TypeVar("Response", bound=Message)
 LEADER_WAIT_S = 5.0
 """How long a call waits for a leader that accepts it."""
 
-RETRY_PAUSE_S = 0.1
+RETRY_DELAY_S = 0.1
 """How long to wait before a call is tried again if the leader is not ready. A change of the leader ends the wait."""
 
-LATE_ANSWER_S = 0.3
+DEPOSED_GRACE_S = 0.3
 """How long to wait for the answer of a leader after another node has replaced it. One that hangs would never answer."""
 
-NOTHING_HAPPENED = frozenset({NoLeader.code, NotLeader.code, ShuttingDown.code})
+SAFE_TO_RETRY = frozenset({NoLeader.code, NotLeader.code, ShuttingDown.code})
 """A node that answers with one of these errors has not appended anything to its log."""
 
-_NO_ANSWER = frozenset({
+_TRANSPORT_CODES = frozenset({
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.CANCELLED,
     grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -66,10 +66,10 @@ class _Method(NamedTuple):
 
     path: str
     response: type[Message]
-    if_outcome_unknown: str
+    unknown_outcome_hint: str
 
 
-class _TryAgainError(Exception):
+class _RetryableError(Exception):
     """The call had no effect and may be tried again; ``error`` is the reason."""
 
     def __init__(self, error: RaftdError) -> None:
@@ -80,10 +80,10 @@ class _TryAgainError(Exception):
 class Forwarder:
     """Forwards calls to the leader."""
 
-    def __init__(self, node: RaftNode, members: MemberDirectory, caller: PeerClient) -> None:
+    def __init__(self, node: RaftNode, members: MemberDirectory, client: PeerClient) -> None:
         self._node = node
         self._members = members
-        self._caller = caller
+        self._client = client
 
     def leader(self) -> RemoteNode | None:
         """Return the leader if it is another node; None if no leader is known or this node leads."""
@@ -115,16 +115,16 @@ class Forwarder:
             RaftdError: any error that ``local`` raises. For an ``LocalContext``, also the leader's error.
         """
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
+        deadline = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
         forwarded = was_forwarded(context)
         failure: RaftdError | None = None
         while True:
             try:
                 if self._node.is_leader:
-                    return await self._local(local)
+                    return await self._run_locally(local)
                 leader = self.leader()
                 if leader is not None and forwarded:
-                    raise _not_leader(self._caller.local.name, leader)
+                    raise _not_leader(self._client.local.name, leader)
                 if leader is not None:
                     try:
                         # The cast is right: ``local`` is this node's handler of the same gRPC method, so the leader's
@@ -132,24 +132,24 @@ class Forwarder:
                         return cast("Response", await self._forward(request, context, leader))
                     except RpcFailed as failed:
                         self._check_failure(
-                            failed, leader, _method_of(request.DESCRIPTOR.full_name), idempotent
+                            failed, leader, _find_method(request.DESCRIPTOR.full_name), idempotent
                         )
                         if isinstance(cast("object", context), LocalContext):
                             raise failed.error() from None
                         raise
-            except _TryAgainError as again:
-                failure = again.error
+            except _RetryableError as retry:
+                failure = retry.error
                 if forwarded:
                     raise failure from None
-                pause = min(RETRY_PAUSE_S, give_up - loop.time())
+                delay = min(RETRY_DELAY_S, deadline - loop.time())
             else:
-                if self._members.is_removed(self._caller.local.store_id):
-                    name = self._caller.local.name
+                if self._members.is_removed(self._client.local.store_id):
+                    name = self._client.local.name
                     raise NoLeader(f"{name} was removed from the cluster", try_="ask another node")
-                pause = give_up - loop.time()
-            if pause <= 0:
+                delay = deadline - loop.time()
+            if delay <= 0:
                 raise failure or no_leader()
-            await self._leader_changed(pause)
+            await self._wait_for_leader_change(delay)
 
     async def stream_from_leader(
         self, method: str, request: Message, purpose: Purpose
@@ -164,48 +164,48 @@ class Forwarder:
         leader = self.leader()
         if leader is None:
             raise no_leader()
-        stream = self._caller.stream(leader, method, request.SerializeToString(), purpose, None)
+        stream = self._client.stream(leader, method, request.SerializeToString(), purpose, None)
         async with aclosing(stream) as responses:
             async for response in responses:
                 yield response
 
-    async def _local(self, local: Callable[[], Awaitable[Response]]) -> Response:
+    async def _run_locally(self, local: Callable[[], Awaitable[Response]]) -> Response:
         try:
             revalidate_principal()  # this node may have been a follower with an old state when the call began
             return await local()
         except (NotLeader, NoLeader) as error:
-            raise _TryAgainError(error) from None
+            raise _RetryableError(error) from None
 
     async def _forward(self, request: Message, context: Context, leader: RemoteNode) -> Message:
-        method = _method_of(request.DESCRIPTOR.full_name)
+        method = _find_method(request.DESCRIPTOR.full_name)
         try:
-            caller = current_principal().to_header()
-            asking = self._caller.unary(
-                leader, method.path, request.SerializeToString(), remaining_s(context), caller=caller
+            header = current_principal().to_header()
+            rpc = self._client.unary(
+                leader, method.path, request.SerializeToString(), remaining_s(context), caller=header
             )
-            answer = await self._unless_replaced(leader, asking)
+            response = await self._await_response(leader, rpc)
         except PeerUnreachable as error:
-            raise _TryAgainError(error) from None
+            raise _RetryableError(error) from None
         # The client can send its next call directly to the leader.
         context.set_trailing_metadata((leader_hint(leader),))
-        return method.response.FromString(answer)
+        return method.response.FromString(response)
 
-    async def _unless_replaced(self, leader: RemoteNode, asking: Coroutine[Any, Any, bytes]) -> bytes:
+    async def _await_response(self, leader: RemoteNode, rpc: Coroutine[Any, Any, bytes]) -> bytes:
         """Return the leader's answer. Raise RpcFailed if another node leads and the old leader does not answer."""
-        answer = asyncio.create_task(asking)
-        replaced = asyncio.create_task(self._replaced(leader))
+        response = asyncio.create_task(rpc)
+        deposed = asyncio.create_task(self._wait_until_deposed(leader))
         try:
-            await asyncio.wait((answer, replaced), return_when=asyncio.FIRST_COMPLETED)
-            if not answer.done():
-                await asyncio.wait((answer,), timeout=LATE_ANSWER_S)
-            if answer.done():
-                return answer.result()
+            await asyncio.wait((response, deposed), return_when=asyncio.FIRST_COMPLETED)
+            if not response.done():
+                await asyncio.wait((response,), timeout=DEPOSED_GRACE_S)
+            if response.done():
+                return response.result()
         finally:
-            answer.cancel()
-            replaced.cancel()
+            response.cancel()
+            deposed.cancel()
         raise RpcFailed(grpc.StatusCode.UNAVAILABLE, "it does not answer, and another node leads now")
 
-    async def _replaced(self, leader: RemoteNode) -> None:
+    async def _wait_until_deposed(self, leader: RemoteNode) -> None:
         """Wait until another node leads."""
         while self._node.leader in (0, leader.store_id):
             await self._node.leader_changed()
@@ -218,18 +218,18 @@ class Forwarder:
         Do nothing if ``failed`` is the leader's answer to the call, for example "there is no task t17".
         """
         if failed.peer_refused:
-            raise failed.client_error(self._caller.local.name, leader.name) from None
+            raise failed.client_error(self._client.local.name, leader.name) from None
         trailing = dict(failed.trailing)
         code = trailing.get(ERROR_KEY)
-        if code in NOTHING_HAPPENED:
-            raise _TryAgainError(failed.error()) from None
-        lost = BROKEN_KEY in trailing or (code is None and failed.code in _NO_ANSWER)
+        if code in SAFE_TO_RETRY:
+            raise _RetryableError(failed.error()) from None
+        lost = BROKEN_KEY in trailing or (code is None and failed.code in _TRANSPORT_CODES)
         if idempotent and (lost or code == PeerUnreachable.code):
-            raise _TryAgainError(failed.error()) from None
+            raise _RetryableError(failed.error()) from None
         if lost:
             raise OutcomeUnknown(
                 f"the leader {leader.name} was lost before it answered: {failed.details}",
-                try_=method.if_outcome_unknown,
+                try_=method.unknown_outcome_hint,
             ) from None
 
     async def read_barrier(self, context: Context) -> None:
@@ -243,19 +243,19 @@ class Forwarder:
             Unauthenticated: the new state says that the caller is not allowed any more.
         """
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
+        deadline = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
         while True:
             try:
-                await self._read_under_one_leader(remaining_s(context))
+                await self._try_read_barrier(remaining_s(context))
             except (NoLeader, NotLeader, PeerUnreachable, ShuttingDown):
-                if was_forwarded(context) or (pause := min(RETRY_PAUSE_S, give_up - loop.time())) <= 0:
+                if was_forwarded(context) or (delay := min(RETRY_DELAY_S, deadline - loop.time())) <= 0:
                     raise
             else:
                 revalidate_principal()
                 return
-            await self._leader_changed(pause)
+            await self._wait_for_leader_change(delay)
 
-    async def _read_under_one_leader(self, timeout_s: float) -> int:
+    async def _try_read_barrier(self, timeout_s: float) -> int:
         """Call ``RaftNode.read_barrier``, but stop when the leader changes.
 
         Otherwise a read that waits for a frozen leader would fail at its deadline, although another node leads by then.
@@ -263,17 +263,17 @@ class Forwarder:
         if self._node.is_leader:
             return await self._node.read_barrier(timeout=timeout_s)
         changed = asyncio.ensure_future(self._node.leader_changed())
-        reading = asyncio.ensure_future(self._node.read_barrier(timeout=timeout_s))
+        barrier = asyncio.ensure_future(self._node.read_barrier(timeout=timeout_s))
         try:
-            await asyncio.wait((changed, reading), return_when=asyncio.FIRST_COMPLETED)
-            if reading.done():
-                return reading.result()
+            await asyncio.wait((changed, barrier), return_when=asyncio.FIRST_COMPLETED)
+            if barrier.done():
+                return barrier.result()
         finally:
             changed.cancel()
-            reading.cancel()
+            barrier.cancel()
         raise NotLeader("the leader changed before it confirmed the read", try_="try again")
 
-    async def _leader_changed(self, timeout_s: float) -> None:
+    async def _wait_for_leader_change(self, timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
                 await self._node.leader_changed()
@@ -296,7 +296,7 @@ def _not_leader(local: str, leader: RemoteNode) -> NotLeader:
 
 
 @cache
-def _method_of(request_name: str) -> _Method:
+def _find_method(request_name: str) -> _Method:
     """Return the method that takes this type of request. No two forwarded methods take the same one."""
     request = descriptor_pool.Default().FindMessageTypeByName(request_name)
     (method,) = [
@@ -306,9 +306,9 @@ def _method_of(request_name: str) -> _Method:
         if method.input_type is request
     ]
     service = method.containing_service
-    advice = (
+    hint = (
         "before you repeat the command, check the members and the leader: raftctl raft status"
         if service.name == "Admin"  # its requests have no ids
         else "retry under the same request id"
     )
-    return _Method(f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type), advice)
+    return _Method(f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type), hint)

@@ -94,14 +94,14 @@ def on_leader(
 
     def decorate(handler: Handler) -> Handler:
         @functools.wraps(handler)
-        async def routed(self: MemberService, request: Message, context: Context) -> Message:
-            here = functools.partial(handler, self, request, context)
+        async def wrapper(self: MemberService, request: Message, context: Context) -> Message:
+            local = functools.partial(handler, self, request, context)
             if unless(request):
-                return await here()
+                return await local()
             return await self._member.forwarder.leader_or_forward(
-                request, context, here, idempotent=idempotent
+                request, context, local, idempotent=idempotent
             )
 
-        return cast("Handler", routed)
+        return cast("Handler", wrapper)
 
     return decorate

@@ -26,9 +26,9 @@ from raftd.scheduler.state.replies import Rejection, job_not_found, task_not_fou
 from raftd.services.member_service import ServingMember
 from raftd.wire.proto_mapper import parse_id
 
-_LIMITED = (AccessRole.SUBMITTER, AccessRole.ATTEMPT)
+_RESTRICTED_ROLES = (AccessRole.SUBMITTER, AccessRole.ATTEMPT)
 
-_SHOWN = {
+_PUBLIC_FIELDS = {
     TaskSpec: (
         "kind", "name", "owner", "priority", "require", "slots", "retries", "run_timeout_ms", "needs", "grace_ms",
         "cron", "zone", "schedule_id", "scheduled_date_ms", "paused",
@@ -46,17 +46,17 @@ _SHOWN = {
 """The fields of other owners' tasks that are shown. Arguments can contain digests, and reasons can quote output."""
 
 
-def is_limited() -> bool:
+def is_restricted() -> bool:
     """Return whether the caller may use only its own tasks."""
-    return current_principal().role in _LIMITED
+    return current_principal().role in _RESTRICTED_ROLES
 
 
 def is_hidden(spec: TaskSpec) -> bool:
     """Return whether a task with this spec belongs to another owner, and the caller may use only its own."""
-    return is_limited() and spec.owner != current_principal().owner
+    return is_restricted() and spec.owner != current_principal().owner
 
 
-def shown(task: Task) -> Task:
+def redact(task: Task) -> Task:
     """Return what the caller may see of a task. Make all answers about a task from this record."""
     if (
         task.spec.surroundings_digest
@@ -69,29 +69,29 @@ def shown(task: Task) -> Task:
         return task
     attempts = tuple(
         [
-            Attempt(**_shown_fields(one), measured=Measured(**_shown_fields(one.measured)))
-            for one in task.attempts
+            Attempt(**_public_fields(attempt), measured=Measured(**_public_fields(attempt.measured)))
+            for attempt in task.attempts
         ]
     )
-    spec = shown_spec(task.spec)
-    return Task(**_shown_fields(task), spec=spec, attempts=attempts, request_id="", result=None, reason="")
+    spec = redact_spec(task.spec)
+    return Task(**_public_fields(task), spec=spec, attempts=attempts, request_id="", result=None, reason="")
 
 
-def shown_spec(spec: TaskSpec) -> TaskSpec:
+def redact_spec(spec: TaskSpec) -> TaskSpec:
     """Return what the caller may see of a spec."""
-    return TaskSpec(**_shown_fields(spec)) if is_hidden(spec) else spec
+    return TaskSpec(**_public_fields(spec)) if is_hidden(spec) else spec
 
 
-def _shown_fields(record: Task | TaskSpec | Attempt | Measured) -> dict[str, Any]:
-    return {name: getattr(record, name) for name in _SHOWN[type(record)]}
+def _public_fields(record: Task | TaskSpec | Attempt | Measured) -> dict[str, Any]:
+    return {name: getattr(record, name) for name in _PUBLIC_FIELDS[type(record)]}
 
 
-def refusal(state: State, name: str) -> Rejection | None:
+def validate(state: State, name: str) -> Rejection | None:
     """Return why the caller may not change the task or job ``t5`` or ``j2``, or read its output; None if it may.
 
     An id that does not exist yet is refused, because another owner may get it. One whose record was deleted is not.
     """
-    if not is_limited():
+    if not is_restricted():
         return None
     if name.startswith("j"):
         number = parse_id(name, "j")
@@ -102,8 +102,8 @@ def refusal(state: State, name: str) -> Rejection | None:
     elif (task := state.tasks.get(number := parse_id(name, "t"))) is not None:
         spec = task.spec
     else:
-        may_come = any(number in state.jobs[job_id].task_ids for job_id in state.arrays)
-        return task_not_found(number) if may_come or number >= state.next_task_id else None
+        is_deferred = any(number in state.jobs[job_id].task_ids for job_id in state.arrays)
+        return task_not_found(number) if is_deferred or number >= state.next_task_id else None
     if not is_hidden(spec):
         return None
     return Rejection(
@@ -114,22 +114,22 @@ def refusal(state: State, name: str) -> Rejection | None:
 
 
 async def check(member: ServingMember, name: str, context: Context) -> None:
-    """Raise the ``refusal`` of a task or job, if there is one in the latest state."""
-    if refusal(member.state, name) is not None:
+    """Raise the ``validate`` of a task or job, if there is one in the latest state."""
+    if validate(member.state, name) is not None:
         await member.forwarder.read_barrier(context)
-        if (refused := refusal(member.state, name)) is not None:
-            raise from_code(refused.code, refused.message, refused.try_)
+        if (rejection := validate(member.state, name)) is not None:
+            raise from_code(rejection.code, rejection.message, rejection.try_)
 
 
-def private(text: str) -> str:
+def scope_id(text: str) -> str:
     """Return a name that the caller has chosen, such as a request id, so that it differs from those of other owners.
 
     Idempotent, because both a follower and the leader may do this.
     """
-    caller = current_principal()
-    if not text or not caller.has_name:
+    principal = current_principal()
+    if not text or not principal.has_name:
         return text
-    return caller.owner + OWNER_SEPARATOR + text.removeprefix(caller.owner + OWNER_SEPARATOR)
+    return principal.owner + OWNER_SEPARATOR + text.removeprefix(principal.owner + OWNER_SEPARATOR)
 
 
 def invitation_for_schedule(state: State, now_ms: int) -> str:
@@ -138,23 +138,23 @@ def invitation_for_schedule(state: State, now_ms: int) -> str:
     Raises:
         Refused: the caller is a task whose owner may have had an invitation, and has none now.
     """
-    caller = current_principal()
-    if caller.attempt is None:
-        return caller.invitation
-    for one in state.valid_invitations(now_ms).values():
-        if one.name == caller.owner and one.role in SUBMITTING_ROLES:
-            return one.id
-    task = state.tasks.get(caller.attempt.task_id)
+    principal = current_principal()
+    if principal.attempt is None:
+        return principal.invitation
+    for invitation in state.valid_invitations(now_ms).values():
+        if invitation.name == principal.owner and invitation.role in SUBMITTING_ROLES:
+            return invitation.id
+    task = state.tasks.get(principal.attempt.task_id)
     if task is None or OWNER_SEPARATOR in task.request_id:  # it was not submitted with the cluster's token
-        message = f"{caller.user} cannot submit a schedule, because its owner has no invitation"
+        message = f"{principal.user} cannot submit a schedule, because its owner has no invitation"
         raise from_code("refused", message, "submit the schedule from outside of the cluster")
     return ""
 
 
-def claim(submissions: Iterable[pb.Submission]) -> None:
+def assign_owner(submissions: Iterable[pb.Submission]) -> None:
     """Make the caller the owner of submissions. With the cluster's token, the word of the client counts."""
-    caller = current_principal()
-    for submission in submissions if caller.has_name else ():
-        submission.owner = caller.owner
+    principal = current_principal()
+    for submission in submissions if principal.has_name else ():
+        submission.owner = principal.owner
         # Otherwise a caller could keep the tasks of another owner alive, or run its code in their interpreter.
-        submission.client, submission.program = private(submission.client), private(submission.program)
+        submission.client, submission.program = scope_id(submission.client), scope_id(submission.program)

@@ -26,39 +26,39 @@ class MemberVerifier(CredentialVerifier):
 
     def authenticate_invitation(self, token: InvitationToken) -> Principal:
         """See ``CredentialVerifier``."""
-        found = self._invitation(token.invitation, token.name, token.index)
-        if found.token_digest != token.digest:
-            raise _withdrawn(token.name)
-        role = AccessRole.NEW_WORKER if found.role == WORKER else AccessRole(found.role)
-        return Principal(role, found.name, found.name, found.id, token.index)
+        invitation = self._require_invitation(token.invitation, token.name, token.index)
+        if invitation.token_digest != token.digest:
+            raise _revoked_error(token.name)
+        role = AccessRole.NEW_WORKER if invitation.role == WORKER else AccessRole(invitation.role)
+        return Principal(role, invitation.name, invitation.name, invitation.id, token.index)
 
     async def authenticate_attempt(self, attempt: AttemptId, token: str) -> Principal:
         """See ``CredentialVerifier``."""
         # Strangers must not cause a wait. So wait only for an attempt that the leader has sent to this node.
         if not self._has_applied(attempt) and self._member.executor.slots.has_token(attempt.token, token):
             await self._member.forwarder.read_barrier(local_context())
-        task = self._task_of(attempt)
+        task = self._require_task(attempt)
         if not attempt_tokens.verify(token, task.attempts[-1].seal):
             raise invalid_attempt_token(attempt)
         owner = task.spec.owner
         return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)
 
-    def check(self, caller: Principal) -> None:
+    def check(self, principal: Principal) -> None:
         """See ``CredentialVerifier``."""
-        if self._member.state.applied_index < self._committed_at_start and caller.has_name:
+        if self._member.state.applied_index < self._committed_at_start and principal.has_name:
             # A later entry may withdraw the invitation or end the attempt.
             raise NoLeader(f"{self._member.local.name} still reads its log", try_="ask another node")
-        if caller.attempt is not None:
-            self._task_of(caller.attempt)
-            if caller.owner in self._member.state.withdrawn_owners:
+        if principal.attempt is not None:
+            self._require_task(principal.attempt)
+            if principal.owner in self._member.state.withdrawn_owners:
                 raise Unauthenticated(
-                    f"{caller.user} may not call the cluster: the invitation of its owner {caller.owner} was withdrawn",
-                    try_=f"an operator can allow it again: raftctl cluster invite {caller.owner} --role submitter",
+                    f"{principal.user} may not call the cluster: the invitation of its owner {principal.owner} was withdrawn",
+                    try_=f"an operator can allow it again: raftctl cluster invite {principal.owner} --role submitter",
                 )
-        elif caller.role is AccessRole.WORKER:
-            self._check_worker(caller)
-        elif caller.invitation:
-            self._invitation(caller.invitation, caller.user, caller.invited_index)
+        elif principal.role is AccessRole.WORKER:
+            self._check_worker(principal)
+        elif principal.invitation:
+            self._require_invitation(principal.invitation, principal.user, principal.invited_index)
 
     def _check_worker(self, worker: Principal) -> None:
         """Refuse a worker that is locked out. ``StoreRemoved`` ends its process, so an old state must not cause it."""
@@ -77,30 +77,30 @@ class MemberVerifier(CredentialVerifier):
         if state.admits(worker.invitation, node, state.cluster_time_ms):
             if node is None or not node.is_locked_out:
                 return
-            refusal = still_leaving_error(node)
+            rejection = still_leaving_error(node)
         elif state.applied_index < worker.invited_index:
             raise NoLeader(f"{self._member.local.name} does not know the invitation of {worker.node} yet")
         else:
-            refusal = invitation_error(worker.node)
-        raise from_code(refusal.code, refusal.message, refusal.try_)
+            rejection = invitation_error(worker.node)
+        raise from_code(rejection.code, rejection.message, rejection.try_)
 
-    def _invitation(self, id_: str, name: str, index: int) -> Invitation:
+    def _require_invitation(self, id_: str, name: str, index: int) -> Invitation:
         """Return an invitation that has not ended. It was made at this index of the log, or earlier."""
         state = self._member.state
         if state.invitations is not self._indexed:
-            self._indexed, self._by_id = state.invitations, {one.id: one for one in state.invitations}
-        found = self._by_id.get(id_)
-        if found is None and state.applied_index < index:
+            self._indexed, self._by_id = state.invitations, {entry.id: entry for entry in state.invitations}
+        invitation = self._by_id.get(id_)
+        if invitation is None and state.applied_index < index:
             # Do not wait for the log here: a stranger can make up a token with any index.
-            self._unless_leader(f"the invitation {name}")
-        if found is None or found.withdrawn:
-            raise _withdrawn(name)
+            self._require_leader(f"the invitation {name}")
+        if invitation is None or invitation.withdrawn:
+            raise _revoked_error(name)
         # A token for workers allows only ``Join``, which accepts an expired one for the workers that it has admitted.
-        if found.role != WORKER and not found.is_valid(self._member.cluster_clock.now_ms()):
-            raise _withdrawn(name)
-        return found
+        if invitation.role != WORKER and not invitation.is_valid(self._member.cluster_clock.now_ms()):
+            raise _revoked_error(name)
+        return invitation
 
-    def _task_of(self, attempt: AttemptId) -> Task:
+    def _require_task(self, attempt: AttemptId) -> Task:
         """Return the task of an attempt that has not ended, on a node that is not locked out."""
         state = self._member.state
         task = state.tasks.get(attempt.task_id)
@@ -110,20 +110,20 @@ class MemberVerifier(CredentialVerifier):
                 raise invalid_attempt_token(attempt)
             return task
         if not self._has_applied(attempt):
-            self._unless_leader(f"this attempt of t{attempt.task_id}")
+            self._require_leader(f"this attempt of t{attempt.task_id}")
         raise invalid_attempt_token(attempt)
 
     def _has_applied(self, attempt: AttemptId) -> bool:
         state = self._member.state
         return attempt.token <= FencingToken(state.epoch, state.token_counter)
 
-    def _unless_leader(self, unknown: str) -> None:
+    def _require_leader(self, subject: str) -> None:
         """Send the caller to another node, unless this node leads and so has applied all that a caller can know."""
         if not self._member.node.is_leader:
-            raise NoLeader(f"{self._member.local.name} does not know {unknown} yet", try_="ask the leader")
+            raise NoLeader(f"{self._member.local.name} does not know {subject} yet", try_="ask the leader")
 
 
-def _withdrawn(name: str) -> Unauthenticated:
+def _revoked_error(name: str) -> Unauthenticated:
     return Unauthenticated(
         f"the invitation {name} has ended or was withdrawn",
         try_="ask an operator for a new one: raftctl cluster invite NAME --role ROLE",

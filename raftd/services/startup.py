@@ -44,18 +44,18 @@ class StartupServer(Ports):
         listen: str,
         local: LocalNode,
         faults: FaultTable,
-        latest: Callable[[int], Start],
+        latest_start: Callable[[int], Start],
         members: Callable[[], Sequence[RemoteNode]],
         removed: Collection[int],
-        refusal: Callable[[], Unavailable],
+        make_error: Callable[[], Unavailable],
     ) -> None:
         self._local = local
-        self._latest = latest
+        self._latest_start = latest_start
         self._members = members
         self._removed = removed
-        self._refusal = refusal
+        self._make_error = make_error
         self.reached_self = False
-        handlers = (_Handlers(self._answer, self._refuse),)
+        handlers = (_Handlers(self._get_latest_start, self._reject),)
         super().__init__(
             listen,
             local.tls,
@@ -66,27 +66,27 @@ class StartupServer(Ports):
 
     def name_of(self, store_id: int) -> str:
         """See ``Stores``."""
-        return next((one.name for one in self._members() if one.store_id == store_id), "")
+        return next((member.name for member in self._members() if member.store_id == store_id), "")
 
     def is_removed(self, store_id: int) -> bool:
         """See ``Stores``."""
         return store_id in self._removed
 
-    async def _answer(self, request: bytes, context: Context) -> bytes:
+    async def _get_latest_start(self, request: bytes, context: Context) -> bytes:
         self.reached_self |= current_principal().store_id == self._local.store_id
         store_id = pb.LatestStartRequest.FromString(request).store_id
-        response = latest_start_response(self._latest(store_id), self._members(), self._removed)
+        response = latest_start_response(self._latest_start(store_id), self._members(), self._removed)
         return response.SerializeToString()
 
-    async def _refuse(self, _: AsyncIterator[bytes], context: Context) -> None:
-        await abort_with(context, self._refusal())
+    async def _reject(self, _: AsyncIterator[bytes], context: Context) -> None:
+        await abort_with(context, self._make_error())
 
 
 class _Handlers(grpc.GenericRpcHandler):
-    def __init__(self, answer: Any, refuse: Any) -> None:
-        self._answer: Any = grpc.unary_unary_rpc_method_handler(answer)
-        self._refuse: Any = grpc.stream_stream_rpc_method_handler(refuse)
+    def __init__(self, get_latest_start: Any, reject: Any) -> None:
+        self._get_latest_start: Any = grpc.unary_unary_rpc_method_handler(get_latest_start)
+        self._reject: Any = grpc.stream_stream_rpc_method_handler(reject)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         """See ``grpc.GenericRpcHandler``."""
-        return self._answer if handler_call_details.method == LATEST_START else self._refuse
+        return self._get_latest_start if handler_call_details.method == LATEST_START else self._reject

@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from raftd.errors import NotLeader, Rejected
-from raftd.pb import admin_pb2, scheduler_pb2
+from raftd.pb import admin_pb2
+from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
@@ -21,28 +22,28 @@ from raftd.rpc.principal import Principal
 from raftd.services import ownership
 from raftd.services.context import ServingNode
 from raftd.services.forwarding import was_forwarded
-from raftd.services.scheduler.local_attempts import OwnAttemptCalls, answer
+from raftd.services.scheduler.local_attempts import LocalAttemptMixin, serve_logs
 from raftd.transport.channels import hex_id
 from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.wire.proto_mapper import parse_id
 
 
 @rpc_handler
-async def _refuse(self: Any, request: Any, context: Context) -> Any:
+async def _reject(self: Any, request: Any, context: Context) -> Any:
     """Refuse a call. gRPC also accepts a coroutine as the handler of a streaming method."""
-    raise self._no_member()
+    raise self._redirect_error()
 
 
-def _refusing(*services: type) -> Any:
+def _rejecting_base(*services: type) -> Any:
     """Return a base class that refuses all calls of these services, including calls that are added to them later."""
-    calls = [name for service in services for name in vars(service) if not name.startswith("_")]
-    return type("Refusing", services, dict.fromkeys(calls, _refuse))
+    methods = [name for service in services for name in vars(service) if not name.startswith("_")]
+    return type("Rejecting", services, dict.fromkeys(methods, _reject))
 
 
-_RefusingServices = _refusing(SchedulerServicer, AdminServicer, BlobsServicer)
+_RejectingServices = _rejecting_base(SchedulerServicer, AdminServicer, BlobsServicer)
 
 
-class WorkerService(OwnAttemptCalls, CredentialVerifier, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
+class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices):  # type: ignore[misc,valid-type]  # made at runtime
     """All services of a worker. ``members`` knows the members and the leader; ``renew`` gets a new certificate."""
 
     def __init__(
@@ -59,26 +60,27 @@ class WorkerService(OwnAttemptCalls, CredentialVerifier, _RefusingServices):  # 
             raise invalid_attempt_token(attempt)
         return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", attempt=attempt)
 
-    def check(self, caller: Principal) -> None:
+    def check(self, principal: Principal) -> None:
         """See ``CredentialVerifier``."""
-        if caller.attempt is not None and not self._node.executor.slots.is_running(caller.attempt.token):
-            raise invalid_attempt_token(caller.attempt)
+        attempt = principal.attempt
+        if attempt is not None and not self._node.executor.slots.is_running(attempt.token):
+            raise invalid_attempt_token(attempt)
 
-    def _refuse_unless_checked(self) -> None:
-        if ownership.is_limited():
-            raise self._no_member()
+    def _reject_if_restricted(self) -> None:
+        if ownership.is_restricted():
+            raise self._redirect_error()
 
     @rpc_handler
     async def EndInterpreters(
-        self, request: scheduler_pb2.EndInterpretersRequest, context: Context
-    ) -> scheduler_pb2.EndInterpretersResponse:
+        self, request: pb.EndInterpretersRequest, context: Context
+    ) -> pb.EndInterpretersResponse:
         """Let the idle interpreters of a program on this node exit. Clients must ask a member."""
-        self._refuse_unless_checked()
+        self._reject_if_restricted()
         if not was_forwarded(context):
-            raise self._no_member()
-        return scheduler_pb2.EndInterpretersResponse(has_more=self._own.end_interpreters(request.program))
+            raise self._redirect_error()
+        return pb.EndInterpretersResponse(has_more=self._executor.end_interpreters(request.program))
 
-    def _no_member(self) -> NotLeader:
+    def _redirect_error(self) -> NotLeader:
         """Return the error for a call that only a member can answer."""
         leader, address = self._members.leader() or ("", "")
         return NotLeader(
@@ -89,16 +91,14 @@ class WorkerService(OwnAttemptCalls, CredentialVerifier, _RefusingServices):  # 
         )
 
     @rpc_handler
-    async def Logs(
-        self, request: scheduler_pb2.LogsRequest, context: Context
-    ) -> AsyncIterator[scheduler_pb2.LogsResponse]:
+    async def Logs(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
         """Yield the output of an attempt that ran here. The request must contain the attempt's number."""
-        self._refuse_unless_checked()
+        self._reject_if_restricted()
         if not request.attempt:
             # The client wants the last attempt. Only members know which one that is.
-            raise self._no_member()
+            raise self._redirect_error()
         output = self._node.executor.logs.open(parse_id(request.task_id, "t"), request.attempt)
-        async for response in answer(output, self._node.local.name, request.attempt, request):
+        async for response in serve_logs(output, self._node.local.name, request.attempt, request):
             yield response
             del response  # see ``raftd.rpc.stream_limits``
 

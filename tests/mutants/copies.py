@@ -42,7 +42,9 @@ MUTANTS = (
         "take a delayed header for that of a copy",
         "a sender is refused only for a start that was known when it connected",
         Edit(
-            CONSENSUS, "if _lacks(header, known):", "if _lacks(header, self._starts.latest(sender.store_id)):"
+            CONSENSUS,
+            "if _is_missing_start(header, known):",
+            "if _is_missing_start(header, self._starts.latest(sender.store_id)):",
         ),
         PEER_TESTS,
     ),

@@ -40,7 +40,9 @@ MUTANTS = (
         "without the token of an invitation, a worker cannot make further workers",
         (
             Edit(
-                "raftd/services/admin/invitations.py", "if caller.store_id not in (0, store_id):", "if False:"
+                "raftd/services/admin/invitations.py",
+                "if principal.store_id not in (0, store_id):",
+                "if False:",
             ),
         ),
         checks=(TESTS,),

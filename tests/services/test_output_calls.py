@@ -148,7 +148,7 @@ class OneNode:
     async def hand_over(self, *voters: str) -> int:
         """Hand over all output to two of these voters. Return how many outputs lack copies."""
         request = pb.HandOverLogsRequest(voters=voters, wanted_count=2, is_repeated=True)
-        return [answer async for answer in self.control.hand_over(request)][-1].lacking_count
+        return [answer async for answer in self.control.hand_off(request)][-1].lacking_count
 
     def has_copy(self, task_id: int) -> bool:
         """Return whether this node has a copy of a task's output."""

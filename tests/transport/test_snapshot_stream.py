@@ -222,7 +222,7 @@ async def test_a_sender_that_stops_sending_ends_the_transfer(
 ) -> None:
     async with between(tmp_path) as ends:
         await ends.receiver.stop()
-        monkeypatch.setattr("raftd.services.consensus.IDLE_S", 0.3)
+        monkeypatch.setattr("raftd.services.consensus.IDLE_TIMEOUT_S", 0.3)
         await ends.receiver.start()
         remote = ends.receiver.remote
         async with channel_between(ends.sender, ends.receiver) as channel:

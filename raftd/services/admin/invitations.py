@@ -19,7 +19,7 @@ from raftd.services.member_service import MemberService, on_leader
 from raftd.transport.channels import hex_id
 
 
-class InvitationCalls(MemberService):
+class InvitationMixin(MemberService):
     """The calls of the Admin service that concern invitations."""
 
     @rpc_handler
@@ -41,7 +41,7 @@ class InvitationCalls(MemberService):
         command = Uninvite(request.name, current_principal().user, request.now)
         reply = await self._execute(command, context)
         assert isinstance(reply, Uninvited)
-        return pb.UninviteResponse(workers={one.name: one.running for one in reply.workers})
+        return pb.UninviteResponse(workers={worker.name: worker.running for worker in reply.workers})
 
     @rpc_handler
     async def GetInvitations(
@@ -50,19 +50,19 @@ class InvitationCalls(MemberService):
         """Return the invitations that are valid or still have workers."""
         await self._member.forwarder.read_barrier(context)
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
-        found = {
-            one.id: pb.Invitation(
-                name=one.name,
-                role=one.role,
-                left_ms=max(0, one.ends_ms - now_ms),
-                state="valid" if one.is_valid(now_ms) else "withdrawn" if one.withdrawn else "expired",
+        rows = {
+            entry.id: pb.Invitation(
+                name=entry.name,
+                role=entry.role,
+                left_ms=max(0, entry.ends_ms - now_ms),
+                state="valid" if entry.is_valid(now_ms) else "withdrawn" if entry.withdrawn else "expired",
             )
-            for one in current_invitations(state, now_ms)
+            for entry in current_invitations(state, now_ms)
         }
         for node in state.nodes.values():
             if node.invitation and not node.is_locked_out:
-                found[node.invitation].workers.append(node.name)
-        return pb.GetInvitationsResponse(invitations=found.values())
+                rows[node.invitation].workers.append(node.name)
+        return pb.GetInvitationsResponse(invitations=rows.values())
 
     @rpc_handler
     async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
@@ -81,31 +81,31 @@ class InvitationCalls(MemberService):
             raise StoreRemoved(
                 f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
             )
-        caller = current_principal()
-        if caller.store_id not in (0, store_id):
+        principal = current_principal()
+        if principal.store_id not in (0, store_id):
             raise Refused(
-                f"{caller.node} can renew only the certificate of its own store",
+                f"{principal.node} can renew only the certificate of its own store",
                 try_="start a further worker with a join file: raftd run --join-file FILE",
             )
         # A removed member can make any certificate with the old key. It does not have the token of the invitation.
-        if caller.key and caller.key != self._member.local.tls.keys[0]:
-            _check_token(caller, request.token)
-        if not self._admits(caller, store_id):
+        if principal.key and principal.key != self._member.local.tls.keys[0]:
+            _check_token(principal, request.token)
+        if not self._admits(principal, store_id):
             await self._member.forwarder.read_barrier(context)  # this node may lack the record of the worker
-            if not self._admits(caller, store_id):
+            if not self._admits(principal, store_id):
                 raise Unauthenticated(
                     "the invitation has ended, and admits no new workers",
                     try_="ask an operator for a new one: raftctl cluster invite NAME --role worker",
                 )
         return pb.JoinResponse(
-            certificate=self._member.signing_keys.sign_worker(request.public_key, caller.invitation),
+            certificate=self._member.signing_keys.sign_worker(request.public_key, principal.invitation),
             trusted=self._member.local.tls.trusted,
         )
 
-    def _admits(self, caller: Principal, store_id: int) -> bool:
+    def _admits(self, principal: Principal, store_id: int) -> bool:
         state = self._member.state
         return state.admits(
-            caller.invitation, state.node_by_store(store_id), self._member.cluster_clock.now_ms()
+            principal.invitation, state.node_by_store(store_id), self._member.cluster_clock.now_ms()
         )
 
 

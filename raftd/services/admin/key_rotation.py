@@ -26,102 +26,102 @@ from raftd.transport.channels import RemoteNode
 log = logging.getLogger(__name__)
 
 UPDATE_KEYS = "/raftd.v1.Admin/UpdateKeys"
-ANSWER_S = 5.0
-AT_ONCE = 32
+UPDATE_TIMEOUT_S = 5.0
+MAX_CONCURRENT_UPDATES = 32
 """How many nodes the leader asks at the same time. A thousand new connections at once would delay its heartbeats."""
 
-_FOR_MEMBER = "start it, or: raftctl node remove {}"
-_FOR_WORKER = "stop it, or: raftctl node remove {} --force"
+_MEMBER_HINT = "start it, or: raftctl node remove {}"
+_WORKER_HINT = "stop it, or: raftctl node remove {} --force"
 
 
-class KeyCalls(MemberService):
+class KeyRotationMixin(MemberService):
     """The calls of the Admin service that replace the signing key."""
 
     @rpc_handler
     @on_leader(idempotent=True)
     async def RenewKey(self, request: pb.RenewKeyRequest, context: Context) -> pb.RenewKeyResponse:
         """Take the next step if all nodes and the caller have taken the present one; see admin.proto."""
-        member, own = self._member, self._member.signing_keys
+        member, keyring = self._member, self._member.signing_keys
         await member.forwarder.read_barrier(context)
-        own.update()
+        keyring.update()
         keys, missing = member.state.keys, {}
         # An earlier leader may have failed before it gave its new key to this one. That key has signed nothing yet.
-        if keys.new not in own.used.keys if keys.new else not request.certificates:
-            await self._begin(keys, context)
+        if keys.new not in keyring.active.keys if keys.new else not request.certificates:
+            await self._start_rotation(keys, context)
         elif keys.new:
-            missing = await self._missing()
-            if not missing and request.certificates.encode() == own.used.certificate:
-                await self._step(keys, context)
+            missing = await self._distribute()
+            if not missing and request.certificates.encode() == keyring.active.certificate:
+                await self._advance(keys, context)
         if member.state.keys != keys and member.state.keys.new:
-            missing = await self._missing()
+            missing = await self._distribute()
         return pb.RenewKeyResponse(
-            missing=missing, certificates=own.used.certificate.decode(), ended=not member.state.keys.new
+            missing=missing, certificates=keyring.active.certificate.decode(), ended=not member.state.keys.new
         )
 
-    async def _step(self, before: Keys, context: Context) -> None:
+    async def _advance(self, before: Keys, context: Context) -> None:
         if (after := next_step(before, len(self._member.state.removed_stores))) is None:
-            await self._begin(before, context)
+            await self._start_rotation(before, context)
         else:
             await self._execute(ChangeKeys(before, after, current_principal().user), context)
 
-    async def _begin(self, before: Keys, context: Context) -> None:
-        member, own = self._member, self._member.signing_keys
-        new = create_signer(member.local.cluster_id, own.used.certificate)
-        old_name, (new_name,) = next(iter(own.used.keys)), new.keys
-        after = Keys((old_name, new_name), new_name, len(member.state.removed_stores))
+    async def _start_rotation(self, before: Keys, context: Context) -> None:
+        member, keyring = self._member, self._member.signing_keys
+        new = create_signer(member.local.cluster_id, keyring.active.certificate)
+        old_id, (new_id,) = next(iter(keyring.active.keys)), new.keys
+        after = Keys((old_id, new_id), new_id, len(member.state.removed_stores))
         await self._execute(ChangeKeys(before, after, current_principal().user), context)
-        own.update(new)
+        keyring.update(new)
 
-    async def _missing(self) -> dict[str, str]:
+    async def _distribute(self) -> dict[str, str]:
         """Tell the nodes to take the present step. Return the names of those that have not, and why."""
-        member, used = self._member, self._member.signing_keys.used
+        member, active = self._member, self._member.signing_keys.active
         keys = member.state.keys
         request = pb.UpdateKeysRequest(
-            certificates=used.certificate, keys=b"" if keys.trusted[0] == keys.new else used.key
+            certificates=active.certificate, keys=b"" if keys.trusted[0] == keys.new else active.key
         )
         # Members come first, because a worker gets its certificate from any of them.
-        if missing := await self._ask(member.members.remotes(), request, _FOR_MEMBER):
+        if missing := await self._push(member.members.remotes(), request, _MEMBER_HINT):
             return missing
         workers = [
-            RemoteNode(one.name, one.store_id, one.address)
-            for one in member.state.nodes.values()
-            if one.health is not Health.LOST
-            and not (member.members.name_of(one.store_id) or member.state.is_removed(one))
+            RemoteNode(node.name, node.store_id, node.address)
+            for node in member.state.nodes.values()
+            if node.health is not Health.LOST
+            and not (member.members.name_of(node.store_id) or member.state.is_removed(node))
         ]
-        return await self._ask(workers, pb.UpdateKeysRequest(certificates=used.certificate), _FOR_WORKER)
+        return await self._push(workers, pb.UpdateKeysRequest(certificates=active.certificate), _WORKER_HINT)
 
-    async def _ask(
-        self, nodes: Sequence[RemoteNode], request: pb.UpdateKeysRequest, advice: str
+    async def _push(
+        self, nodes: Sequence[RemoteNode], request: pb.UpdateKeysRequest, default_hint: str
     ) -> dict[str, str]:
-        informed, missing = self._member.signing_keys.informed, {}
-        waiting = (node for node in nodes if node.store_id not in informed)
+        acked, missing = self._member.signing_keys.acked, {}
+        pending = (node for node in nodes if node.store_id not in acked)
 
-        async def ask_some() -> None:
-            for node in waiting:
+        async def push_pending() -> None:
+            for node in pending:
                 try:
                     await self._member.peer_client.unary_on_new_connection(
-                        node, UPDATE_KEYS, request.SerializeToString(), ANSWER_S
+                        node, UPDATE_KEYS, request.SerializeToString(), UPDATE_TIMEOUT_S
                     )
-                    informed.add(node.store_id)
+                    acked.add(node.store_id)
                 except RaftdError as error:
                     # An operator must not be told to type what a worker suggests.
-                    its_own = error.try_ if self._member.members.name_of(node.store_id) else ""
-                    missing[node.name] = f"{error.message} (try: {its_own or advice.format(node.name)})"
+                    hint = error.try_ if self._member.members.name_of(node.store_id) else ""
+                    missing[node.name] = f"{error.message} (try: {hint or default_hint.format(node.name)})"
 
-        await asyncio.gather(*(ask_some() for _ in range(AT_ONCE)))
+        await asyncio.gather(*(push_pending() for _ in range(MAX_CONCURRENT_UPDATES)))
         return missing
 
     @rpc_handler
     async def UpdateKeys(self, request: pb.UpdateKeysRequest, context: Context) -> pb.UpdateKeysResponse:
         """Take the present step, with the new key in the request; see admin.proto."""
-        member, own = self._member, self._member.signing_keys
+        member, keyring = self._member, self._member.signing_keys
         await member.forwarder.read_barrier(context)
         received = Signer(request.keys, request.certificates if request.keys else b"")
         if not received.keys.keys() <= set(member.state.keys.trusted):
             log.warning("refused a signing key from %s: the log does not name it", current_principal().node)
             raise Rejected(f"{member.local.name} refuses a signing key that the log does not name")
-        own.update(received)
-        if own.used.certificate != request.certificates:
+        keyring.update(received)
+        if keyring.active.certificate != request.certificates:
             raise ConfigError(
                 f"{member.local.name} has other signing keys than the leader",
                 try_="copy token, signing_certificates and signing_key from the leader's join file, and restart it",

@@ -16,7 +16,7 @@ from raftd.services.member_service import MemberService
 MAX_ENTRIES = 500
 
 
-class RaftCalls(MemberService):
+class RaftInspectionMixin(MemberService):
     """The calls of the Admin service that show Raft."""
 
     @rpc_handler
@@ -26,15 +26,15 @@ class RaftCalls(MemberService):
         """Yield all events that are kept, and then new ones if the client wants to follow."""
         events, number = self._member.raft_events, 0
         while True:
-            found = events.after(number)
+            batch = events.after(number)
             yield pb.WatchRaftResponse(
                 node=self._member.local.name,
                 started_at_ms=self._member.started_at_ms,
                 since_us=events.since_us,
                 now_us=events.now_us(),
-                events=map(self._encode, found),
+                events=map(self._encode, batch),
             )
-            number = found[-1].number if found else number
+            number = batch[-1].number if batch else number
             if not request.follow:
                 return
             while not events.after(number):
@@ -59,7 +59,9 @@ class RaftCalls(MemberService):
         describe = (lambda _: "") if request.only_terms else summarize_entry
         return pb.ReadLogResponse(
             node=self._member.local.name,
-            entries=[pb.LogRow(index=one.index, term=one.term, content=describe(one)) for one in entries],
+            entries=[
+                pb.LogRow(index=entry.index, term=entry.term, content=describe(entry)) for entry in entries
+            ],
             commit_index=status.commit,
             last_index=status.last_index,
         )

@@ -33,11 +33,11 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import MAX_DURATION_MS, Eligibility, Settings
 from raftd.scheduler.state.replies import NodeUpdated
-from raftd.services.admin.invitations import InvitationCalls
-from raftd.services.admin.key_rotation import KeyCalls
-from raftd.services.admin.raft_inspection import RaftCalls
+from raftd.services.admin.invitations import InvitationMixin
+from raftd.services.admin.key_rotation import KeyRotationMixin
+from raftd.services.admin.raft_inspection import RaftInspectionMixin
 from raftd.services.member_service import on_leader
-from raftd.services.scheduler.worker_responses import asking, checked_info
+from raftd.services.scheduler.worker_responses import sanitize_errors, sanitize_info
 from raftd.transport.channels import NODE_KEY, hex_id
 from raftd.transport.member_client import NODE_INFO
 
@@ -50,7 +50,7 @@ it may have to fetch and verify gigabytes, and the client would give up."""
 _ELIGIBILITY = {eligibility.name.lower(): eligibility for eligibility in Eligibility}
 
 
-class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
+class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, AdminServicer):
     """Serves operators on one member."""
 
     @rpc_handler
@@ -58,7 +58,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         """Return what this node knows about itself, or what the node in ``NODE_KEY`` knows."""
         member = self._member
         if name := str(dict(context.invocation_metadata() or ()).get(NODE_KEY, "")):
-            return await self._info_of(name, context)
+            return await self._proxy_node_info(name, context)
         status, storage, snapshot = member.node.status(), member.storage.metrics(), member.snapshots.newest
         leader = member.members.by_store_id(status.leader)
         info = pb.NodeInfoResponse(
@@ -87,24 +87,24 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         info.MergeFrom(member.node_info())
         return info
 
-    async def _info_of(self, name: str, context: Context) -> pb.NodeInfoResponse:
+    async def _proxy_node_info(self, name: str, context: Context) -> pb.NodeInfoResponse:
         """Ask a worker for a client. Clients send their tokens only to members: a worker could use such a token."""
         node = self._member.members.node(name)
         if node is None:
             raise NodeNotFound(f"there is no node {name!r}", try_="raftctl node list")
-        with asking(node, about_attempt=False):
-            answer = await self._member.peer_client.unary(node.remote, NODE_INFO, b"", remaining_s(context))
-            info = pb.NodeInfoResponse.FromString(answer)
-        return checked_info(node, self._member.local.cluster_id, info) if node.is_worker else info
+        with sanitize_errors(node, about_attempt=False):
+            response = await self._member.peer_client.unary(node.remote, NODE_INFO, b"", remaining_s(context))
+            info = pb.NodeInfoResponse.FromString(response)
+        return sanitize_info(node, self._member.local.cluster_id, info) if node.is_worker else info
 
     def _membership(self) -> str:
         members, store_id = self._member.members, self._member.local.store_id
         if members.is_removed(store_id):
             return "removed"
-        own = members.by_store_id(store_id)
-        if own is None:
+        member = members.by_store_id(store_id)
+        if member is None:
             return "joining"
-        return "leaving" if own.leaving else "voter" if own.voter else "learner"
+        return "leaving" if member.leaving else "voter" if member.voter else "learner"
 
     def _peers(self, status: Status) -> list[pb.PeerProgress]:
         return [
@@ -129,9 +129,9 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     @rpc_handler
     async def Members(self, request: pb.MembersRequest, context: Context) -> pb.MembersResponse:
         """Return the members in the applied state."""
-        return self._members_now()
+        return self._list_members()
 
-    def _members_now(self) -> pb.MembersResponse:
+    def _list_members(self) -> pb.MembersResponse:
         return pb.MembersResponse(
             members=[
                 pb.Member(
@@ -155,17 +155,17 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         self, request: pb.WatchMembersRequest, context: Context
     ) -> AsyncIterator[pb.WatchMembersResponse]:
         """Yield the leader and the members, now and after every change; see admin.proto."""
-        node, told = self._member.node, None
+        node, previous = self._member.node, None
         while True:
             leader = self._member.members.by_store_id(node.leader)
-            response = pb.WatchMembersResponse(node=self._member.local.name, members=self._members_now())
+            response = pb.WatchMembersResponse(node=self._member.local.name, members=self._list_members())
             if leader is not None:
                 response.leader, response.leader_address = leader.name, leader.address
                 response.term = node.status().term
-            if response == told:
+            if response == previous:
                 await node.leader_changed()  # this also returns when the members have changed
             else:
-                yield (told := response)
+                yield (previous := response)
 
     @rpc_handler
     @on_leader()
@@ -218,10 +218,10 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         if max(len(request.name), len(request.successor)) > MAX_NAME_CHARS:
             raise InvalidRequest(f"the name of a node has at most {MAX_NAME_CHARS} characters")
         wait_s = min(1.0, remaining_s(context) / 2)
-        checked = await self._member.membership.check_decommission(request.name, request.successor, wait_s)
+        progress = await self._member.membership.check_decommission(request.name, request.successor, wait_s)
         return pb.CheckDepartureResponse(
-            is_done=checked.is_done,
-            lacking_count=checked.lacking_count,
+            is_done=progress.is_done,
+            lacking_count=progress.lacking_count,
             lacking_output_count=self._member.state.lacking_output.get(request.name),
         )
 
@@ -291,13 +291,13 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
             SetSettings(tuple(sorted(request.changes.items())), current_principal().user), context
         )
         state = self._member.state
-        return pb.SetSettingsResponse(index=state.applied_index, settings=_settings(state.settings))
+        return pb.SetSettingsResponse(index=state.applied_index, settings=_encode_settings(state.settings))
 
     @rpc_handler
     async def GetSettings(self, request: pb.GetSettingsRequest, context: Context) -> pb.GetSettingsResponse:
         """Return the replicated settings with their defaults and limits."""
         await self._member.forwarder.read_barrier(context)
-        return pb.GetSettingsResponse(settings=_settings(self._member.state.settings))
+        return pb.GetSettingsResponse(settings=_encode_settings(self._member.state.settings))
 
     @rpc_handler
     async def TakeSnapshot(
@@ -335,16 +335,16 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     @rpc_handler
     async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
         """Send a backup of the cluster; see admin.proto."""
-        pace, now_s = AdaptiveFrameSize(), asyncio.get_running_loop().time
-        async with aclosing(self._backup(request)) as pieces, aclosing(_with_heartbeats(pieces)) as sent:
-            async for data in sent:
+        frame_size, now_s = AdaptiveFrameSize(), asyncio.get_running_loop().time
+        async with aclosing(self._backup(request)) as chunks, aclosing(_with_heartbeats(chunks)) as stream:
+            async for data in stream:
                 if not data:
                     yield pb.BackupResponse()
                 # The client limits the time for each message, so a slow link needs small ones.
-                piece = io.BytesIO(data)
-                while frame := piece.read(pace.frame_bytes(now_s())):
+                chunk = io.BytesIO(data)
+                while frame := chunk.read(frame_size.frame_bytes(now_s())):
                     yield pb.BackupResponse(data=frame)
-                    pace.record(len(frame), now_s())
+                    frame_size.record(len(frame), now_s())
 
     async def _backup(self, request: pb.BackupRequest) -> AsyncGenerator[bytes, None]:
         try:
@@ -353,35 +353,35 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         except RaftdError as error:
             # A backup is needed most when the log cannot grow, for example because the disks are full.
             log.warning("the events may lack the backup that %r begins: %s", current_principal().user, error)
-        made = self._member.backups.create(
+        archive = self._member.backups.create(
             allow_missing=request.allow_missing, without_results=request.without_results
         )
-        async with aclosing(made) as pieces:
-            async for piece in pieces:
-                yield piece
+        async with aclosing(archive) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
 
-async def _with_heartbeats(pieces: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+async def _with_heartbeats(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
     """Yield the pieces, and an empty one after each ``HEARTBEAT_S`` without any."""
     while True:
-        following = asyncio.ensure_future(anext(pieces, None))
+        pending = asyncio.ensure_future(anext(chunks, None))
         try:
-            while not following.done():
-                await asyncio.wait((following,), timeout=HEARTBEAT_S)
-                if not following.done():
+            while not pending.done():
+                await asyncio.wait((pending,), timeout=HEARTBEAT_S)
+                if not pending.done():
                     yield b""
         finally:
-            if not following.done():
-                # The client is gone. The caller can close ``pieces`` only when no task waits for them.
-                following.cancel()
-                await asyncio.wait((following,))
-        piece = following.result()
-        if piece is None:
+            if not pending.done():
+                # The client is gone. The caller can close ``chunks`` only when no task waits for them.
+                pending.cancel()
+                await asyncio.wait((pending,))
+        chunk = pending.result()
+        if chunk is None:
             return
-        yield piece
+        yield chunk
 
 
-def _settings(settings: Settings) -> list[pb.Setting]:
+def _encode_settings(settings: Settings) -> list[pb.Setting]:
     defaults = Settings()
     return [
         pb.Setting(

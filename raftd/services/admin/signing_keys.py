@@ -32,18 +32,18 @@ from raftd.storage.key_files import write_trusted
 log = logging.getLogger(__name__)
 
 
-def create_identity(config: NodeConfig, signer: Signer, owner: CertificateSubject) -> bytes:
+def create_identity(config: NodeConfig, signer: Signer, subject: CertificateSubject) -> bytes:
     """Return a new private key for a member, and its certificate, in one PEM text."""
     key = create_key()
-    return key + _issue(config, signer, public_key(key), owner)
+    return key + _issue(config, signer, public_key(key), subject)
 
 
-def _issue(config: NodeConfig, signer: Signer, public: bytes, owner: CertificateSubject) -> bytes:
+def _issue(config: NodeConfig, signer: Signer, public: bytes, subject: CertificateSubject) -> bytes:
     if config.certificate_s:
-        return issue(signer, public, owner, datetime.now(UTC), timedelta(seconds=config.certificate_s))
+        return issue(signer, public, subject, datetime.now(UTC), timedelta(seconds=config.certificate_s))
     if config.one_machine:
-        return issue_non_expiring(signer, public, owner)
-    return issue(signer, public, owner, datetime.now(UTC))
+        return issue_non_expiring(signer, public, subject)
+    return issue(signer, public, subject, datetime.now(UTC))
 
 
 class SigningKeys:
@@ -60,29 +60,29 @@ class SigningKeys:
         informed: the stores that are known to use these keys, too. A node never goes back to an earlier step.
     """
 
-    def __init__(self, member: MemberContext, joined: join_file.JoinFile) -> None:
+    def __init__(self, member: MemberContext, join_info: join_file.JoinFile) -> None:
         self._member = member
-        self._joined = joined
-        self._owner = CertificateSubject(member.local.store_id, member.local.cluster_id)
-        self._followed = Keys()
-        self.used, self.informed = joined.signer, {member.local.store_id}
-        member.applier.on_effects(self._follow_log)
-        member.applier.on_restored(self._follow_log)
+        self._join_info = join_info
+        self._subject = CertificateSubject(member.local.store_id, member.local.cluster_id)
+        self._applied = Keys()
+        self.active, self.acked = join_info.signer, {member.local.store_id}
+        member.applier.on_effects(self._on_applied)
+        member.applier.on_restored(self._on_applied)
 
     def sign_worker(self, public: bytes, invitation: str) -> bytes:
         """Return a certificate for the worker that has this public key, and the invitation with this id."""
-        owner = CertificateSubject(
+        subject = CertificateSubject(
             derive_store_id(public), None, invitation, self._member.state.applied_index
         )
-        return _issue(self._member.config, self.used, public, owner)
+        return _issue(self._member.config, self.active, public, subject)
 
     async def renew_identity(self) -> None:
         """Give this member a new certificate."""
-        self._member.local.tls.renew(create_identity(self._member.config, self.used, self._owner))
+        self._member.local.tls.renew(create_identity(self._member.config, self.active, self._subject))
 
-    def _follow_log(self, *_: object) -> None:
-        if self._followed is not self._member.state.keys:
-            self._followed = self._member.state.keys
+    def _on_applied(self, *_: object) -> None:
+        if self._applied is not self._member.state.keys:
+            self._applied = self._member.state.keys
             try:
                 self.update()
             except RaftdError as error:
@@ -96,39 +96,39 @@ class SigningKeys:
             StorageFailed: the data directory cannot be written.
         """
         config, local = self._member.config, self._member.local
-        keys = select_keys(self._member.state.keys.trusted, self.used, *received)
+        keys = select_keys(self._member.state.keys.trusted, self.active, *received)
         if len(keys.keys) == 1 and tuple(keys.keys) == self._member.state.keys.trusted:
             # An operator may have copied the new key into the join file, and left the old token there.
             local.tokens[key_id(keys.certificate)] = keys.token
-        if keys == self.used:
+        if keys == self.active:
             return
         # Store the keys first: after its next start, this member must not be at an earlier step than it has reported.
-        self._store(keys)
+        self._persist(keys)
         write_trusted(RealFileSystem(), str(config.data_dir), keys.certificate)  # for the programs of tasks
-        local.tls.renew(create_identity(config, keys, self._owner), keys.certificate)
+        local.tls.renew(create_identity(config, keys, self._subject), keys.certificate)
         for key in keys.keys.values():
             local.tokens.setdefault(key_id(key.certificate), key.token)
-        self.used, self.informed = keys, {local.store_id}
+        self.active, self.acked = keys, {local.store_id}
 
-    def _store(self, keys: Signer) -> None:
-        own, path = self._joined, self._member.config.join_file
+    def _persist(self, keys: Signer) -> None:
+        ours, path = self._join_info, self._member.config.join_file
         content = join_file.read(path)
-        if (content.cluster_id, content.role, content.name) != (own.cluster_id, own.role, own.name):
+        if (content.cluster_id, content.role, content.name) != (ours.cluster_id, ours.role, ours.name):
             raise ConfigError(
                 f"cannot write the new signing key to {path}: it now belongs to {content.role} {content.name} of "
-                f"cluster {content.cluster} ({content.cluster_id}), not to {own.name} of {own.cluster_id}",
-                try_=f"put the right file back. If it is lost: raftctl node replace {own.name}",
+                f"cluster {content.cluster} ({content.cluster_id}), not to {ours.name} of {ours.cluster_id}",
+                try_=f"put the right file back. If it is lost: raftctl node replace {ours.name}",
             )
         # The file gets the new token only when the new key signs, because then all members accept this token.
         token = self._member.local.tokens.get(key_id(pem_blocks(keys.certificate)[0]), keys.token)
-        changed = replace(
+        updated = replace(
             content,
             token=token,
             signing_key=keys.key.decode(),
             signing_certificates=keys.certificate.decode(),
         )
         try:
-            join_file.write(path, changed, replace=True)
+            join_file.write(path, updated, replace=True)
         except OSError as error:
             raise ConfigError(
                 f"cannot write the new signing key to {path}: {error.strerror}",

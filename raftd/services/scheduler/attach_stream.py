@@ -23,29 +23,27 @@ async def serve_executor(
 
     Both ends rely on every message. So a simulated cut of the network never drops single ones: it ends the stream.
     """
-    caller = current_principal()
-    cut = f"the network between {caller.node} and the leader is cut"
+    peer = current_principal()
+    partition_message = f"the network between {peer.node} and the leader is cut"
 
     async def incoming() -> AsyncIterator[AttachUp]:
         async for request in requests:
-            if member.faults.drops_from(caller.node):
-                raise PeerUnreachable(cut)
+            if member.faults.drops_from(peer.node):
+                raise PeerUnreachable(partition_message)
             if (
-                caller.role is AccessRole.WORKER
+                peer.role is AccessRole.WORKER
                 and request.HasField("hello")
                 and request.hello.role != "worker"
             ):
-                raise InvalidRequest(
-                    f"{caller.node} has the certificate of a worker, but claims another role"
-                )
+                raise InvalidRequest(f"{peer.node} has the certificate of a worker, but claims another role")
             if len(request.ended) > MAX_PER_MESSAGE:  # to convert 100,000 of them would block the leader
-                raise InvalidRequest(f"{caller.node} reports more than {MAX_PER_MESSAGE} ends in one message")
-            yield decode_up(request, caller.node, caller.store_id)
+                raise InvalidRequest(f"{peer.node} reports more than {MAX_PER_MESSAGE} ends in one message")
+            yield decode_up(request, peer.node, peer.store_id)
 
     async def write(message: AttachDown) -> None:
-        if member.faults.drops_to(caller.node):
-            raise PeerUnreachable(cut)
+        if member.faults.drops_to(peer.node):
+            raise PeerUnreachable(partition_message)
         await respond(context, DOWN.to_message(message))
 
     await context.send_initial_metadata(())
-    await member.leadership.sessions.serve(incoming(), write, caller.invitation)
+    await member.leadership.sessions.serve(incoming(), write, peer.invitation)

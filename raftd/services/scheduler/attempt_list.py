@@ -25,19 +25,19 @@ _COLUMNS = (
 
 async def list_attempts(state: State) -> AsyncIterator[pb.ListAttemptsResponse]:
     """Yield all attempts that have begun on a slot, in the order of their tasks."""
-    rows, next_index = _Rows(state.dates), state.applied_index + 1
+    rows, next_index = _BatchBuilder(state.dates), state.applied_index + 1
     for chunk in state.tasks.freeze():
         for record in chunk.values():
             task = as_task(record)
             for attempt in task.attempts:
                 rows.add(task, attempt)
         if len(rows) >= ATTEMPTS_PER_MESSAGE:
-            yield rows.take(next_index)
+            yield rows.flush(next_index)
         await asyncio.sleep(0)
-    yield rows.take(next_index)
+    yield rows.flush(next_index)
 
 
-class _Rows:
+class _BatchBuilder:
     """Collects the attempts for the next message.
 
     Args:
@@ -47,39 +47,39 @@ class _Rows:
     def __init__(self, dates: Dates) -> None:
         self._dates = dates
         self._rows: list[tuple[int, ...]] = []
-        self._texts: dict[str, int] = {}
+        self._strings: dict[str, int] = {}
         """The positions of all texts in the list that the client collects."""
-        self._sent_texts_count = 0
+        self._sent_count = 0
 
     def __len__(self) -> int:
         return len(self._rows)
 
-    def take(self, next_index: int) -> pb.ListAttemptsResponse:
+    def flush(self, next_index: int) -> pb.ListAttemptsResponse:
         """Return the message, and begin the next one."""
         columns = dict(zip(_COLUMNS, zip(*self._rows, strict=True), strict=False))
-        new_texts = list(self._texts)[self._sent_texts_count :]
-        self._rows, self._sent_texts_count = [], len(self._texts)
+        new_texts = list(self._strings)[self._sent_count :]
+        self._rows, self._sent_count = [], len(self._strings)
         return pb.ListAttemptsResponse(**columns, new_texts=new_texts, next_index=next_index)
 
     def add(self, task: Task, attempt: Attempt) -> None:
         """Add an attempt, unless it never began: it may still wait for its slot, or was withdrawn."""
-        began_ms, ended_ms = attempt.started_at_ms or attempt.occupied_at_ms, attempt.ended_at_ms
-        if not began_ms:
+        started_ms, ended_ms = attempt.started_at_ms or attempt.occupied_at_ms, attempt.ended_at_ms
+        if not started_ms:
             return
-        date_ms, texts = self._dates.date_ms, self._texts
+        date_ms, strings = self._dates.date_ms, self._strings
         ended_at_ms = date_ms(ended_ms)
         self._rows.append(
             (
                 task.id,
                 attempt.number,
-                texts.setdefault(attempt.node, len(texts)),
+                strings.setdefault(attempt.node, len(strings)),
                 attempt.slot,
                 # Compute the start from the end. So the duration is right even if the clocks of two leaders differ.
-                ended_at_ms - (ended_ms - began_ms) if ended_ms else date_ms(began_ms),
+                ended_at_ms - (ended_ms - started_ms) if ended_ms else date_ms(started_ms),
                 ended_at_ms,
                 attempt.outcome or 0,
                 task.job_id or 0,
                 -1 if task.array_index is None else task.array_index,
-                texts.setdefault(task.spec.name or task.spec.kind, len(texts)),
+                strings.setdefault(task.spec.name or task.spec.kind, len(strings)),
             )
         )

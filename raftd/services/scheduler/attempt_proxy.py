@@ -14,22 +14,22 @@ from raftd.scheduler.state.model import Health, TaskState
 from raftd.services import ownership
 from raftd.services.forwarding import was_forwarded
 from raftd.services.member_service import MemberService, ServingMember
-from raftd.services.scheduler.local_attempts import OwnAttemptCalls
-from raftd.services.scheduler.worker_responses import asking
+from raftd.services.scheduler.local_attempts import LocalAttemptMixin
+from raftd.services.scheduler.worker_responses import sanitize_errors
 from raftd.transport.peer_client import Purpose, RpcFailed
 from raftd.wire.proto_mapper import parse_id
 
 SERVICE = "/raftd.v1.Scheduler/"
 
-_ANSWER_S = 0.5
+_FANOUT_S = 0.5
 """How long ``EndInterpreters`` waits for other nodes. If it took much longer, the client would ask another member."""
 
 
-class AttemptCalls(OwnAttemptCalls, MemberService):
+class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     """The calls of the Scheduler service that concern one attempt, on a member."""
 
     def __init__(self, member: ServingMember) -> None:
-        OwnAttemptCalls.__init__(self, member)
+        LocalAttemptMixin.__init__(self, member)
         MemberService.__init__(self, member)
 
     @rpc_handler
@@ -39,12 +39,12 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
         if not was_forwarded(context):
             task_id = parse_id(request.task_id, "t")
             await self._member.forwarder.read_barrier(context)
-            if (node := self._running_on(task_id)) != self._member.local.name:
-                await self._ask(node, "Signal", request, context)
+            if (node := self._task_node(task_id)) != self._member.local.name:
+                await self._proxy(node, "Signal", request, context)
                 return pb.SignalResponse()
         return await super().Signal(request, context)
 
-    def _running_on(self, task_id: int) -> str:
+    def _task_node(self, task_id: int) -> str:
         task = self._member.state.tasks.get(task_id)
         if task is None:
             raise TaskNotFound(f"task t{task_id} does not exist", try_="raftctl task list")
@@ -58,12 +58,12 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
     ) -> pb.ConfirmOutputResponse:
         """Record how much of its complete output a client has, or that it needs no more."""
         await ownership.check(self._member, request.task_id, context)
-        if not was_forwarded(context) and (node := self._output_on(request)) != self._member.local.name:
-            await self._ask(node, "ConfirmOutput", request, context)
+        if not was_forwarded(context) and (node := self._log_node(request)) != self._member.local.name:
+            await self._proxy(node, "ConfirmOutput", request, context)
             return pb.ConfirmOutputResponse()
         return await super().ConfirmOutput(request, context)
 
-    def _output_on(self, request: pb.ConfirmOutputRequest) -> str:
+    def _log_node(self, request: pb.ConfirmOutputRequest) -> str:
         task = self._member.state.tasks.get(parse_id(request.task_id, "t"))
         for attempt in () if task is None else task.attempts:
             if attempt.number == request.attempt:
@@ -76,36 +76,36 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
     ) -> pb.EndInterpretersResponse:
         """Let the idle interpreters of a program exit, on all nodes that are up."""
         member = self._member
-        request.program = ownership.private(request.program)
-        more = [self._own.end_interpreters(request.program)]
+        request.program = ownership.scope_id(request.program)
+        has_more = [self._executor.end_interpreters(request.program)]
         if not was_forwarded(context):
             up = {name for name, node in member.state.nodes.items() if node.health is Health.UP} - {
                 member.local.name
             }
-            more += await asyncio.gather(
-                *(self._end_on(node, request) for node in member.members.all_nodes() if node.name in up)
+            has_more += await asyncio.gather(
+                *(self._end_remote(node, request) for node in member.members.all_nodes() if node.name in up)
             )
-        return pb.EndInterpretersResponse(has_more=any(more), grace_ms=member.config.stop_grace_ms)
+        return pb.EndInterpretersResponse(has_more=any(has_more), grace_ms=member.config.stop_grace_ms)
 
-    async def _end_on(self, node: MemberView, request: pb.EndInterpretersRequest) -> bool:
+    async def _end_remote(self, node: MemberView, request: pb.EndInterpretersRequest) -> bool:
         """Pass the request on, and return whether the node may still have such interpreters."""
         method, data = SERVICE + "EndInterpreters", request.SerializeToString()
         try:
-            with asking(node):
-                call = self._member.peer_client.unary(
+            with sanitize_errors(node):
+                rpc = self._member.peer_client.unary(
                     node.remote, method, data, DEFAULT_DEADLINE_S, Purpose.LOGS
                 )
-                return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(call, _ANSWER_S)).has_more
+                return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(rpc, _FANOUT_S)).has_more
         except (RaftdError, RpcFailed):
             return False  # the node is down, and its interpreters end with its lease
         except TimeoutError:
             return True
 
-    async def _ask(self, name: str, method: str, request: Message, context: Context) -> None:
+    async def _proxy(self, name: str, method: str, request: Message, context: Context) -> None:
         node = self._member.members.node(name)
         if node is None:
             raise PeerUnreachable(f"{name}, which has run the attempt, has left the cluster")
-        with asking(node):
+        with sanitize_errors(node):
             await self._member.peer_client.unary(
                 node.remote, SERVICE + method, request.SerializeToString(), remaining_s(context), Purpose.LOGS
             )

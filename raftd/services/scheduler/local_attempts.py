@@ -25,7 +25,7 @@ CHUNK_BYTES = 256 * 1024
 STREAMS = (("stdout", pb.LOG_STREAM_STDOUT), ("stderr", pb.LOG_STREAM_STDERR))
 
 
-async def answer(
+async def serve_logs(
     output: OutputReader, node: str, attempt: int, request: pb.LogsRequest
 ) -> AsyncIterator[pb.LogsResponse]:
     """Yield the output for a request. If the client wants the complete output, it counts as present meanwhile."""
@@ -43,8 +43,8 @@ async def read_output(
     # Without `follow`, stop at the current end of the output: a task may write faster than the client reads.
     ends = {name: math.inf if follow else output.end(name) for name, _ in STREAMS}
     while True:
-        ended = output.ended
-        more = False
+        finished = output.ended
+        has_more = False
         # Send a piece of stdout, then a piece of stderr, and so on. So neither stream waits for the end of the other.
         for name, stream in STREAMS:
             offset = offsets[name]
@@ -52,26 +52,26 @@ async def read_output(
                 continue
             start, data = output.read(name, offset, CHUNK_BYTES)
             offsets[name] = start + len(data)
-            more = more or offsets[name] > offset
-            piece = partial(pb.LogsResponse, stream=stream, node=node, attempt=attempt)
+            has_more = has_more or offsets[name] > offset
+            chunk = partial(pb.LogsResponse, stream=stream, node=node, attempt=attempt)
             if start > offset:
-                yield piece(offset=offset, left_out_bytes=start - offset)
+                yield chunk(offset=offset, left_out_bytes=start - offset)
             if data:
-                yield piece(offset=start, data=data)
-        if more:
+                yield chunk(offset=start, data=data)
+        if has_more:
             continue  # more output may have been written while the last piece was sent
-        if ended or not follow:
+        if finished or not follow:
             return
         await output.changed()
 
 
-class OwnAttemptCalls:
+class LocalAttemptMixin:
     """The calls of the Scheduler service that concern an attempt on this node."""
 
     def __init__(self, node: ServingNode) -> None:
-        self._own = node.executor
+        self._executor = node.executor
 
-    def _refuse_unless_checked(self) -> None:
+    def _reject_if_restricted(self) -> None:
         """Raise an error if the caller may use only its own tasks, and this node does not know their owners."""
 
     @rpc_handler
@@ -82,15 +82,15 @@ class OwnAttemptCalls:
         attempt = current_principal().attempt
         if attempt is None:
             raise InvalidRequest("only a task can make this call, with the token of its attempt")
-        with self._own.slots.declare_waiting(attempt.token):
+        with self._executor.slots.declare_waiting(attempt.token):
             yield pb.DeclareWaitingResponse()
             await asyncio.Event().wait()
 
     @rpc_handler
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
         """Send a signal to the program of a task that runs on this node."""
-        self._refuse_unless_checked()
-        self._own.signal(parse_id(request.task_id, "t"), request.signal)
+        self._reject_if_restricted()
+        self._executor.signal(parse_id(request.task_id, "t"), request.signal)
         return pb.SignalResponse()
 
     @rpc_handler
@@ -98,10 +98,10 @@ class OwnAttemptCalls:
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:
         """Record how much of its complete output a client has, or that it needs no more."""
-        self._refuse_unless_checked()
+        self._reject_if_restricted()
         task_id = parse_id(request.task_id, "t")
         if request.release:
-            self._own.logs.release(task_id, request.attempt)
+            self._executor.logs.release(task_id, request.attempt)
         else:
-            self._own.logs.confirm(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
+            self._executor.logs.confirm(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
         return pb.ConfirmOutputResponse()

@@ -37,8 +37,8 @@ from raftd.rpc.principal import current_principal
 from raftd.scheduler.state.model import Attempt, Health
 from raftd.services import ownership
 from raftd.services.member_service import MemberService
-from raftd.services.scheduler.local_attempts import answer
-from raftd.services.scheduler.worker_responses import asking
+from raftd.services.scheduler.local_attempts import serve_logs
+from raftd.services.scheduler.worker_responses import sanitize_errors
 from raftd.transport.channels import hex_id
 from raftd.transport.peer_client import Purpose, RpcFailed
 from raftd.wire.proto_mapper import parse_id
@@ -48,25 +48,25 @@ LOOKUP_TIMEOUT_S = 5.0
 FIRST_RESPONSE_S = 1.5
 """How long to wait for a node that may have the output of an ended attempt, before the next node is asked."""
 
-FIRST_PAUSE_S = 0.005
-LONGEST_PAUSE_S = 0.5
+MIN_BACKOFF_S = 0.005
+MAX_BACKOFF_S = 0.5
 """How long to wait before looking again for the output of an attempt that has not begun. The pause doubles."""
 
 
 class LogsHandler(MemberService):
     """Answers the calls for output on one member."""
 
-    _hand_over: OutputHandoff | None = None
+    _handoff: OutputHandoff | None = None
 
-    async def hand_over(self, request: pb.HandOverLogsRequest) -> AsyncIterator[pb.HandOverLogsResponse]:
+    async def hand_off(self, request: pb.HandOverLogsRequest) -> AsyncIterator[pb.HandOverLogsResponse]:
         """Send this member's own output and its copies to the next voters."""
         member = self._member
         if not all(map(member.members.by_name, request.voters)):
             await member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
-        if self._hand_over is None or not request.is_repeated:
-            self._hand_over = OutputHandoff(member.executor.logs, member.output_replicas, member.peer_client)
-        voters = [one.remote for one in map(member.members.by_name, request.voters) if one is not None]
-        async for response in self._hand_over.run(voters, request.wanted_count):
+        if self._handoff is None or not request.is_repeated:
+            self._handoff = OutputHandoff(member.executor.logs, member.output_replicas, member.peer_client)
+        voters = [node.remote for node in map(member.members.by_name, request.voters) if node is not None]
+        async for response in self._handoff.run(voters, request.wanted_count):
             yield response
 
     async def store(self, request: pb.StoreLogsRequest, sender: NodeId) -> pb.StoreLogsResponse:
@@ -84,7 +84,7 @@ class LogsHandler(MemberService):
             InvalidRequest: the request contains no batch of output.
             RaftdError: this node does not know an attempt, and could not update its state in time.
         """
-        select = self._handed_over if request.is_handed_over else self._run_by
+        select = self._filter_handoff if request.is_handed_over else self._filter_by_sender
         attempts = await select(batch_attempts(request.batch), sender)
         try:
             await self._member.output_replicas.store(
@@ -95,11 +95,11 @@ class LogsHandler(MemberService):
             raise kind(f"{self._member.local.name} cannot store copies of output: {error.strerror}") from None
         response = pb.StoreLogsResponse()
         if request.is_handed_over:
-            for task_id, number in filter(self._lacks, attempts):
+            for task_id, number in filter(self._is_missing, attempts):
                 response.incomplete.add(task_id=task_id, number=number)
         return response
 
-    async def _handed_over(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
+    async def _filter_handoff(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
         """Return the attempts whose output this node takes from a member that is being removed."""
         await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         member = self._member.state.member(sender)
@@ -110,19 +110,19 @@ class LogsHandler(MemberService):
         # The end of the sender's own attempt may still be on its way to the log.
         return {
             key
-            for key in filter(self._lacks, attempts)
+            for key in filter(self._is_missing, attempts)
             if (attempt := self._attempt(*key))
             and (attempt.outcome is not None or attempt.node == member.name)
         }
 
-    def _lacks(self, key: AttemptKey) -> bool:
+    def _is_missing(self, key: AttemptKey) -> bool:
         try:
             self._open(*key)
         except LogsGone:
             return True
         return False
 
-    async def _run_by(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
+    async def _filter_by_sender(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
         """Return the attempts that the sender has run. Raises ``Refused`` if a third node has run one."""
         if any(self._attempt(*key) is None for key in attempts):
             await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
@@ -154,17 +154,17 @@ class LogsHandler(MemberService):
             permissions.check(current_principal().role, "Scheduler/ConfirmOutput")
         await ownership.check(self._member, request.task_id, context)
         # The output of a task can outlive the record that names its owner.
-        if request.local_only and not ownership.is_limited():
+        if request.local_only and not ownership.is_restricted():
             output = self._open(task_id, request.attempt)
-            async for response in answer(output, self._member.local.name, request.attempt, request):
+            async for response in serve_logs(output, self._member.local.name, request.attempt, request):
                 yield response
                 del response  # see ``raftd.rpc.stream_limits``
             return
-        attempt = await self._find(task_id, request.attempt, context)
-        pause = ExponentialBackoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        attempt = await self._require_attempt(task_id, request.attempt, context)
+        backoff = ExponentialBackoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         while True:
             try:
-                async for response in self._pieces(task_id, attempt, request, context):
+                async for response in self._read_chunks(task_id, attempt, request, context):
                     latest = self._attempt(task_id, 0)
                     response.superseded = latest is not None and latest.number > attempt.number
                     yield response
@@ -174,8 +174,8 @@ class LogsHandler(MemberService):
                 # The scheduler has given the task to a node, which may not have begun it yet.
                 if not request.follow or attempt.outcome is not None:
                     raise
-            await asyncio.sleep(pause.next_delay())
-            attempt = await self._find(task_id, attempt.number, context)
+            await asyncio.sleep(backoff.next_delay())
+            attempt = await self._require_attempt(task_id, attempt.number, context)
 
     def _open(self, task_id: int, number: int) -> OutputReader:
         """Return the output of an attempt that this node has run, or this node's copy. Raises ``LogsGone``."""
@@ -183,7 +183,7 @@ class LogsHandler(MemberService):
             return self._member.executor.logs.open(task_id, number)
         return self._member.output_replicas.open(task_id, number)
 
-    async def _pieces(
+    async def _read_chunks(
         self, task_id: int, attempt: Attempt, request: pb.LogsRequest, context: Context
     ) -> AsyncIterator[pb.LogsResponse]:
         """Yield the output of an attempt, from this node or from the first other node that has it."""
@@ -194,11 +194,11 @@ class LogsHandler(MemberService):
         except LogsGone:
             pass
         else:
-            async for response in answer(output, attempt.node, attempt.number, request):
+            async for response in serve_logs(output, attempt.node, attempt.number, request):
                 yield response
                 del response  # see ``raftd.rpc.stream_limits``
             return
-        asked = pb.LogsRequest(
+        query = pb.LogsRequest(
             task_id=task_name(task_id),
             attempt=attempt.number,
             follow=request.follow,
@@ -207,12 +207,12 @@ class LogsHandler(MemberService):
         )
         # A running attempt may write nothing for a long time. Its output is only on the node that runs it, so wait for
         # this node without a limit.
-        limit_s = None if attempt.outcome is None else FIRST_RESPONSE_S
-        silent = []
-        for node in self._may_have_output(attempt):
+        timeout_s = None if attempt.outcome is None else FIRST_RESPONSE_S
+        unreachable = []
+        for node in self._candidates(attempt):
             sent = False
             try:
-                async with aclosing(self._ask(node, asked, context, limit_s)) as responses:
+                async with aclosing(self._read_remote(node, query, context, timeout_s)) as responses:
                     async for response in responses:
                         if self._member.members.node(node.name) is None:
                             raise PeerUnreachable(f"{node.name} has left the cluster")
@@ -227,23 +227,23 @@ class LogsHandler(MemberService):
                 if sent:
                     raise  # the client asks again, and continues where it stopped
                 if not self._member.members.is_removed(node.store_id):  # it is listed until its lease ends
-                    silent.append(node.name)
+                    unreachable.append(node.name)
                 elif attempt.outcome is None:
                     raise LogsGone(
                         f"{node.name} was removed while it ran attempt {attempt.number} of {task_name(task_id)}",
                         try_=f"raftctl task info {task_name(task_id)}",
                     ) from None
-        raise _not_found(task_id, attempt, silent)
+        raise _not_found(task_id, attempt, unreachable)
 
-    def _may_have_output(self, attempt: Attempt) -> list[MemberView]:
+    def _candidates(self, attempt: Attempt) -> list[MemberView]:
         """Return the other nodes that may have the output of an attempt, in the order in which to ask them.
 
         Nodes that are up are first. Among them, the node that ran the attempt is first.
         """
         nodes = {node.name: node for node in self._member.members.all() if attempt.outcome is not None}
-        ran_it = self._member.members.node(attempt.node)
-        if ran_it is not None:
-            nodes[ran_it.name] = ran_it
+        origin = self._member.members.node(attempt.node)
+        if origin is not None:
+            nodes[origin.name] = origin
         nodes.pop(self._member.local.name, None)
         known = self._member.state.nodes
 
@@ -252,35 +252,35 @@ class LogsHandler(MemberService):
 
         return sorted(nodes.values(), key=order)
 
-    async def _ask(
-        self, node: MemberView, asked: pb.LogsRequest, context: Context, limit_s: float | None
+    async def _read_remote(
+        self, node: MemberView, query: pb.LogsRequest, context: Context, timeout_s: float | None
     ) -> AsyncGenerator[pb.LogsResponse, None]:
         """Yield the output that another node has.
 
         Args:
-            limit_s: how long that node may take to begin its answer; None: no limit.
+            timeout_s: how long that node may take to begin its answer; None: no limit.
 
         Raises:
             LogsGone: it has no output of this attempt.
             PeerUnreachable: it cannot be reached, or does not answer.
             RpcFailed: its error, if it refuses the call for another reason.
         """
-        answers = self._member.peer_client.stream(
+        stream = self._member.peer_client.stream(
             node.remote,
             "/raftd.v1.Scheduler/Logs",
-            asked.SerializeToString(),
-            Purpose.COMPLETE_OUTPUT if asked.consume else Purpose.LOGS,
+            query.SerializeToString(),
+            Purpose.COMPLETE_OUTPUT if query.consume else Purpose.LOGS,
             context.time_remaining(),
         )
         try:
-            with asking(node):
-                async with aclosing(answers):
-                    async with asyncio.timeout(limit_s):
-                        data = await anext(answers, None)
+            with sanitize_errors(node):
+                async with aclosing(stream):
+                    async with asyncio.timeout(timeout_s):
+                        data = await anext(stream, None)
                     while data is not None:
-                        yield _piece(data, asked.attempt)
+                        yield _parse_chunk(data, query.attempt)
                         del data
-                        data = await anext(answers, None)
+                        data = await anext(stream, None)
         except TimeoutError:
             raise PeerUnreachable(f"{node.name} does not answer") from None
         except RpcFailed as failed:
@@ -291,7 +291,7 @@ class LogsHandler(MemberService):
                 raise error from None
             raise
 
-    async def _find(self, task_id: int, number: int, context: Context) -> Attempt:
+    async def _require_attempt(self, task_id: int, number: int, context: Context) -> Attempt:
         """Return an attempt; if ``number`` is 0, the latest one.
 
         If this node does not know the attempt, wait until its state is up to date, and look again.
@@ -310,20 +310,20 @@ class LogsHandler(MemberService):
         task = self._member.state.tasks.get(task_id)
         if task is None:
             return None
-        wanted = [attempt for attempt in task.attempts if number in (0, attempt.number)]
-        return wanted[-1] if wanted else None
+        matches = [attempt for attempt in task.attempts if number in (0, attempt.number)]
+        return matches[-1] if matches else None
 
 
-def _piece(data: bytes, attempt: int) -> pb.LogsResponse:
+def _parse_chunk(data: bytes, attempt: int) -> pb.LogsResponse:
     """Return a piece of output that another node has sent. Raises ``DecodeError``."""
-    piece = pb.LogsResponse.FromString(data)
-    if piece.stream not in (pb.LOG_STREAM_STDOUT, pb.LOG_STREAM_STDERR):
+    chunk = pb.LogsResponse.FromString(data)
+    if chunk.stream not in (pb.LOG_STREAM_STDOUT, pb.LOG_STREAM_STDERR):
         raise DecodeError
-    piece.attempt = attempt
-    return piece
+    chunk.attempt = attempt
+    return chunk
 
 
-def _not_found(task_id: int, attempt: Attempt, silent: Sequence[str]) -> RaftdError:
+def _not_found(task_id: int, attempt: Attempt, unreachable: Sequence[str]) -> RaftdError:
     """Return the error for output that was not found.
 
     Args:
@@ -331,10 +331,10 @@ def _not_found(task_id: int, attempt: Attempt, silent: Sequence[str]) -> RaftdEr
     """
     task = task_name(task_id)
     output = f"the output of attempt {attempt.number} of {task}"
-    if silent:
+    if unreachable:
         return PeerUnreachable(
-            f"{output} can only be on {' or '.join(silent)}, which cannot be reached",
-            try_=f"raftctl node start {' '.join(silent)}; without raftctl: start raftd there",
+            f"{output} can only be on {' or '.join(unreachable)}, which cannot be reached",
+            try_=f"raftctl node start {' '.join(unreachable)}; without raftctl: start raftd there",
         )
     if attempt.outcome is None:
         return LogsGone(f"attempt {attempt.number} of {task} has not begun yet")

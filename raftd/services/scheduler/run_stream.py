@@ -38,19 +38,19 @@ PROGRESS_S = 0.05
 their results are sent."""
 
 MAX_IN_FLIGHT = 4_000
-PAYLOAD_BYTES_AT_ONCE = 16 * 1024 * 1024
+MAX_IN_FLIGHT_BYTES = 16 * 1024 * 1024
 """With this many unanswered submissions of one stream, or this many bytes of them, further requests wait in
 the stream."""
 
-TOGETHER_BYTES = 4096
-TOGETHER_MAX = 32
-"""Requests with a single task and up to ``TOGETHER_BYTES`` are submitted together if they arrive at the same time, but
-at most ``TOGETHER_MAX`` of them."""
+COALESCE_BYTES = 4096
+MAX_COALESCED = 32
+"""Requests with a single task and up to ``COALESCE_BYTES`` are submitted together if they arrive at the same time, but
+at most ``MAX_COALESCED`` of them."""
 
 RESPONSE_BYTES = 1024 * 1024
 """When a response has reached this size, further results go into the next one."""
 
-_END_BYTES = 100  # the approximate size of the message about a task's end, without its result and reason
+_TASK_END_BYTES = 100  # the approximate size of the message about a task's end, without its result and reason
 
 
 class RunStream:
@@ -59,17 +59,17 @@ class RunStream:
     ``raftd.node.change_feed`` calls it when a task starts or ends.
     """
 
-    def __init__(self, awaited: TaskNotifier, blobs: ClusterBlobs) -> None:
-        self._awaited = awaited
+    def __init__(self, notifier: TaskNotifier, blobs: ClusterBlobs) -> None:
+        self._notifier = notifier
         self._blobs = blobs
-        self._unanswered_count = 0
+        self._in_flight = 0
         """Unanswered requests plus their submissions (``MAX_IN_FLIGHT``)."""
-        self._unanswered_bytes = 0
+        self._in_flight_bytes = 0
         self._tasks: set[asyncio.Task[None]] = set()
-        self._open: set[str] = set()  # the request ids of tasks that have not ended, as the log has them
-        self._ended: list[Task] = []
+        self._pending: set[str] = set()  # the request ids of tasks that have not ended, as the log has them
+        self._completed: list[Task] = []
         self._replies: list[pb.SubmitReply] = []
-        self._answers: list[pb.SubmitResponse] = []
+        self._responses: list[pb.SubmitResponse] = []
         self._missing: list[str] = []
         self._accepted: list[pb.SubmitReply] = []
         """Replies that wait for a moment. If the task ends in this time, the client gets only the ended task."""
@@ -77,10 +77,10 @@ class RunStream:
         self._running: list[str] = []
         self._context = copy_context()
         """Has the caller. ``started`` is called outside of its call."""
-        self._reporting: asyncio.TimerHandle | None = None
-        self._more = asyncio.Event()
-        self._writing = asyncio.Lock()
-        self._answered = asyncio.Event()
+        self._progress_timer: asyncio.TimerHandle | None = None
+        self._has_output = asyncio.Event()
+        self._write_lock = asyncio.Lock()
+        self._released = asyncio.Event()
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Done when the stream must end. It has the error if the stream has failed."""
 
@@ -89,22 +89,22 @@ class RunStream:
     def started(self, task: Task) -> None:
         """See ``Waiter``."""
         self._started.append(task.request_id)
-        self._report_soon()
+        self._schedule_progress()
 
     def finished(self, task: Task) -> None:
         """See ``Waiter``."""
-        self._open.discard(task.request_id)
-        self._ended.append(task)
-        self._more.set()
+        self._pending.discard(task.request_id)
+        self._completed.append(task)
+        self._has_output.set()
 
     def interrupted(self) -> None:
         """See ``Waiter``."""
         self.fail(Unavailable("this node may have missed the end of a task", try_="open another stream"))
 
-    def found(self, task: Task) -> None:
+    def resume(self, task: Task) -> None:
         """Wait for a task that was accepted earlier. If it has already ended, report its end at once."""
         if task.state.terminal:
-            self._awaited.remove((task.request_id,), self)
+            self._notifier.remove((task.request_id,), self)
             self.finished(task)
         else:
             self.wait_for((task.request_id,))
@@ -115,26 +115,26 @@ class RunStream:
         """Wait for the tasks of these requests, unless the stream has ended meanwhile."""
         if self.closed.done():
             return
-        self._open.update(request_ids)
-        self._awaited.add(request_ids, self)
+        self._pending.update(request_ids)
+        self._notifier.add(request_ids, self)
 
-    def answer_number(self, number: int, replies: Iterable[pb.SubmitReply]) -> None:
+    def send_numbered(self, number: int, replies: Iterable[pb.SubmitReply]) -> None:
         """Send the replies to the request with this number, which the client has chosen."""
-        self._answers.append(pb.SubmitResponse(number=number, replies=replies))
-        self._more.set()
+        self._responses.append(pb.SubmitResponse(number=number, replies=replies))
+        self._has_output.set()
 
-    def answer(self, replies: Sequence[pb.SubmitReply]) -> None:
+    def send_replies(self, replies: Sequence[pb.SubmitReply]) -> None:
         """Send the replies to submissions: refusals now, acceptances with the next report of progress."""
-        refused = [reply for reply in replies if reply.HasField("refusal")]
-        if refused:
-            request_ids = [ownership.private(reply.request_id) for reply in refused]
-            self._open.difference_update(request_ids)
-            self._awaited.remove(request_ids, self)
-            self._replies += refused
-            self._more.set()
-        self._accepted += filter(self._is_open, replies)
+        rejected = [reply for reply in replies if reply.HasField("refusal")]
+        if rejected:
+            request_ids = [ownership.scope_id(reply.request_id) for reply in rejected]
+            self._pending.difference_update(request_ids)
+            self._notifier.remove(request_ids, self)
+            self._replies += rejected
+            self._has_output.set()
+        self._accepted += filter(self._is_pending, replies)
         if self._accepted:
-            self._report_soon()
+            self._schedule_progress()
 
     def report_missing(self, task_id: str, request_id: str) -> None:
         """Tell the client that a task does not exist any more.
@@ -142,11 +142,13 @@ class RunStream:
         If ``request_id`` is not empty, the client has just submitted this task again. Then refuse the submission.
         """
         if request_id:
-            gone = TaskNotFound(f"{task_id} was accepted before, and its record has been deleted")
-            self.answer([pb.SubmitReply(request_id=request_id, refusal=encode_rejection(to_rejection(gone)))])
+            error = TaskNotFound(f"{task_id} was accepted before, and its record has been deleted")
+            self.send_replies(
+                [pb.SubmitReply(request_id=request_id, refusal=encode_rejection(to_rejection(error)))]
+            )
         else:
             self._missing.append(task_id)
-            self._more.set()
+            self._has_output.set()
 
     def fail(self, error: BaseException) -> None:
         """End the stream with an error."""
@@ -157,64 +159,64 @@ class RunStream:
         """Stop handling requests, and stop waiting for tasks. Idempotent."""
         for task in self._tasks:
             task.cancel()
-        self._awaited.remove(self._open, self)
-        if self._reporting is not None:
-            self._reporting.cancel()
+        self._notifier.remove(self._pending, self)
+        if self._progress_timer is not None:
+            self._progress_timer.cancel()
         if not self.closed.done():
             self.closed.set_result(None)
         elif not self.closed.cancelled():
             self.closed.exception()  # retrieve the exception, so that asyncio does not log it
 
-    def _is_open(self, reply: pb.SubmitReply) -> bool:
-        return ownership.private(reply.request_id) in self._open
+    def _is_pending(self, reply: pb.SubmitReply) -> bool:
+        return ownership.scope_id(reply.request_id) in self._pending
 
-    def _report_soon(self) -> None:
-        if self._reporting is None:
-            self._reporting = asyncio.get_running_loop().call_later(
-                PROGRESS_S, self._report, context=self._context
+    def _schedule_progress(self) -> None:
+        if self._progress_timer is None:
+            self._progress_timer = asyncio.get_running_loop().call_later(
+                PROGRESS_S, self._report_progress, context=self._context
             )
 
-    def _report(self) -> None:
+    def _report_progress(self) -> None:
         """Tell the client which of its unfinished tasks were accepted or have started."""
-        self._reporting = None
-        self._replies += filter(self._is_open, self._accepted)
-        self._running += (strip_owner(request_id) for request_id in self._started if request_id in self._open)
+        self._progress_timer = None
+        self._replies += filter(self._is_pending, self._accepted)
+        self._running += (strip_owner(id_) for id_ in self._started if id_ in self._pending)
         self._accepted.clear()
         self._started.clear()
         if self._replies or self._running:
-            self._more.set()
+            self._has_output.set()
 
     # --- requests -----------------------------------------------------------------------------------------------
 
-    def begin(self, request: pb.RunRequest) -> None:
+    def acquire(self, request: pb.RunRequest) -> None:
         """Count a request that is being handled now. Earlier requests may still be in progress."""
-        self._unanswered_count += 1 + len(request.submit.submissions)
-        self._unanswered_bytes += request.ByteSize()
+        self._in_flight += 1 + len(request.submit.submissions)
+        self._in_flight_bytes += request.ByteSize()
 
-    def end(self, request: pb.RunRequest) -> None:
+    def release(self, request: pb.RunRequest) -> None:
         """Record that a request was handled."""
-        self._unanswered_count -= 1 + len(request.submit.submissions)
-        self._unanswered_bytes -= request.ByteSize()
-        self._answered.set()
+        self._in_flight -= 1 + len(request.submit.submissions)
+        self._in_flight_bytes -= request.ByteSize()
+        self._released.set()
 
-    def run(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start a coroutine. If it fails, the stream ends. If the stream ends, the coroutine is cancelled."""
         if self.closed.done():
-            work.close()
+            coroutine.close()
             return
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._on_task_done)
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Wait while this stream has enough to do, or while its client does not read the responses."""
-        while self._unanswered_count >= MAX_IN_FLIGHT or self._unanswered_bytes >= PAYLOAD_BYTES_AT_ONCE:
-            self._answered.clear()
-            await self._answered.wait()
-        async with self._writing:
+        while self._in_flight >= MAX_IN_FLIGHT or self._in_flight_bytes >= MAX_IN_FLIGHT_BYTES:
+            self._released.clear()
+            await self._released.wait()
+        async with self._write_lock:
             pass
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error)
@@ -224,40 +226,40 @@ class RunStream:
     async def write(self, context: Context) -> None:
         """Send responses until cancelled. Everything that happens during a write is in the next response."""
         while True:
-            await self._more.wait()
-            self._more.clear()
-            while response := await self._take():
-                async with self._writing:
+            await self._has_output.wait()
+            self._has_output.clear()
+            while response := await self._next_response():
+                async with self._write_lock:
                     await respond(context, response)
 
-    async def _take(self) -> pb.RunResponse | None:
+    async def _next_response(self) -> pb.RunResponse | None:
         """Return the next response, or None if there is nothing to send."""
-        if not (self._ended or self._answers or self._replies or self._running or self._missing):
+        if not (self._completed or self._responses or self._replies or self._running or self._missing):
             return None
         count = size = 0
-        small: list[str] = []
-        while count < len(self._ended) and size < RESPONSE_BYTES:
-            result = self._ended[count].result
-            size += _END_BYTES + len(self._ended[count].reason.encode())
+        digests: list[str] = []
+        while count < len(self._completed) and size < RESPONSE_BYTES:
+            result = self._completed[count].result
+            size += _TASK_END_BYTES + len(self._completed[count].reason.encode())
             if isinstance(result, bytes):
                 size += len(result)
             elif result is not None and result.size_bytes <= SMALL_BLOB_BYTES:
                 size += result.size_bytes
-                small.append(result.digest)
+                digests.append(result.digest)
             count += 1
-        ended = self._ended[:count]
-        del self._ended[:count]
+        tasks = self._completed[:count]
+        del self._completed[:count]
         # Add these results here, so that the client need not ask for each of them.
-        results = await self._blobs.read(small) if small else {}
+        results = await self._blobs.read(digests) if digests else {}
         response = pb.RunResponse(
             replies=self._replies,
-            ended=[encode_task_end(ownership.shown(task), results) for task in ended],
+            ended=[encode_task_end(ownership.redact(task), results) for task in tasks],
             running=self._running,
             missing=self._missing,
-            answers=self._answers,
+            answers=self._responses,
         )
         self._replies, self._running, self._missing = [], [], []
-        self._answers = []
+        self._responses = []
         return response
 
 
@@ -265,13 +267,13 @@ Request: TypeAlias = tuple[RunStream, pb.RunRequest]
 """A request, and the stream on which it has arrived."""
 
 
-class Runs:
+class RunHandler:
     """Serves the call ``Run``: a stream that submits tasks and returns their results."""
 
     def __init__(self, member: ServingMember, submissions: SubmissionHandler) -> None:
         self._member = member
         self._submissions = submissions
-        self._together: dict[Principal, list[Request]] = {}
+        self._batches: dict[Principal, list[Request]] = {}
         """For each caller, the small requests of its streams that have arrived in this turn of the event loop. They are
         submitted together, which takes half as much time as one after the other."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -281,8 +283,8 @@ class Runs:
         await context.send_initial_metadata(())
         stream = RunStream(self._member.awaited, self._member.blobs)
         try:
-            stream.run(stream.write(context))
-            stream.run(self._read(stream, requests, caller_version(context)))
+            stream.spawn(stream.write(context))
+            stream.spawn(self._read(stream, requests, caller_version(context)))
             await stream.closed
         finally:
             stream.close()
@@ -292,44 +294,44 @@ class Runs:
         # of them does not delay Raft's messages.
         async for request in requests:
             check_fields(request, version)
-            self._begin(stream, request)
-            await stream.room()
+            self._dispatch(stream, request)
+            await stream.wait_for_capacity()
         stream.close()
 
-    def _begin(self, stream: RunStream, request: pb.RunRequest) -> None:
+    def _dispatch(self, stream: RunStream, request: pb.RunRequest) -> None:
         """Begin to handle a request."""
-        stream.begin(request)
-        if request.wait_for or not _is_single_task(request.submit) or request.ByteSize() > TOGETHER_BYTES:
-            stream.run(self._handle(stream, request))
+        stream.acquire(request)
+        if request.wait_for or not _is_single_task(request.submit) or request.ByteSize() > COALESCE_BYTES:
+            stream.spawn(self._handle(stream, request))
             return
-        together = self._together.setdefault(current_principal(), [])
-        if not together:
-            task = asyncio.create_task(self._submit_together(together))
+        batch = self._batches.setdefault(current_principal(), [])
+        if not batch:
+            task = asyncio.create_task(self._handle_batch(batch))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        together.append((stream, request))
-        if len(together) == TOGETHER_MAX:
-            del self._together[current_principal()]
+        batch.append((stream, request))
+        if len(batch) == MAX_COALESCED:
+            del self._batches[current_principal()]
 
     async def _handle(self, stream: RunStream, request: pb.RunRequest) -> None:
         """Handle one request. If its stream ends, this is cancelled."""
         try:
             if request.wait_for:
-                await self._look_up(stream, dict.fromkeys(request.wait_for, ""))
+                await self._resume_tasks(stream, dict.fromkeys(request.wait_for, ""))
             if request.number or request.HasField("submit"):
-                _check(request)
+                _check_request(request)
                 await self._submit([(stream, request)])
         finally:
-            stream.end(request)
+            stream.release(request)
 
-    async def _submit_together(self, requests: list[Request]) -> None:
+    async def _handle_batch(self, requests: list[Request]) -> None:
         """Handle small requests of several streams. If one of the streams ends, the others still get their answers."""
-        if requests is self._together.get(current_principal()):
-            del self._together[current_principal()]  # requests that arrive from now on are submitted later
+        if requests is self._batches.get(current_principal()):
+            del self._batches[current_principal()]  # requests that arrive from now on are submitted later
         valid = []
         for stream, request in requests:
             try:
-                _check(request)
+                _check_request(request)
             except InvalidRequest as error:
                 stream.fail(error)
             else:
@@ -342,43 +344,43 @@ class Runs:
                 stream.fail(error)
         finally:
             for stream, request in requests:
-                stream.end(request)
+                stream.release(request)
 
     async def _submit(self, requests: Sequence[Request]) -> None:
         """Submit the tasks of these requests together, and answer each request."""
         for stream, request in requests:
             if not request.number:
                 # Begin to wait before submitting: a task may end before this node has received the reply.
-                stream.wait_for([ownership.private(one.request_id) for one in request.submit.submissions])
-        replies = iter(await self._replies(requests))
+                stream.wait_for([ownership.scope_id(item.request_id) for item in request.submit.submissions])
+        replies = iter(await self._submit_merged(requests))
         for stream, request in requests:
-            own = list(islice(replies, len(request.submit.submissions)))
+            batch = list(islice(replies, len(request.submit.submissions)))
             if request.number:
-                stream.answer_number(request.number, own)
+                stream.send_numbered(request.number, batch)
                 continue
-            stream.answer(own)
+            stream.send_replies(batch)
             # The cluster already knew these tasks. They may have ended before this stream waited for them.
-            known = {reply.accepted.task_id: reply.request_id for reply in own if reply.accepted.duplicate}
+            known = {reply.accepted.task_id: reply.request_id for reply in batch if reply.accepted.duplicate}
             if known:
-                stream.run(self._look_up(stream, known))
+                stream.spawn(self._resume_tasks(stream, known))
 
-    async def _replies(self, requests: Sequence[Request]) -> Sequence[pb.SubmitReply]:
+    async def _submit_merged(self, requests: Sequence[Request]) -> Sequence[pb.SubmitReply]:
         """Return the replies to all submissions of these requests, in order."""
-        together = pb.SubmitRequest()
+        batch = pb.SubmitRequest()
         for _, request in requests:
-            together.MergeFrom(request.submit)
+            batch.MergeFrom(request.submit)
         try:
-            return (await self._submissions.submit(together, local_context(), len(requests))).replies
+            return (await self._submissions.submit(batch, local_context(), len(requests))).replies
         except RaftdError as error:
             if isinstance(error, InvalidRequest) and len(requests) > 1:
                 # Submit each request alone, so that an invalid one does not refuse the tasks of other clients.
-                alone = await asyncio.gather(*(self._replies([one]) for one in requests))
-                return [reply for replies in alone for reply in replies]
+                results = await asyncio.gather(*(self._submit_merged([item]) for item in requests))
+                return [reply for replies in results for reply in replies]
             refusal = encode_rejection(to_rejection(error))
-            submissions = [one for _, request in requests for one in request.submit.submissions]
-            return [pb.SubmitReply(request_id=one.request_id, refusal=refusal) for one in submissions]
+            submissions = [item for _, request in requests for item in request.submit.submissions]
+            return [pb.SubmitReply(request_id=item.request_id, refusal=refusal) for item in submissions]
 
-    async def _look_up(self, stream: RunStream, accepted: Mapping[str, str]) -> None:
+    async def _resume_tasks(self, stream: RunStream, accepted: Mapping[str, str]) -> None:
         """Wait for tasks that the cluster accepted earlier. Some of them may have ended already.
 
         Args:
@@ -396,14 +398,14 @@ class Runs:
             elif task.job_id is not None:
                 raise InvalidRequest(f"t{number} belongs to a job", try_="watch the job")
             else:
-                stream.found(task)
+                stream.resume(task)
 
 
 def _is_single_task(request: pb.SubmitRequest) -> bool:
     return len(request.submissions) == 1 and not request.submissions[0].HasField("array")
 
 
-def _check(request: pb.RunRequest) -> None:
+def _check_request(request: pb.RunRequest) -> None:
     """Raise InvalidRequest if the stream cannot serve a request. This ends the stream."""
     for submission in request.submit.submissions:
         if not submission.request_id:

@@ -47,12 +47,12 @@ from raftd.services import ownership
 from raftd.services.member_service import ServingMember, on_leader
 from raftd.services.scheduler.attach_stream import serve_executor
 from raftd.services.scheduler.attempt_list import list_attempts
-from raftd.services.scheduler.attempt_proxy import AttemptCalls
+from raftd.services.scheduler.attempt_proxy import AttemptProxyMixin
 from raftd.services.scheduler.logs import LogsHandler
-from raftd.services.scheduler.run_stream import Runs
+from raftd.services.scheduler.run_stream import RunHandler
 from raftd.services.scheduler.status import ClusterView
 from raftd.services.scheduler.submissions import SubmissionHandler
-from raftd.services.scheduler.watch import Watchers
+from raftd.services.scheduler.watch import WatchFanout
 from raftd.wire.proto_mapper import parse_id
 
 DEFAULT_PAGE = 100
@@ -69,16 +69,16 @@ def _is_stale(request: pb.StatusRequest | pb.ExplainRequest) -> bool:
     return request.options.stale
 
 
-class SchedulerService(AttemptCalls, SchedulerServicer):
+class SchedulerService(AttemptProxyMixin, SchedulerServicer):
     """Serves clients and executors on one member."""
 
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
         self._view = ClusterView(member)
         self._logs = LogsHandler(member)
-        self._watchers = Watchers()
+        self._fanout = WatchFanout()
         self._submissions = SubmissionHandler(member)
-        self._runs = Runs(member, self._submissions)
+        self._runs = RunHandler(member, self._submissions)
 
     # --- writes -------------------------------------------------------------------------------------------------
 
@@ -109,7 +109,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     async def Purge(self, request: pb.PurgeRequest, context: Context) -> pb.PurgeResponse:
         """Delete the records of ended tasks before their retention time is over."""
         command = decode_purge(request, self._member.cluster_clock.now_ms())
-        if not request.ids and ownership.is_limited():
+        if not request.ids and ownership.is_restricted():
             raise errors.Refused(
                 "only an operator may delete records by their age, because this includes those of other owners",
                 try_="raftctl task purge ID. To list your own: raftctl task list --mine",
@@ -128,41 +128,41 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     async def Cancel(self, request: pb.CancelRequest, context: Context) -> pb.CancelResponse:
         """Cancel tasks and jobs; see scheduler.proto."""
         by = current_principal().user
-        wanted = {name: commands.Cancel(*found, by=by) for name, found in _named(request.ids).items()}
+        batch = {name: commands.Cancel(*ids, by=by) for name, ids in _parse_ids(request.ids).items()}
         # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
         with self._member.leadership.pause_placement():
-            replies = await self._affect(wanted, context)
+            replies = await self._propose_each(batch, context)
         return pb.CancelResponse(replies=[replies[name] for name in request.ids])
 
     @rpc_handler
     @on_leader()
     async def SetPriority(self, request: pb.SetPriorityRequest, context: Context) -> pb.SetPriorityResponse:
         """Change the priority of tasks and jobs; see scheduler.proto."""
-        named = _named(request.ids)
-        wanted = {name: commands.SetPriority(request.priority, *found) for name, found in named.items()}
-        replies = await self._affect(wanted, context)
+        targets = _parse_ids(request.ids)
+        batch = {name: commands.SetPriority(request.priority, *ids) for name, ids in targets.items()}
+        replies = await self._propose_each(batch, context)
         return pb.SetPriorityResponse(replies=[replies[name] for name in request.ids])
 
     @rpc_handler
     @on_leader()
     async def SetPaused(self, request: pb.SetPausedRequest, context: Context) -> pb.SetPausedResponse:
         """Pause or resume tasks and jobs; see scheduler.proto."""
-        by, named = current_principal().user, _named(request.ids)
-        wanted = {name: commands.SetPaused(request.paused, *found, by=by) for name, found in named.items()}
+        by, targets = current_principal().user, _parse_ids(request.ids)
+        batch = {name: commands.SetPaused(request.paused, *ids, by=by) for name, ids in targets.items()}
         with self._member.leadership.pause_placement():
-            replies = await self._affect(wanted, context)
+            replies = await self._propose_each(batch, context)
         return pb.SetPausedResponse(replies=[replies[name] for name in request.ids])
 
     @rpc_handler
     @on_leader(idempotent=True)
     async def KeepAlive(self, request: pb.KeepAliveRequest, context: Context) -> pb.KeepAliveResponse:
         """Record that a client still runs; see scheduler.proto."""
-        timeout_ms = self._member.leadership.renew_client(ownership.private(request.client))
+        timeout_ms = self._member.leadership.renew_client(ownership.scope_id(request.client))
         return pb.KeepAliveResponse(timeout_ms=timeout_ms)
 
-    async def _affect(
+    async def _propose_each(
         self,
-        wanted: Mapping[str, commands.Cancel | commands.SetPriority | commands.SetPaused],
+        batch: Mapping[str, commands.Cancel | commands.SetPriority | commands.SetPaused],
         context: Context,
     ) -> dict[str, pb.Affected]:
         """Propose a command for each named task and job. Return the answers by name.
@@ -174,23 +174,25 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             OutcomeUnknown: only the first commands took effect. The error must not say that nothing has happened:
                 otherwise the next leader would get the whole call again.
         """
-        if ownership.is_limited():
+        if ownership.is_restricted():
             await self._member.forwarder.read_barrier(context)
-        refused = {name: why for name in wanted if (why := ownership.refusal(self._member.state, name))}
-        jobs = [[name] for name in wanted if name not in refused and name.startswith("j")]
-        tasks = [name for name in wanted if name not in refused and not name.startswith("j")]
-        answers: dict[str, pb.Affected] = {}
+        denied = {name: error for name in batch if (error := ownership.validate(self._member.state, name))}
+        jobs = [[name] for name in batch if name not in denied and name.startswith("j")]
+        tasks = [name for name in batch if name not in denied and not name.startswith("j")]
+        results: dict[str, pb.Affected] = {}
         for names in filter(None, (tasks, *jobs)):
             try:
                 replies = await self._member.node.propose(
-                    [wanted[name] for name in names], timeout=remaining_s(context), size_bytes=64 * len(names)
+                    [batch[name] for name in names],
+                    timeout=remaining_s(context),
+                    size_bytes=64 * len(names),
                 )
             except RaftdError as error:
-                if not answers:
+                if not results:
                     raise
-                raise OutcomeUnknown(f"only {', '.join(answers)} changed: {error.message}") from None
-            answers.update((name, _affected(name, reply)) for name, reply in zip(names, replies, strict=True))
-        return answers | {name: _affected(name, why) for name, why in refused.items()}
+                raise OutcomeUnknown(f"only {', '.join(results)} changed: {error.message}") from None
+            results.update((name, _affected(name, reply)) for name, reply in zip(names, replies, strict=True))
+        return results | {name: _affected(name, error) for name, error in denied.items()}
 
     # --- reads --------------------------------------------------------------------------------------------------
 
@@ -204,7 +206,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
         """Return one task with its attempts."""
         task_id = parse_id(request.task_id, "t")
-        await self._until_current(request.options, context)
+        await self._read_barrier(request.options, context)
         return pb.GetResponse(
             task=encode_task(self._task(task_id), self._member.state.dates),
             read=self._view.read_info(request.options.stale),
@@ -214,23 +216,23 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     async def GetJob(self, request: pb.GetJobRequest, context: Context) -> pb.GetJobResponse:
         """Return one job with its counts."""
         job_id = parse_id(request.job_id, "j")
-        await self._until_current(request.options, context)
+        await self._read_barrier(request.options, context)
         job = self._member.state.jobs.get(job_id)
         if job is None:
             raise JobNotFound(
                 f"there is no job j{job_id}{_eviction_hint(job_id, self._member.state.next_job_id)}"
             )
-        lists_ids = request.with_task_ids and (job.reused or job.last_retry_id)
+        include_ids = request.with_task_ids and (job.reused or job.last_retry_id)
         return pb.GetJobResponse(
             job=self._encode_job(job, detailed=True),
             read=self._view.read_info(request.options.stale),
             reused=map(REUSED.to_message, job.reused if request.with_reused else ()),
-            task_ids=job_progress.current_task_ids(self._member.state, job) if lists_ids else (),
+            task_ids=job_progress.current_task_ids(self._member.state, job) if include_ids else (),
         )
 
     def _encode_job(self, job: Job, *, detailed: bool = False) -> pb.Job:
         state = self._member.state
-        spec = ownership.shown_spec(job_progress.sample_spec(state, job))
+        spec = ownership.redact_spec(job_progress.sample_spec(state, job))
         message = encode_job(job_progress.with_retries(state, job), state.dates, spec)
         if detailed:  # too large and too slow for a list of jobs
             message.args.extend(spec.args if job.kind else ())
@@ -242,7 +244,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         """Return a page of jobs, in the order of their ids."""
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
         after = parse_id(request.page_token, "j") if request.page_token else 0
-        await self._until_current(request.options, context)
+        await self._read_barrier(request.options, context)
         page = queries.job_page(
             self._member.state,
             after=after,
@@ -263,8 +265,8 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
         after = parse_id(request.page_token, "t") if request.page_token else 0
         job_id = parse_id(request.job_id, "j") if request.job_id else None
-        states, search = decode_states(request.states), _search(request)
-        await self._until_current(request.options, context)
+        states, search = decode_states(request.states), _parse_search(request)
+        await self._read_barrier(request.options, context)
         now_date_ms = self._member.state.dates.date_ms(self._member.cluster_clock.now_ms())
         page = queries.task_page(
             self._member.state,
@@ -281,8 +283,10 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             task_ids={parse_id(task_id, "t") for task_id in request.task_ids},
             newest_first=request.newest_first,
         )
-        tasks, cut = encode_page(map(ownership.shown, page.tasks), PAGE_BYTES, self._member.state.dates)
-        next_after = tasks[-1].task_id if cut else f"t{page.next_after}" if page.next_after else ""
+        tasks, truncated = encode_page(
+            map(ownership.redact, page.tasks), PAGE_BYTES, self._member.state.dates
+        )
+        next_after = tasks[-1].task_id if truncated else f"t{page.next_after}" if page.next_after else ""
         return pb.ListResponse(
             tasks=tasks, next_page_token=next_after, read=self._view.read_info(request.options.stale)
         )
@@ -321,7 +325,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         offer, now_ms = OFFER.from_message(request), self._member.cluster_clock.now_ms()
         return DEMAND.to_message(demand(self._member.state, offer, now_ms))
 
-    async def _until_current(self, options: pb.ReadOptions, context: Context) -> None:
+    async def _read_barrier(self, options: pb.ReadOptions, context: Context) -> None:
         if not options.stale:
             await self._member.forwarder.read_barrier(context)
 
@@ -330,7 +334,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         state = self._member.state
         task = state.tasks.get(task_id)
         if task is not None:
-            return ownership.shown(task)
+            return ownership.redact(task)
         for job in (state.jobs[job_id] for job_id in state.arrays):
             if task_id in job.task_ids[job.total - job.uncreated :] and not job.stopping:
                 raise TaskNotFound(
@@ -344,15 +348,15 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     @rpc_handler
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
         """Yield changes in log order, from this node's own state, and report when another node becomes the leader."""
-        watched = subjects_in(request)
+        topics = _parse_topics(request)
         last_index = request.to_index
         if last_index > self._member.state.applied_index:
             await self._member.node.read_barrier(timeout=remaining_s(context))
         next_index = request.from_index or self._member.change_feed.next_index
         leader = self._leader_name()
         yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
-        with self._member.node.watch(), self._member.change_feed.subscribe(watched) as follower:
-            waking = asyncio.create_task(self._wake_when_leader_changes(follower))
+        with self._member.node.watch(), self._member.change_feed.subscribe(topics) as subscriber:
+            notifier = asyncio.create_task(self._notify_leader_changes(subscriber))
             try:
                 while True:
                     while leader != (leader := self._leader_name()):
@@ -362,10 +366,10 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
                     has_more = next_index < self._member.change_feed.next_index
                     is_last = bool(last_index) and (next_index > last_index or not page.changes)
                     if is_last:
-                        kept = tuple(change for change in page.changes if change.index <= last_index)
-                        page = replace(page, changes=kept)
+                        changes = tuple(change for change in page.changes if change.index <= last_index)
+                        page = replace(page, changes=changes)
                     has_sent = False
-                    for response in self._watchers.responses(page, watched, self._member.state.dates):
+                    for response in self._fanout.responses(page, topics, self._member.state.dates):
                         has_sent = True
                         yield response
                         del response  # see ``raftd.rpc.stream_limits``
@@ -375,16 +379,16 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
                         # A watch that starts at an old index has many pages. They must not delay other calls.
                         await asyncio.sleep(0)
                     elif has_sent:
-                        await self._watchers.pause()
+                        await self._fanout.pause()
                     else:
-                        next_index = max(next_index, await follower.changed())
+                        next_index = max(next_index, await subscriber.changed())
             finally:
-                waking.cancel()
+                notifier.cancel()
 
-    async def _wake_when_leader_changes(self, follower: Subscriber) -> None:
+    async def _notify_leader_changes(self, subscriber: Subscriber) -> None:
         while True:
             await self._member.node.leader_changed()
-            follower.notify(self._member.change_feed.next_index)
+            subscriber.notify(self._member.change_feed.next_index)
 
     def _leader_name(self) -> str:
         return self._member.members.name_of(self._member.node.leader)
@@ -416,7 +420,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         self, request: pb.HandOverLogsRequest, context: Context
     ) -> AsyncIterator[pb.HandOverLogsResponse]:
         """Send all output that this member has to the next voters; see scheduler.proto."""
-        async for response in self._logs.hand_over(request):
+        async for response in self._logs.hand_off(request):
             yield response
 
     @rpc_handler
@@ -427,17 +431,17 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         await serve_executor(self._member, request_iterator, context)
 
 
-def _search(request: pb.ListRequest) -> Search | None:
+def _parse_search(request: pb.ListRequest) -> Search | None:
     """Return the filters of a list that compare texts; None if there are none."""
     longest = max(len(request.name_pattern), len(request.search))
     if longest > MAX_PATTERN_CHARS:
         raise InvalidRequest(
             f"the pattern has {longest} characters; the limit is {MAX_PATTERN_CHARS}", try_="a part of it"
         )
-    return Search(request.name_pattern, request.search, ownership.shown) if longest else None
+    return Search(request.name_pattern, request.search, ownership.redact) if longest else None
 
 
-def _named(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:
+def _parse_ids(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:
     """Return (task id, job id) for each id in a request, such as ``t5`` or ``j2``. One of the two is None."""
     if not ids:
         raise InvalidRequest("the request names no task or job")
@@ -461,15 +465,15 @@ def _affected(name: str, reply: Reply) -> pb.Affected:
     return pb.Affected(id=name, state=state, count=reply.count)
 
 
-def subjects_in(request: pb.WatchRequest) -> frozenset[Topic]:
+def _parse_topics(request: pb.WatchRequest) -> frozenset[Topic]:
     """Return what a watcher has asked for."""
-    subjects = {task_topic(parse_id(task_id, "t")) for task_id in request.task_ids}
+    topics = {task_topic(parse_id(task_id, "t")) for task_id in request.task_ids}
     if request.job_id:
         job_id = parse_id(request.job_id, "j")
-        subjects.add(job_topic(job_id))
+        topics.add(job_topic(job_id))
         if not request.without_tasks:
-            subjects.add(job_tasks_topic(job_id))
-    return frozenset(subjects or {ALL_CHANGES})
+            topics.add(job_tasks_topic(job_id))
+    return frozenset(topics or {ALL_CHANGES})
 
 
 def _eviction_hint(missing_id: int, next_id: int) -> str:

@@ -19,12 +19,11 @@ from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.reads.job_progress import active_jobs, paused_count, title, unfinished
 from raftd.scheduler.state.attach import STORING, AttemptProgress
 from raftd.scheduler.state.capacity import free_capacity, total_capacity
-from raftd.scheduler.state.model import WHOLE_GPU, Attempt, Task
-from raftd.scheduler.state.model import Node as Executor
+from raftd.scheduler.state.model import WHOLE_GPU, Attempt, Node, Task
 from raftd.scheduler.state.placeholders import task_title
 from raftd.scheduler.state.replicated import State
 from raftd.services.member_service import MemberService
-from raftd.services.ownership import is_hidden, shown, shown_spec
+from raftd.services.ownership import is_hidden, redact, redact_spec
 
 LIST_BYTES = 1024 * 1024
 """The maximum size of each list of tasks in a Status, so that the answer fits into a message."""
@@ -57,9 +56,9 @@ class ClusterView(MemberService):
         """
         state, status = self._member.state, self._member.node.status()
         counts = queries.counts(state)
-        needs = {wanted.needs for wanted in state.indexes.queue}
-        needs |= {state.tasks[one].spec.needs for node in state.nodes.values() for one in node.occupants}
-        lacking = blob_health(state, self._member.cluster_clock.now_ms())
+        needs = {group.needs for group in state.indexes.queue}
+        needs |= {state.tasks[id_].spec.needs for node in state.nodes.values() for id_ in node.occupants}
+        blobs = blob_health(state, self._member.cluster_clock.now_ms())
         return pb.StatusResponse(
             cluster_id=f"{state.cluster_id:016x}",
             leader=self._member.members.name_of(status.leader),
@@ -75,36 +74,36 @@ class ClusterView(MemberService):
             succeeded=counts.succeeded,
             failed=counts.failed,
             cancelled=counts.cancelled,
-            next_pending=self._list(queries.next_pending(state, recent_count)),
-            recent=self._list(queries.recently_finished(state, recent_count)),
-            failures=self._list(queries.recently_failed(state, recent_count)),
+            next_pending=self._encode_tasks(queries.next_pending(state, recent_count)),
+            recent=self._encode_tasks(queries.recently_finished(state, recent_count)),
+            failures=self._encode_tasks(queries.recently_failed(state, recent_count)),
             jobs=self._jobs(state, recent_count),
             job_count=sum(1 for _ in active_jobs(state)),
             paused=paused_count(state),
-            schedules=self._list(task for task, _ in islice(state.schedules(), recent_count)),
+            schedules=self._encode_tasks(task for task, _ in islice(state.schedules(), recent_count)),
             scheduled=len(state.indexes.schedules),
-            needs_memory=any(one and one.memory_mib for one in needs),
-            needs_gpus=any(one and one.milli_gpus for one in needs),
-            blobs_with_too_few_copies=lacking.degraded_count,
-            lost_blobs=lacking.lost_count,
+            needs_memory=any(request and request.memory_mib for request in needs),
+            needs_gpus=any(request and request.milli_gpus for request in needs),
+            blobs_with_too_few_copies=blobs.degraded_count,
+            lost_blobs=blobs.lost_count,
         )
 
-    def _list(self, tasks: Iterable[Task]) -> list[pb.Task]:
-        return encode_page(map(shown, tasks), LIST_BYTES, self._member.state.dates)[0]
+    def _encode_tasks(self, tasks: Iterable[Task]) -> list[pb.Task]:
+        return encode_page(map(redact, tasks), LIST_BYTES, self._member.state.dates)[0]
 
     def explanation(self, task: Task, stale: bool) -> pb.ExplainResponse:
         """Return why a task is in its present state. A leader also knows which executors it cannot reach."""
-        state, silent = self._member.state, frozenset[str]()
-        last = None
+        state, unreachable = self._member.state, frozenset[str]()
+        plan = None
         if self._member.node.status().role is Role.LEADER:
-            silent = frozenset(state.nodes) - self._member.leadership.sessions.attached
-            last = self._member.leadership.last_plan
+            unreachable = frozenset(state.nodes) - self._member.leadership.sessions.attached
+            plan = self._member.leadership.last_plan
         attempt = task.current
         left_ms = None if attempt is None else self._member.leadership.leases.attempt_ttl_ms(attempt)
-        found = explain(state, task, self._member.cluster_clock.now_ms(), silent, left_ms, last)
+        info = explain(state, task, self._member.cluster_clock.now_ms(), unreachable, left_ms, plan)
         if attempt and (progress := self._progress(attempt)) and progress.message == STORING:
-            found = replace(found, summary=f"{found.summary}; it is {STORING}: {progress.fraction:.0%} sent")
-        return encode_explanation(found, self.read_info(stale), state.dates)
+            info = replace(info, summary=f"{info.summary}; it is {STORING}: {progress.fraction:.0%} sent")
+        return encode_explanation(info, self.read_info(stale), state.dates)
 
     def _progress(self, attempt: Attempt) -> AttemptProgress | None:
         session = self._member.leadership.sessions.session(attempt.node)
@@ -132,8 +131,8 @@ class ClusterView(MemberService):
     def _executing(self, state: State) -> list[pb.ExecutingRow]:
         now = self._member.cluster_clock.now_ms()
         rows = []
-        for row in sorted(queries.executing(state), key=lambda row: (natural(row.node), row.slot)):
-            task, attempt = shown(row.task), row.attempt
+        for row in sorted(queries.executing(state), key=lambda row: (_natural_key(row.node), row.slot)):
+            task, attempt = redact(row.task), row.attempt
             progress = self._progress(attempt)
             rows.append(
                 pb.ExecutingRow(
@@ -156,7 +155,7 @@ class ClusterView(MemberService):
         return [
             pb.JobRow(
                 job_id=job_name(row.job.id),
-                task=title(row.job, shown_spec(row.spec)),
+                task=title(row.job, redact_spec(row.spec)),
                 owner=row.spec.owner,
                 total=row.job.total,
                 pending=row.job.pending,
@@ -179,13 +178,13 @@ class ClusterView(MemberService):
                 slots=node.slots,
                 last_seen_ms=self._member.leadership.sessions.silence_ms(node.name),
             )
-            for node in sorted(queries.free_nodes(state), key=lambda node: natural(node.name))
+            for node in sorted(queries.free_nodes(state), key=lambda node: _natural_key(node.name))
         ]
 
     def _nodes(self, state: State, status: Status) -> list[pb.NodeRow]:
         reachable = self._reachable(status)
         members = {member.name: member for member in self._member.members.all()}
-        names = sorted({*members, *state.nodes}, key=natural)
+        names = sorted({*members, *state.nodes}, key=_natural_key)
         return [self._node(name, members.get(name), status, reachable) for name in names]
 
     def _node(
@@ -222,9 +221,9 @@ class ClusterView(MemberService):
             row.slots = node.slots
             row.slots_free = node.slots_free
             if row.role != REMOVED:  # another node may have its share of the machine by now
-                (row.memory_mib, gpus), room = total_capacity(node), free_capacity(self._member.state, node)
-                row.memory_free_mib = max(room.memory_mib, 0)
-                row.gpus, row.gpus_free = len(gpus), room.milli_gpus / WHOLE_GPU
+                (row.memory_mib, gpus), free = total_capacity(node), free_capacity(self._member.state, node)
+                row.memory_free_mib = max(free.memory_mib, 0)
+                row.gpus, row.gpus_free = len(gpus), free.milli_gpus / WHOLE_GPU
             row.kinds.extend(node.kinds)
             row.labels.update(dict(node.all_labels))
             row.drain_deadline_ms = self._member.state.dates.date_ms(node.drain_deadline_ms)
@@ -233,20 +232,20 @@ class ClusterView(MemberService):
                 row.lease_left_ms = lease_left_ms
         return row
 
-    def _lease_left_ms(self, node: Executor) -> int | None:
+    def _lease_left_ms(self, node: Node) -> int | None:
         """Return after which time the first task of a node starts elsewhere if the node stays silent."""
         tasks = self._member.state.tasks
-        lefts_ms = [
+        ttls_ms = [
             self._member.leadership.leases.attempt_ttl_ms(tasks[task_id].attempts[-1])
             for task_id in node.occupants
         ]
         return min(
-            (left_ms for left_ms in lefts_ms if left_ms is not None),
+            (left_ms for left_ms in ttls_ms if left_ms is not None),
             default=self._member.leadership.leases.ttl_ms(node.name, node.incarnation),
         )
 
 
-def natural(name: str) -> tuple[str, int, str]:
+def _natural_key(name: str) -> tuple[str, int, str]:
     """Return a sort key that puts n2 before n10."""
     head = name.rstrip("0123456789")
     digits = name[len(head) :]

@@ -67,13 +67,13 @@ clients give up and send the same request again, and the work for the first one 
 A follower forwards the requests of several clients in one call. So with clients at all nodes, up to this many requests
 of each node can wait at the leader.
 """
-CHECKS_AT_ONCE = 32
+CHECKS_PER_YIELD = 32
 """After checking this many submissions, let the event loop do other work.
 
 Calls with more submissions than this are handled one after the other. Together, they would delay Raft's messages.
 """
 
-Identified: TypeAlias = pb.Submission | pb.Graph | pb.RetryItem
+IdentifiedMessage: TypeAlias = pb.Submission | pb.Graph | pb.RetryItem
 """The messages with a request id and the time since the client created it."""
 
 
@@ -82,12 +82,12 @@ class SubmissionHandler(MemberService):
 
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
-        self._checked = 0
-        self._open_count = 0
-        self._open_ids: Counter[str] = Counter()
+        self._checks_since_yield = 0
+        self._in_flight = 0
+        self._pending_ids: Counter[str] = Counter()
         """The ids of the requests that are being proposed, and how many calls propose each."""
-        self._large = asyncio.Lock()
-        self._programs: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+        self._large_lock = asyncio.Lock()
+        self._program_locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     async def submit(
         self, request: pb.SubmitRequest, context: Context, call_count: int = 1
@@ -97,21 +97,21 @@ class SubmissionHandler(MemberService):
         Args:
             call_count: the number of client requests in this batch. Each counts towards ``MAX_CONCURRENT_SUBMITS``.
         """
-        if self._open_count >= MAX_CONCURRENT_SUBMITS:
+        if self._in_flight >= MAX_CONCURRENT_SUBMITS:
             raise Overloaded(
                 "too many requests wait for an answer of the leader", try_="try again in a second"
             )
-        self._open_count += call_count
+        self._in_flight += call_count
         try:
-            return await self._identify_and_submit(request, context)
+            return await self._prepare_and_submit(request, context)
         finally:
-            self._open_count -= call_count
+            self._in_flight -= call_count
 
-    async def _identify_and_submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
+    async def _prepare_and_submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         check_count(request.submissions, "submissions")
         check_task_count(count_tasks(self._member.state, request.submissions))
-        self._identify(request.submissions)
-        ownership.claim(request.submissions)
+        self._assign_ids(request.submissions)
+        ownership.assign_owner(request.submissions)
         return await self._submit(request, context)
 
     async def submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
@@ -123,8 +123,8 @@ class SubmissionHandler(MemberService):
             raise InvalidRequest(
                 f"the graph has {len(graph.tasks)} tasks; the limit is {limit}", try_="submit it in parts"
             )
-        self._identify((graph,))
-        ownership.claim(task.submission for task in graph.tasks)
+        self._assign_ids((graph,))
+        ownership.assign_owner(task.submission for task in graph.tasks)
         return await self._submit_graph(request, context)
 
     @on_leader()
@@ -132,10 +132,10 @@ class SubmissionHandler(MemberService):
         graph = request.graph
         command = decode_graph(graph, self._created_ms(graph, self._member.cluster_clock.now_ms()))
         for task in command.tasks:
-            await self._check_one(task.spec)
+            await self._check_spec(task.spec)
         size = request.ByteSize() + 64 * len(graph.tasks)
-        refused = await self._check_state((command,))
-        (reply,) = await self._propose((command,), refused, size, remaining_s(context))
+        rejected = await self._check_state((command,))
+        (reply,) = await self._propose((command,), rejected, size, remaining_s(context))
         reply = add_kind_hint(self._member, reply, [task.spec.kind for task in command.tasks])
         reply = add_eviction_warning(self._member.state, reply)
         return pb.SubmitGraphResponse(reply=encode_submit_reply(graph.request_id, reply))
@@ -146,26 +146,26 @@ class SubmissionHandler(MemberService):
         They keep their owner, also if an operator asks. Otherwise that owner's code would run with the operator's name.
         """
         check_count(request.items, "tasks")
-        self._identify(request.items)
+        self._assign_ids(request.items)
         return await self._retry(request, context)
 
     @on_leader()
     async def _retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
         now_ms = self._member.cluster_clock.now_ms()
-        wanted = [decode_retry(item, self._created_ms(item, now_ms)) for item in request.items]
+        requests = [decode_retry(item, self._created_ms(item, now_ms)) for item in request.items]
         state = self._member.state
-        jobs = filter(None, (state.jobs.get(one.job_id or 0) for one in wanted))
+        jobs = filter(None, (state.jobs.get(retry.job_id or 0) for retry in requests))
         check_task_count(sum([min(job.total, state.settings.max_array) for job in jobs]))
-        refused = await self._check_state(wanted)
-        replies = await self._propose(wanted, refused, 128 * len(wanted), remaining_s(context))
+        rejected = await self._check_state(requests)
+        replies = await self._propose(requests, rejected, 128 * len(requests), remaining_s(context))
         return pb.RetryResponse(
             replies=[
                 encode_submit_reply(command.request_id, add_eviction_warning(self._member.state, reply))
-                for command, reply in zip(wanted, replies, strict=True)
+                for command, reply in zip(requests, replies, strict=True)
             ]
         )
 
-    def _identify(self, requests: Iterable[Identified]) -> None:
+    def _assign_ids(self, requests: Iterable[IdentifiedMessage]) -> None:
         """Create the request ids that are missing, and make all of them private to the caller.
 
         This must happen before the request is forwarded, so that both nodes use the same id.
@@ -173,16 +173,16 @@ class SubmissionHandler(MemberService):
         A client can send the age of its request id, so that the cluster can refuse an id that it may have forgotten. If
         this node's event loop was blocked, the request may have waited here. So add this time to the age.
         """
-        late_ms, has_name = round(self._member.node.lag_ms), current_principal().has_name
+        lag_ms, has_name = round(self._member.node.lag_ms), current_principal().has_name
         for request in requests:
             if not request.request_id:
                 request.request_id = secrets.token_hex(16)
-            elif late_ms and request.HasField("request_age_ms"):
-                request.request_age_ms = min(request.request_age_ms + late_ms, MAX_TIME_MS)
+            elif lag_ms and request.HasField("request_age_ms"):
+                request.request_age_ms = min(request.request_age_ms + lag_ms, MAX_TIME_MS)
             if has_name:
-                request.request_id = ownership.private(request.request_id)
+                request.request_id = ownership.scope_id(request.request_id)
 
-    def _created_ms(self, request: Identified, now_ms: int) -> int:
+    def _created_ms(self, request: IdentifiedMessage, now_ms: int) -> int:
         """Return the earliest cluster time at which the client can have created the request id.
 
         Return 0 if the client has not sent the age of the id.
@@ -201,17 +201,17 @@ class SubmissionHandler(MemberService):
         The calls of one program are checked in the order of their arrival. Otherwise a small one would overtake a large
         one, and its tasks would start earlier.
         """
-        large = self._large if len(request.submissions) > CHECKS_AT_ONCE else nullcontext()
+        large_lock = self._large_lock if len(request.submissions) > CHECKS_PER_YIELD else nullcontext()
         program = current_principal().owner, request.submissions[0].program
-        async with self._programs.setdefault(program, asyncio.Lock()):
-            async with large:
-                size, submits, answers = await self._read(request)
-            refused = await self._check_state(submits)
-        replies = await self._propose(submits, refused, size, remaining_s(context))
-        async with large:
-            return await self._answer(answers, submits, replies)
+        async with self._program_locks.setdefault(program, asyncio.Lock()):
+            async with large_lock:
+                size, submits, early_replies = await self._decode(request)
+            rejected = await self._check_state(submits)
+        replies = await self._propose(submits, rejected, size, remaining_s(context))
+        async with large_lock:
+            return await self._build_response(early_replies, submits, replies)
 
-    async def _read(
+    async def _decode(
         self, request: pb.SubmitRequest
     ) -> tuple[int, list[commands.Submit], list[pb.SubmitReply | None]]:
         """Check the submissions of a request.
@@ -220,7 +220,7 @@ class SubmissionHandler(MemberService):
             The approximate size of the request in the log, in bytes; the commands for the accepted submissions; and for
             each submission, the answer if it was refused, or None if it was accepted.
         """
-        answers: list[pb.SubmitReply | None] = []
+        early_replies: list[pb.SubmitReply | None] = []
         submits: list[commands.Submit] = []
         size = request.ByteSize() + 64 * count_tasks(self._member.state, request.submissions)
         searched, now_ms = 0, self._member.cluster_clock.now_ms()
@@ -228,20 +228,20 @@ class SubmissionHandler(MemberService):
             try:
                 command = decode_submission(submission, self._created_ms(submission, now_ms))
                 if command.array is None:
-                    await self._check_one(command.spec)
+                    await self._check_spec(command.spec)
                 elif is_within_limits(self._member.state, command.spec, command.array):
                     searched += check_patterns(self._member.state, command.spec, command.array, searched)
-                    await self._check_arguments(command.spec, command.array)
+                    await self._check_array(command.spec, command.array)
                 if submission.refuse_other_python:
                     check_python(self._member.state, classify(command.spec).python)
                 if command.spec.cron:
                     command = replace(command, schedule=await self._new_schedule(command.spec))
             except RaftdError as error:
-                answers.append(encode_submit_reply(submission.request_id, to_rejection(error)))
+                early_replies.append(encode_submit_reply(submission.request_id, to_rejection(error)))
             else:
-                answers.append(None)
+                early_replies.append(None)
                 submits.append(command)
-        return size, submits, answers
+        return size, submits, early_replies
 
     async def _new_schedule(self, spec: TaskSpec) -> Schedule:
         """Return a schedule that begins now. Raises InvalidRequest and Refused."""
@@ -249,26 +249,26 @@ class SubmissionHandler(MemberService):
         clock = self._member.cluster_clock
         invitation = ownership.invitation_for_schedule(self._member.state, clock.now_ms())
         date_ms = max(0, clock.date_ms())
-        next_date_ms, caller = next(fire_times(spec.cron, spec.zone, date_ms)), current_principal()
+        next_date_ms, principal = next(fire_times(spec.cron, spec.zone, date_ms)), current_principal()
         # If its attempt has ended meanwhile, ``revalidate_principal`` refuses the caller before the proposal.
-        task = None if caller.attempt is None else self._member.state.tasks.get(caller.attempt.task_id)
+        task = None if principal.attempt is None else self._member.state.tasks.get(principal.attempt.task_id)
         node = "" if task is None else task.attempts[-1].node
-        return Schedule(date_ms, next_date_ms, invitation, submitted_by=caller.user, submitted_on=node)
+        return Schedule(date_ms, next_date_ms, invitation, submitted_by=principal.user, submitted_on=node)
 
-    async def _answer(
+    async def _build_response(
         self,
-        answers: list[pb.SubmitReply | None],
+        early_replies: list[pb.SubmitReply | None],
         submits: list[commands.Submit],
         replies: Sequence[Reply],
     ) -> pb.SubmitResponse:
-        following = iter(zip(submits, replies, strict=True))
+        results = iter(zip(submits, replies, strict=True))
         response = pb.SubmitResponse()
-        for answer in answers:
-            await self._pause()
-            if answer is not None:
-                response.replies.append(answer)
+        for early_reply in early_replies:
+            await self._maybe_yield()
+            if early_reply is not None:
+                response.replies.append(early_reply)
                 continue
-            command, reply = next(following)
+            command, reply = next(results)
             if isinstance(reply, Rejection):
                 reply = add_kind_hint(self._member, reply, [command.spec.kind])
             elif command.array is not None:
@@ -277,7 +277,7 @@ class SubmissionHandler(MemberService):
         return response
 
     async def _propose(
-        self, wanted: Sequence[Request], refused: Mapping[int, Rejection], size: int, timeout: float
+        self, requests: Sequence[Request], rejected: Mapping[int, Rejection], size: int, timeout: float
     ) -> list[Reply]:
         """Propose the requests that can be accepted, in order. Return the replies to all requests.
 
@@ -287,75 +287,75 @@ class SubmissionHandler(MemberService):
         Args:
             refused: the result of ``_check_state``.
         """
-        if not refused:
-            return await self._propose_in_parts(wanted, size, timeout)
+        if not rejected:
+            return await self._propose_batches(requests, size, timeout)
         await self._member.node.catch_up(timeout=timeout)
-        refused = await self._refusals(wanted, refused)
-        proposed = [request for position, request in enumerate(wanted) if position not in refused]
-        replies = iter(await self._propose_in_parts(proposed, size, timeout))
-        return [refused.get(position) or next(replies) for position in range(len(wanted))]
+        rejected = await self._validate(requests, rejected)
+        proposed = [request for position, request in enumerate(requests) if position not in rejected]
+        replies = iter(await self._propose_batches(proposed, size, timeout))
+        return [rejected.get(position) or next(replies) for position in range(len(requests))]
 
-    async def _check_state(self, wanted: Sequence[Request]) -> dict[int, Rejection]:
-        """Return ``_refusals`` for all requests. Check similar submissions together, as long as all of them fit.
+    async def _check_state(self, requests: Sequence[Request]) -> dict[int, Rejection]:
+        """Return ``_validate`` for all requests. Check similar submissions together, as long as all of them fit.
 
         Merged submissions name no files of other tasks, so ``validate_ownership`` has nothing to refuse in them.
         """
-        doubtful: list[int] = []
+        suspects: list[int] = []
         start = 0
-        for command in chain.from_iterable(map(merge, _parts_of(wanted))):
+        for command in chain.from_iterable(map(merge, _split_batches(requests))):
             count = submission_count(command)
-            await self._pause(count)
+            await self._maybe_yield(count)
             if count == 1 or not accepts_all(self._member.state, cast("commands.Submit", command)):
-                doubtful += range(start, start + count)
+                suspects += range(start, start + count)
             start += count
-        return await self._refusals(wanted, doubtful)
+        return await self._validate(requests, suspects)
 
-    async def _refusals(self, wanted: Sequence[Request], positions: Iterable[int]) -> dict[int, Rejection]:
+    async def _validate(self, requests: Sequence[Request], positions: Iterable[int]) -> dict[int, Rejection]:
         """Return why the applied state refuses some of the requests at these positions, by position."""
-        refused = {}
+        rejected = {}
         for position in positions:
-            request = wanted[position]
-            await self._pause(1 + _read_count(self._member.state, request))
-            refusal = validate_ownership(self._member.state, request) if ownership.is_limited() else None
-            if refusal is None:
-                refusal = validate_request(self._member.state, request)
-                if request.request_id in self._open_ids:
+            request = requests[position]
+            await self._maybe_yield(1 + _estimate_reads(self._member.state, request))
+            rejection = validate_ownership(self._member.state, request) if ownership.is_restricted() else None
+            if rejection is None:
+                rejection = validate_request(self._member.state, request)
+                if request.request_id in self._pending_ids:
                     # An earlier copy of the request waits to be proposed, so only the state machine knows the answer.
                     # The check must run anyway: if a rule has a bug, it raises here, and not on all nodes.
-                    refusal = None
-            if refusal is not None:
-                refused[position] = refusal
-        return refused
+                    rejection = None
+            if rejection is not None:
+                rejected[position] = rejection
+        return rejected
 
-    async def _propose_in_parts(self, wanted: Sequence[Request], size: int, timeout: float) -> list[Reply]:
+    async def _propose_batches(self, requests: Sequence[Request], size: int, timeout: float) -> list[Reply]:
         """Propose the requests in several parts, so that other proposals can come between them."""
-        if not wanted:
+        if not requests:
             return []
-        request_ids = [request.request_id for request in wanted]
-        self._open_ids.update(request_ids)
+        request_ids = [request.request_id for request in requests]
+        self._pending_ids.update(request_ids)
         try:
-            wanted, stored_bytes = await self._store_payloads(wanted)
+            requests, stored_bytes = await self._store_payloads(requests)
             size = max(0, size - stored_bytes)
-            done: list[Sequence[Reply]] = []
-            for turn, read_count in _turns_of(self._member.state, wanted):
+            replies: list[Sequence[Reply]] = []
+            for group, read_count in _split_by_reads(self._member.state, requests):
                 revalidate_principal()  # a caller can make a call wait for minutes, behind its own large ones
                 # Reads count like new tasks, so that many calls with many reads do not share one entry.
-                each_bytes = size / len(wanted) + 64 * min(read_count, MAX_TASKS) / len(turn)
-                proposing = [
+                bytes_per_request = size / len(requests) + 64 * min(read_count, MAX_TASKS) / len(group)
+                proposals = [
                     self._member.node.propose(
-                        merge(part), timeout=timeout, size_bytes=int(each_bytes * len(part))
+                        merge(batch), timeout=timeout, size_bytes=int(bytes_per_request * len(batch))
                     )
-                    for part in _parts_of(turn)
+                    for batch in _split_batches(group)
                 ]
                 # A task for a single part would only cost time.
-                done += [await proposing[0]] if len(proposing) == 1 else await asyncio.gather(*proposing)
+                replies += [await proposals[0]] if len(proposals) == 1 else await asyncio.gather(*proposals)
         finally:
             for request_id in request_ids:
-                if count := self._open_ids.pop(request_id) - 1:
-                    self._open_ids[request_id] = count
-        return split_replies(chain.from_iterable(done))
+                if count := self._pending_ids.pop(request_id) - 1:
+                    self._pending_ids[request_id] = count
+        return split_replies(chain.from_iterable(replies))
 
-    async def _store_payloads(self, wanted: Sequence[Request]) -> tuple[Sequence[Request], int]:
+    async def _store_payloads(self, requests: Sequence[Request]) -> tuple[Sequence[Request], int]:
         """Store the payloads that are too large for the log, and replace them by references.
 
         Returns:
@@ -367,73 +367,73 @@ class SubmissionHandler(MemberService):
         """
         payloads = {
             spec.payload: None
-            for request in wanted
+            for request in requests
             for spec in request_specs(request)
             if INLINE_PAYLOAD_BYTES < len(spec.payload) <= SMALL_BLOB_BYTES
         }
         if not payloads:
-            return wanted, 0
+            return requests, 0
         try:
             refs, holders = await self._member.blobs.store(payloads)
         except DiskFull as error:
             raise QueueFull(f"the inputs cannot be stored: {error.message}", try_=error.try_) from None
         stored = dict(zip(payloads, refs, strict=True))
-        changed = [_with_stored_payloads(request, stored, holders) for request in wanted]
-        return changed, sum(map(len, payloads))
+        rewritten = [_with_stored_payloads(request, stored, holders) for request in requests]
+        return rewritten, sum(map(len, payloads))
 
-    async def _check_arguments(self, spec: TaskSpec, array: ArraySpec) -> None:
+    async def _check_array(self, spec: TaskSpec, array: ArraySpec) -> None:
         """Check the arguments of those tasks of an array that get records now, and of the last one.
 
         If another task of a large array has wrong arguments, only this task fails.
         """
         if not any(has_placeholder(arg, array) for arg in spec.args):
-            await self._check_one(spec)
+            await self._check_spec(spec)
             return
         check_file_names(spec.files, spec.outputs)
         env = dict(spec.env)
         created = range(min(array.size, self._member.state.settings.max_array))
         for index in map(array.index_at, {*created, array.size - 1}):
-            await self._pause(1 + len(spec.args) // CHECKS_AT_ONCE)
+            await self._maybe_yield(1 + len(spec.args) // CHECKS_PER_YIELD)
             values = array.values_at(index)
             args = tuple([fill(arg, index, values) for arg in spec.args])
             check_arguments(self._member, spec.kind, args, env)
 
-    async def _check_one(self, spec: TaskSpec) -> None:
-        await self._pause()
+    async def _check_spec(self, spec: TaskSpec) -> None:
+        await self._maybe_yield()
         check_arguments(self._member, spec.kind, spec.args, dict(spec.env))
         if spec.files or spec.outputs:
             check_file_names(spec.files, spec.outputs)
 
-    async def _pause(self, count: int = 1) -> None:
+    async def _maybe_yield(self, count: int = 1) -> None:
         """Yield to the event loop regularly, so that messages of peers do not wait for thousands of checks."""
-        self._checked += count
-        if self._checked >= CHECKS_AT_ONCE:
-            self._checked = 0
+        self._checks_since_yield += count
+        if self._checks_since_yield >= CHECKS_PER_YIELD:
+            self._checks_since_yield = 0
             await asyncio.sleep(0)
 
 
-def _parts_of(wanted: Sequence[Request]) -> list[Sequence[Request]]:
+def _split_batches(requests: Sequence[Request]) -> list[Sequence[Request]]:
     """Return the requests in parts, each of which fits into one entry."""
-    starts = range(0, len(wanted), MAX_CLIENT_COMMANDS)
-    return [wanted[start : start + MAX_CLIENT_COMMANDS] for start in starts]
+    starts = range(0, len(requests), MAX_CLIENT_COMMANDS)
+    return [requests[start : start + MAX_CLIENT_COMMANDS] for start in starts]
 
 
-def _turns_of(state: State, wanted: Sequence[Request]) -> Iterator[tuple[Sequence[Request], int]]:
+def _split_by_reads(state: State, requests: Sequence[Request]) -> Iterator[tuple[Sequence[Request], int]]:
     """Yield the requests in groups that read about ``MAX_TASKS`` records at most, each with this number.
 
     The caller proposes a group when the one before it was applied, so the requests of others come between them.
     """
     start = total = 0
-    for position, request in enumerate(wanted):
-        count = _read_count(state, request)
+    for position, request in enumerate(requests):
+        count = _estimate_reads(state, request)
         if total and total + count > MAX_TASKS:
-            yield wanted[start:position], total
+            yield requests[start:position], total
             start, total = position, 0
         total += count
-    yield wanted[start:], total
+    yield requests[start:], total
 
 
-def _read_count(state: State, request: Request) -> int:
+def _estimate_reads(state: State, request: Request) -> int:
     """Return about how many records of earlier tasks the rule for a request reads. A few bytes can name thousands."""
     count, specs = 0, request_specs(request)
     if isinstance(request, commands.Submit):
@@ -447,7 +447,7 @@ def _read_count(state: State, request: Request) -> int:
         elif (task := state.tasks.get(request.task_id)) is not None:
             specs = [task.spec]
     inputs = [text for spec in specs for text in spec.inputs]
-    jobs = filter(None, [state.jobs.get(one.target) for one in input_sources(inputs) if one.job])
+    jobs = filter(None, [state.jobs.get(source.target) for source in input_sources(inputs) if source.job])
     return count + len(inputs) + sum([job.total + len(job.reused) for job in jobs if job.finished_at_ms])
 
 
@@ -456,13 +456,13 @@ def _with_stored_payloads(
 ) -> Request:
     """Replace the payloads that are stored as blobs by references."""
 
-    def changed(spec: TaskSpec) -> TaskSpec:
+    def rewrite(spec: TaskSpec) -> TaskSpec:
         ref = stored.get(spec.payload)
         return spec if ref is None else replace(spec, payload=b"", payload_ref=ref)
 
     if isinstance(request, commands.Submit):
-        return replace(request, spec=changed(request.spec), payload_holders=holders)
+        return replace(request, spec=rewrite(request.spec), payload_holders=holders)
     if isinstance(request, commands.SubmitGraph):
-        tasks = tuple([replace(task, spec=changed(task.spec)) for task in request.tasks])
+        tasks = tuple([replace(task, spec=rewrite(task.spec)) for task in request.tasks])
         return replace(request, tasks=tasks, payload_holders=holders)
     return request

@@ -32,13 +32,13 @@ MAX_TASKS = 20_000
 Request: TypeAlias = commands.Submit | commands.SubmitGraph | commands.Retry
 
 
-def check_count(items: Sized, what: str) -> None:
+def check_count(items: Sized, noun: str) -> None:
     """Refuse a request without items, or with too many."""
     count = len(items)
     if not count:
         raise InvalidRequest("the request is empty")
     if count > MAX_SUBMISSIONS:
-        raise InvalidRequest(f"{count} {what} in one call; the limit is {MAX_SUBMISSIONS}")
+        raise InvalidRequest(f"{count} {noun} in one call; the limit is {MAX_SUBMISSIONS}")
 
 
 def check_task_count(count: int) -> None:
@@ -52,7 +52,7 @@ def count_tasks(state: State, submissions: Sequence[pb.Submission]) -> int:
     An array of invalid size counts as one task. It is refused later, with its own error.
     """
     limit = state.settings.max_array
-    arrays = [max(1, min(task_count(one), limit)) for one in submissions if one.HasField("array")]
+    arrays = [max(1, min(task_count(item), limit)) for item in submissions if item.HasField("array")]
     return len(submissions) - len(arrays) + sum(arrays)
 
 
@@ -69,8 +69,8 @@ def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_char
         searched_chars: the sum of the results for the earlier submissions of the same call.
     """
     count = min(array.size, state.settings.max_array)
-    own = [text for text in spec.inputs if has_placeholder(text, array)]
-    size = count * expanded_bytes(own, array, spec) if own else 0
+    patterns = [text for text in spec.inputs if has_placeholder(text, array)]
+    size = count * expanded_bytes(patterns, array, spec) if patterns else 0
     if searched_chars + size > MAX_SEARCHED_CHARS:
         raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
     return size
@@ -93,11 +93,11 @@ def check_file_names(files: tuple[tuple[str, str], ...], outputs: tuple[str, ...
 
 def check_python(state: State, version: str) -> None:
     """Raise `InvalidArguments` if the nodes that run functions have only other versions of Python."""
-    if others := version and python_mismatch(
+    if available := version and python_mismatch(
         state, version, lambda node: "python" in node.kinds and node.slots > 0
     ):
         raise InvalidArguments(
-            f"the function was pickled by Python {version}, and the nodes have Python {others}",
+            f"the function was pickled by Python {version}, and the nodes have Python {available}",
             try_=f"submit it from their version, or start the cluster from Python {version}",
         )
 
@@ -105,10 +105,10 @@ def check_python(state: State, version: str) -> None:
 def validate_ownership(state: State, request: Request) -> Rejection | None:
     """Refuse a request that would retry the task of another owner, or take its files."""
     if isinstance(request, commands.Retry):
-        return ownership.refusal(state, job_name(request.job_id) or task_name(request.task_id))
+        return ownership.validate(state, job_name(request.job_id) or task_name(request.task_id))
     sources = input_sources([text for spec in request_specs(request) for text in spec.inputs])
-    names = [job_name(one.target) if one.job else task_name(one.target) for one in sources]
-    return next(filter(None, (ownership.refusal(state, name) for name in names)), None)
+    names = [job_name(source.target) if source.job else task_name(source.target) for source in sources]
+    return next(filter(None, (ownership.validate(state, name) for name in names)), None)
 
 
 def add_eviction_warning(state: State, reply: Reply) -> Reply:

@@ -21,7 +21,7 @@ MAX_CUTS = 256
 
 
 @contextmanager
-def asking(node: MemberView, *, about_attempt: bool = True) -> Iterator[None]:
+def sanitize_errors(node: MemberView, *, about_attempt: bool = True) -> Iterator[None]:
     """Let a worker that sends nonsense count as unreachable.
 
     Otherwise it could tell the client, for example, that its token is wrong or that another node leads.
@@ -33,15 +33,15 @@ def asking(node: MemberView, *, about_attempt: bool = True) -> Iterator[None]:
     except RpcFailed as failed:
         if not node.is_worker:
             raise
-        kind = type(failed.error())
-        if not about_attempt or kind not in (LogsGone, NotRunning, InvalidRequest, DeadlinePassed):
-            kind = PeerUnreachable
-        raise kind(f"{node.name}: {failed.details}") from None
+        error_type = type(failed.error())
+        if not about_attempt or error_type not in (LogsGone, NotRunning, InvalidRequest, DeadlinePassed):
+            error_type = PeerUnreachable
+        raise error_type(f"{node.name}: {failed.details}") from None
 
 
-def checked_info(node: MemberView, cluster_id: int, said: pb.NodeInfoResponse) -> pb.NodeInfoResponse:
+def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) -> pb.NodeInfoResponse:
     """Return the identity of a worker from the state, and from its answer only what it alone can know."""
-    cuts = [cut for cut in said.cuts[:MAX_CUTS] if node.name in (cut.from_node, cut.to_node)]
+    cuts = [cut for cut in info.cuts[:MAX_CUTS] if node.name in (cut.from_node, cut.to_node)]
     return pb.NodeInfoResponse(
         name=node.name,
         cluster_id=hex_id(cluster_id),
@@ -49,19 +49,19 @@ def checked_info(node: MemberView, cluster_id: int, said: pb.NodeInfoResponse) -
         address=node.address,
         role="worker",
         membership="worker",
-        incarnation=said.incarnation,
-        pid=said.pid,
-        version=_word(said.version),
-        leader=_word(said.leader),
-        term=said.term,
-        fault_injection=said.fault_injection,
-        cuts=[pb.Cut(from_node=_word(cut.from_node), to_node=_word(cut.to_node)) for cut in cuts],
-        slots_ready=said.slots_ready,
-        started_at_ms=min(said.started_at_ms, MAX_TIME_MS),
-        old_certificate_ends_ms=min(said.old_certificate_ends_ms, MAX_TIME_MS),
-        clock_ms=min(said.clock_ms, MAX_TIME_MS),
+        incarnation=info.incarnation,
+        pid=info.pid,
+        version=_sanitize(info.version),
+        leader=_sanitize(info.leader),
+        term=info.term,
+        fault_injection=info.fault_injection,
+        cuts=[pb.Cut(from_node=_sanitize(cut.from_node), to_node=_sanitize(cut.to_node)) for cut in cuts],
+        slots_ready=info.slots_ready,
+        started_at_ms=min(info.started_at_ms, MAX_TIME_MS),
+        old_certificate_ends_ms=min(info.old_certificate_ends_ms, MAX_TIME_MS),
+        clock_ms=min(info.clock_ms, MAX_TIME_MS),
     )
 
 
-def _word(text: str) -> str:
+def _sanitize(text: str) -> str:
     return text[:MAX_NAME_CHARS] if text.isprintable() else ""
