@@ -422,9 +422,7 @@ class BlobsService(MemberService, BlobsServicer):
         if not (was_intact := await blobs.local.is_intact(digest)):
             if failures := await blobs.hold([record]):
                 raise BlobNotFound(f"the copy on {name} was damaged, and {failures[digest]}")
-            log.warning(
-                "the copy of blob %s on this node was damaged or missing, and was replaced", digest[:12]
-            )
+            log.warning("repaired the corrupt or missing local replica of blob %s", digest[:12])
         yield pb.VerifyBlobResponse(was_intact=was_intact)
 
     @rpc_handler

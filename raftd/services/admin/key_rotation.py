@@ -118,7 +118,7 @@ class KeyRotationMixin(MemberService):
         await member.forwarder.read_barrier(context)
         received = Signer(request.keys, request.certificates if request.keys else b"")
         if not received.keys.keys() <= set(member.state.keys.trusted):
-            log.warning("refused a signing key from %s: the log does not name it", current_principal().node)
+            log.warning("rejected a signing key from %s: unknown fingerprint", current_principal().node)
             raise Rejected(f"{member.local.name} refuses a signing key that the log does not name")
         keyring.update(received)
         if keyring.active.certificate != request.certificates:

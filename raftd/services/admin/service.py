@@ -352,7 +352,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             await self._record_backup(pb.RecordBackupRequest(node=self._member.local.name), local_context())
         except RaftdError as error:
             # A backup is needed most when the log cannot grow, for example because the disks are full.
-            log.warning("the events may lack the backup that %r begins: %s", current_principal().user, error)
+            log.warning("failed to record the backup event for %r: %s", current_principal().user, error)
         archive = self._member.backups.create(
             allow_missing=request.allow_missing, without_results=request.without_results
         )
