@@ -21,7 +21,7 @@ from raftd.monitoring.measurements import LeaderStats
 from raftd.monitoring.raft_events import RaftEventLog
 from raftd.monitoring.trace import TraceWriter
 from raftd.node.applier import Applier
-from raftd.node.catalog import REQUEST_TIMEOUT_S, AppliedDirectory
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, AppliedDirectory
 from raftd.node.blob_gc import BlobGarbageCollector
 from raftd.node.change_feed import ChangeFeed, TaskNotifier
 from raftd.node.clock import ClusterClock, SystemClock
