@@ -39,7 +39,7 @@ BLOBS = "blobs"
 MISSING = "missing"
 CHECKSUM = "sha256"
 
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 
 MAX_DATA_BYTES = 64 * 1024 * 1024
 """The limit for members that are read into memory as a whole."""
@@ -82,7 +82,7 @@ class About:
     without_results: bool = False
 
 
-class _Origin(msgspec.Struct):
+class _VersionInfo(msgspec.Struct):
     """The keys of ``about.json`` that every format has."""
 
     format: _Number
@@ -150,19 +150,19 @@ class ArchiveMember:
         self.folder, _, self.name = name.partition("/")
         self.size_bytes = size_bytes
         self._reader = reader
-        self._left_bytes = size_bytes
+        self._remaining_bytes = size_bytes
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the data that was not read yet, in small pieces. Raises ``StorageError``."""
-        while self._left_bytes:
-            piece = self._reader.read(min(self._left_bytes, PIECE_BYTES))
-            self._left_bytes -= len(piece)
-            yield piece
+        while self._remaining_bytes:
+            chunk = self._reader.read(min(self._remaining_bytes, CHUNK_BYTES))
+            self._remaining_bytes -= len(chunk)
+            yield chunk
 
     def data(self) -> bytes:
         """Return all data. Raises ``StorageError``."""
         if self.size_bytes > MAX_DATA_BYTES:
-            raise damaged(self._reader.path, f"its member {self.folder!r} has {self.size_bytes} bytes")
+            raise corrupt_error(self._reader.path, f"its member {self.folder!r} has {self.size_bytes} bytes")
         return b"".join(self.chunks())
 
 
@@ -175,32 +175,32 @@ class _Reader:
     def members(self) -> Iterator[ArchiveMember]:
         while True:
             checksum = self._hash.hexdigest()
-            part = self._next()
-            if part.folder == CHECKSUM:
-                found = part.data().decode(errors="replace")
-                end = padding(part.size_bytes) + _END
-                if found != checksum or self._file.read(len(end) + 1) != end:
-                    raise damaged(self.path, "its checksum is wrong")
+            member = self._next()
+            if member.folder == CHECKSUM:
+                stored = member.data().decode(errors="replace")
+                end = padding(member.size_bytes) + _END
+                if stored != checksum or self._file.read(len(end) + 1) != end:
+                    raise corrupt_error(self.path, "its checksum is wrong")
                 return
-            yield part
-            for _ in part.chunks():  # skip what the caller did not read, but include it in the checksum
+            yield member
+            for _ in member.chunks():  # skip what the caller did not read, but include it in the checksum
                 pass
-            self.read(len(padding(part.size_bytes)))
+            self.read(len(padding(member.size_bytes)))
 
     def _next(self) -> ArchiveMember:
         try:
             member = tarfile.TarInfo.frombuf(self.read(_BLOCK_BYTES), "utf-8", "surrogateescape")
         except tarfile.HeaderError as error:
-            raise damaged(self.path, str(error)) from None
+            raise corrupt_error(self.path, str(error)) from None
         if member.size < 0:
-            raise damaged(self.path, f"its member {member.name!r} has {member.size} bytes")
+            raise corrupt_error(self.path, f"its member {member.name!r} has {member.size} bytes")
         return ArchiveMember(self, member.name, member.size)
 
     def read(self, size_bytes: int) -> bytes:
         """Return exactly this many bytes."""
         data = self._file.read(size_bytes)
         if len(data) < size_bytes:
-            raise damaged(self.path, "its end is missing")
+            raise corrupt_error(self.path, "its end is missing")
         self._hash.update(data)
         return data
 
@@ -216,41 +216,41 @@ def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
         OSError: the file cannot be read.
     """
     with open_input(path) as file:
-        parts = _Reader(path, file).members()
-        about = next(parts, None)
+        members = _Reader(path, file).members()
+        about = next(members, None)
         if about is None or about.folder != ABOUT:
-            raise damaged(path, f"it does not begin with {ABOUT}")
+            raise corrupt_error(path, f"it does not begin with {ABOUT}")
         yield about
-        yield from parts
+        yield from members
 
 
-def decode_about(path: Path, part: ArchiveMember) -> About:
-    """Return what is in a backup. ``part`` is its first member.
+def decode_about(path: Path, member: ArchiveMember) -> About:
+    """Return what is in a backup. ``member`` is its first member.
 
     Raises:
         StorageError: the file is damaged.
         UnknownFormat: it is too old or too new for this version.
     """
     try:
-        found = decode(data := part.data(), _Origin)
-        check_format(str(path), found.format, found.version)
+        info = decode(data := member.data(), _VersionInfo)
+        check_format(str(path), info.format, info.version)
         return decode(data, About)
     except ValueError as error:
-        raise damaged(path, f"{ABOUT} cannot be read: {error}") from None
+        raise corrupt_error(path, f"{ABOUT} cannot be read: {error}") from None
 
 
 def check_backup(path: Path) -> Checked:
     """Read a whole backup, and return what is in it. Raises the errors of ``read_backup``."""
-    parts = read_backup(path)
-    about = decode_about(path, next(parts))
+    members = read_backup(path)
+    about = decode_about(path, next(members))
     blob_count = missing_count = 0
     one_machine = False
-    for part in parts:
-        if part.folder == BLOBS:
+    for member in members:
+        if member.folder == BLOBS:
             blob_count += 1
-        elif part.folder == MISSING:
-            missing_count = sum(piece.count(b"\n") for piece in part.chunks())
-        elif part.folder == ONE_MACHINE:
+        elif member.folder == MISSING:
+            missing_count = sum(chunk.count(b"\n") for chunk in member.chunks())
+        elif member.folder == ONE_MACHINE:
             one_machine = True
     size_bytes = path.stat().st_size
     return Checked(about, size_bytes, blob_count, missing_count, one_machine, read_checksum(path))
@@ -264,13 +264,13 @@ def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
     """
     if not RealFileSystem().exists(str(path)):
         return
-    what = "is not a backup"
+    problem = "is not a backup"
     if path.is_file():  # reading a pipe would block
-        with suppress(StorageError, UnknownFormat), closing(read_backup(path)) as parts:
-            if decode_about(path, next(parts)).cluster_id == cluster_id:
+        with suppress(StorageError, UnknownFormat), closing(read_backup(path)) as members:
+            if decode_about(path, next(members)).cluster_id == cluster_id:
                 return
-            what = "is a backup of another cluster"
-    raise Rejected(f"{path} exists already, and {what}", try_=try_)
+            problem = "is a backup of another cluster"
+    raise Rejected(f"{path} exists already, and {problem}", try_=try_)
 
 
 @contextmanager
@@ -301,10 +301,10 @@ def read_checksum(path: Path) -> str:
         return file.read(64).decode(errors="replace")
 
 
-def damaged(path: Path, how: str) -> StorageError:
+def corrupt_error(path: Path, detail: str) -> StorageError:
     """Return the error for a file that cannot be used."""
     return StorageError(
-        f"{path} is not a complete backup: {how}", try_="copy the file again, or use another backup"
+        f"{path} is not a complete backup: {detail}", try_="copy the file again, or use another backup"
     )
 
 
@@ -326,7 +326,7 @@ class RestoreSource:
     accept_loss: bool = False
 
     @classmethod
-    def parse(cls, word: str, directory: Path) -> RestoreSource:
+    def parse(cls, text: str, directory: Path) -> RestoreSource:
         """Parse ``EPOCH:CHECKSUM[+accept-loss]:FILE``.
 
         Args:
@@ -335,10 +335,10 @@ class RestoreSource:
         Raises:
             ConfigError: the word has another form.
         """
-        epoch, _, rest = word.partition(":")
+        epoch, _, rest = text.partition(":")
         checksum, _, path = rest.partition(":")
         if not epoch.isdecimal() or len(epoch) > 14 or not path.isprintable() or not path:
-            raise ConfigError(f"the backup must be EPOCH:CHECKSUM:FILE, not {word!r:.200}")
+            raise ConfigError(f"the backup must be EPOCH:CHECKSUM:FILE, not {text!r:.200}")
         return cls(
             int(epoch), checksum.removesuffix(_ACCEPT_LOSS), directory / path, checksum.endswith(_ACCEPT_LOSS)
         )
@@ -353,15 +353,15 @@ class RestoreSource:
             StorageError: the file is missing or damaged, or is another backup.
             UnknownFormat: it is too old or too new for this version.
         """
-        again = (
+        hint = (
             f"copy the backup with which the cluster was prepared to {self.path}; or, if this node has run before, it "
             "has lost its data: raftctl node replace NODE"
         )
         try:
             if read_checksum(self.path) != self.checksum:
                 raise StorageError(
-                    f"{self.path} is not the backup from which this cluster is made", try_=again
+                    f"{self.path} is not the backup from which this cluster is made", try_=hint
                 )
             yield from read_backup(self.path)
         except OSError as error:
-            raise StorageError(f"cannot read the backup {self.path}: {error.strerror}", try_=again) from None
+            raise StorageError(f"cannot read the backup {self.path}: {error.strerror}", try_=hint) from None

@@ -20,7 +20,7 @@ from msgspec.structs import replace as replace_record
 import raftd
 from raftd.backup import archive
 from raftd.backup.archive import About
-from raftd.blobs.local import Frames, split_groups
+from raftd.blobs.local import BlobReader, split_groups
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import BlobNotFound
 from raftd.scheduler.reads import queries
@@ -34,7 +34,7 @@ STATE_PART_BYTES = 1024 * 1024
 """The size of the parts of the state. The format needs the size of a part before its data."""
 
 
-OpenGroup: TypeAlias = Callable[[Sequence[BlobRecord]], Awaitable[Sequence[Frames]]]
+OpenGroup: TypeAlias = Callable[[Sequence[BlobRecord]], Awaitable[Sequence[BlobReader]]]
 """Opens those blobs of a group that can be read (``raftd.blobs.cluster.Blobs.open_group``)."""
 
 
@@ -78,27 +78,27 @@ class BackupCreator:
         """
         await self._refresh()
         state = self._state()
-        about, frozen = _about(state, without_results=without_results), _without_tokens(state.freeze())
+        about, frozen = _summarize(state, without_results=without_results), _without_tokens(state.freeze())
         if without_results:
             frozen = await _without_results(state, frozen)
         frozen = await asyncio.to_thread(redact_environments, frozen)
-        hashed = hashlib.sha256()
-        held = bytearray()
-        async with aclosing(self._members(about, frozen, allow_missing)) as members:
-            async for piece in members:
-                held += piece
-                if len(held) >= archive.PIECE_BYTES:
-                    hashed.update(held)
-                    yield bytes(held)
-                    held.clear()
-        hashed.update(held)
-        yield bytes(held) + archive.encode_end(hashed.hexdigest())
+        hasher = hashlib.sha256()
+        buffer = bytearray()
+        async with aclosing(self._encode_members(about, frozen, allow_missing)) as members:
+            async for chunk in members:
+                buffer += chunk
+                if len(buffer) >= archive.CHUNK_BYTES:
+                    hasher.update(buffer)
+                    yield bytes(buffer)
+                    buffer.clear()
+        hasher.update(buffer)
+        yield bytes(buffer) + archive.encode_end(hasher.hexdigest())
 
-    async def _members(
+    async def _encode_members(
         self, about: About, frozen: FrozenState, allow_missing: bool
     ) -> AsyncGenerator[bytes, None]:
         yield archive.encode_about(about)
-        async with aclosing(_parts(encode_snapshot(frozen))) as parts:
+        async with aclosing(_rechunk(encode_snapshot(frozen))) as parts:
             number = 0
             async for part in parts:
                 yield archive.encode_member(f"{archive.STATE}/{number:08}", part)
@@ -106,9 +106,9 @@ class BackupCreator:
         if self._one_machine:
             yield archive.encode_member(archive.ONE_MACHINE, b"")
         missing: list[str] = []
-        async with aclosing(self._blobs(frozen, missing)) as blobs:
-            async for piece in blobs:
-                yield piece
+        async with aclosing(self._encode_blobs(frozen, missing)) as blobs:
+            async for chunk in blobs:
+                yield chunk
         # During a long backup, a busy cluster deletes inputs and results that it does not need any more. Do not fail
         # because of them: the same would happen to the next backup.
         needed = list(filter(None, map(self._state().blob, missing)))
@@ -119,26 +119,26 @@ class BackupCreator:
                 + (f" ({lost_count} lost)" if lost_count else ""),
                 try_="add --allow-missing for a backup without them; to get them back: raftctl doctor",
             )
-        yield archive.encode_member(archive.MISSING, "".join(f"{one}\n" for one in missing).encode())
+        yield archive.encode_member(archive.MISSING, "".join(f"{digest}\n" for digest in missing).encode())
 
-    async def _blobs(self, frozen: FrozenState, missing: list[str]) -> AsyncGenerator[bytes, None]:
+    async def _encode_blobs(self, frozen: FrozenState, missing: list[str]) -> AsyncGenerator[bytes, None]:
         """Yield all blobs. Add the digests of those that no node can send to ``missing``."""
         # The small ones come first. The inputs of tasks that end meanwhile are among them, and the nodes keep these
         # only for another minute (``raftd.node.blob_gc``).
-        for group in split_groups(_records(frozen)):
-            opened = await self._open_group(group)
-            found = {frames.ref for frames in opened}
-            missing += [record.ref.digest for record in group if record.ref not in found]
-            for frames in opened:
-                async with aclosing(frames):
-                    name, size_bytes = f"{archive.BLOBS}/{frames.ref.digest}", frames.ref.size_bytes
+        for group in split_groups(_blob_records(frozen)):
+            readers = await self._open_group(group)
+            readable = {reader.ref for reader in readers}
+            missing += [record.ref.digest for record in group if record.ref not in readable]
+            for reader in readers:
+                async with aclosing(reader):
+                    name, size_bytes = f"{archive.BLOBS}/{reader.ref.digest}", reader.ref.size_bytes
                     yield archive.encode_header(name, size_bytes)
-                    async for frame in frames:
+                    async for frame in reader:
                         yield frame
                 yield archive.padding(size_bytes)
 
 
-def _about(state: State, *, without_results: bool) -> About:
+def _summarize(state: State, *, without_results: bool) -> About:
     counts = queries.counts(state)
     return About(
         cluster_id=f"{state.cluster_id:016x}",
@@ -170,26 +170,26 @@ async def _without_results(state: State, frozen: FrozenState) -> FrozenState:
     """
     indexes = state.indexes
     needed_jobs = {job_id for job_id in indexes.unfinished_jobs if indexes.has_dependents(state.jobs[job_id])}
-    further_users = dict(indexes.blob_refcounts)
+    ref_counts = dict(indexes.blob_refcounts)
     for tasks in frozen.tasks:
         for task in map(as_task, tasks.values()):
             if task.state.terminal and task.job_id not in needed_jobs:
                 for key in result_blobs(task):
-                    further_users[key] -= 1
+                    ref_counts[key] -= 1
         await asyncio.sleep(0)
     return replace(
         frozen,
         blobs=tuple(
-            {key: record for key, record in blobs.items() if further_users.get(key) != 0}
+            {key: record for key, record in blobs.items() if ref_counts.get(key) != 0}
             for blobs in frozen.blobs
         ),
     )
 
 
-async def _parts(slices: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
+async def _rechunk(slices: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
     part = bytearray()
-    for one in slices:
-        part += one
+    for data in slices:
+        part += data
         await asyncio.sleep(0)  # encoding a slice takes a few milliseconds, so let the node do other work
         if len(part) >= STATE_PART_BYTES:
             yield bytes(part)
@@ -197,5 +197,5 @@ async def _parts(slices: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
     yield bytes(part)
 
 
-def _records(frozen: FrozenState) -> Iterator[BlobRecord]:
+def _blob_records(frozen: FrozenState) -> Iterator[BlobRecord]:
     return chain.from_iterable(chunk.values() for chunk in frozen.blobs)

@@ -53,89 +53,89 @@ def merge_logs(logs: Sequence[SalvagedLog], snapshots: Collection[EntryId]) -> M
         logs: the logs of the remaining nodes, at least one.
         snapshots: the last entries of the intact snapshots. Snapshots contain only committed entries.
     """
-    known = _Known(logs, snapshots)
-    last = max([*known.committed.values(), *(log.last for log in logs if known.is_possible(log.last))])
-    base, entries = known.path_to(last)
-    if base in known.begins:
+    graph = _EntryGraph(logs, snapshots)
+    last = max([*graph.committed.values(), *(log.last for log in logs if graph.is_viable(log.last))])
+    base, entries = graph.path_to(last)
+    if base in graph.roots:
         return MergedLog(base, entries, 0, last.index)
     # The entries after the damage cannot be applied. What is left of the logs are earlier states of them, so the same
     # rule finds the one with all committed entries. Leave out entries that were replaced in all logs. Their term can be
     # higher than that of the entries that have replaced them, and that can be committed (figure 8 of the paper).
-    ends = known.begins | set(filter(known.is_possible, _present(logs)))
-    best = max(one for one in known.complete() if one.index < base.index and one in ends)
-    return MergedLog(*known.path_to(best), base.index, last.index)
+    candidates = graph.roots | set(filter(graph.is_viable, _surviving_entries(logs)))
+    best = max(key for key in graph.replayable() if key.index < base.index and key in candidates)
+    return MergedLog(*graph.path_to(best), base.index, last.index)
 
 
-def _present(logs: Sequence[SalvagedLog]) -> set[EntryId]:
+def _surviving_entries(logs: Sequence[SalvagedLog]) -> set[EntryId]:
     """Return the intact entries that were not replaced in at least one of the logs."""
     return {
-        one
+        key
         for log in logs
         for entry, _ in chain(log.entries, log.corrected)
-        if (one := EntryId(entry.term, entry.index)) not in log.replaced
+        if (key := EntryId(entry.term, entry.index)) not in log.replaced
     }
 
 
-class _Known:
+class _EntryGraph:
     """All intact entries of all logs, and their order."""
 
     def __init__(self, logs: Sequence[SalvagedLog], snapshots: Collection[EntryId]) -> None:
-        self.begins = {START, *snapshots}
+        self.roots = {START, *snapshots}
         self._entries: dict[EntryId, Entry] = {}
-        self._before: dict[EntryId, EntryId] = {}
-        self.committed = {one.index: one for one in self.begins}
+        self._predecessors: dict[EntryId, EntryId] = {}
+        self.committed = {key.index: key for key in self.roots}
         for log in logs:
             self.committed.update(log.committed)
-        for entry, before in chain(*(log.entries for log in logs), *(log.corrected for log in logs)):
-            one = EntryId(entry.term, entry.index)
-            self._entries.setdefault(one, entry)
-            if before is not None:
-                self._before.setdefault(one, before)
-        self._last_committed = {one.term: one.index for one in sorted(self.committed.values())}
+        for entry, previous in chain(*(log.entries for log in logs), *(log.corrected for log in logs)):
+            key = EntryId(entry.term, entry.index)
+            self._entries.setdefault(key, entry)
+            if previous is not None:
+                self._predecessors.setdefault(key, previous)
+        self._last_committed = {key.term: key.index for key in sorted(self.committed.values())}
         """For each term, the highest index of an entry that is known to be committed."""
-        self._limits = [*self._last_committed.items()]
+        self._term_bounds = [*self._last_committed.items()]
         """Terms and indexes: no committed entry up to this index has a higher term."""
         # If the entry at the commit index of a log is damaged, its term is at most that of the last entry.
-        self._limits += [(log.last.term, log.commit_index) for log in logs if not log.is_truncated]
-        self._cuts: dict[int, int] = {}
+        self._term_bounds += [(log.last.term, log.commit_index) for log in logs if not log.is_truncated]
+        self._first_conflict: dict[int, int] = {}
         """For each term, the lowest index of an entry that is impossible, or follows an impossible one."""
-        for one in sorted(self._entries, key=lambda one: one.index):
-            if not (self.is_possible(one) and self.is_possible(self._entry_before(one) or one)):
-                self._cuts.setdefault(one.term, one.index)
+        for key in sorted(self._entries, key=lambda key: key.index):
+            if not (self.is_viable(key) and self.is_viable(self._predecessor(key) or key)):
+                self._first_conflict.setdefault(key.term, key.index)
 
-    def is_possible(self, one: EntryId) -> bool:
+    def is_viable(self, key: EntryId) -> bool:
         """Return whether an entry can be in one log with all committed entries, as far as that is known."""
         # A leader never replaces its own entries. So if one of them is impossible, its later ones are, too.
-        if one.term in self._cuts and one.index >= self._cuts[one.term]:
+        if key.term in self._first_conflict and key.index >= self._first_conflict[key.term]:
             return False
         # In a log, the terms never decrease.
-        if any(one.index <= index and one.term > term for term, index in self._limits):
+        if any(key.index <= index and key.term > term for term, index in self._term_bounds):
             return False
-        return not any(one.index >= index and one.term < term for term, index in self._last_committed.items())
+        return not any(key.index >= index and key.term < term for term, index in self._last_committed.items())
 
     def path_to(self, last: EntryId) -> tuple[EntryId, tuple[Entry, ...]]:
         """Return the entries up to ``last``, and what is before them: a snapshot, or an entry that is damaged."""
         entries: list[Entry] = []
-        one = last
-        while one not in self.begins and one in self._entries:
-            entries.append(self._entries[one])
-            one = self._entry_before(one) or EntryId(0, one.index - 1)
-        return one, tuple(reversed(entries))
+        key = last
+        while key not in self.roots and key in self._entries:
+            entries.append(self._entries[key])
+            key = self._predecessor(key) or EntryId(0, key.index - 1)
+        return key, tuple(reversed(entries))
 
-    def complete(self) -> set[EntryId]:
+    def replayable(self) -> set[EntryId]:
         """Return all entries up to which nothing is missing."""
-        found = set(self.begins)
-        for one in sorted(self._entries, key=lambda one: one.index):
-            if self._entry_before(one) in found:
-                found.add(one)
-        return found
+        result = set(self.roots)
+        for key in sorted(self._entries, key=lambda key: key.index):
+            if self._predecessor(key) in result:
+                result.add(key)
+        return result
 
-    def _entry_before(self, one: EntryId) -> EntryId | None:
+    def _predecessor(self, key: EntryId) -> EntryId | None:
         """Return the entry before this one in every log that contains this one; None if that is not known."""
-        if one in self._before:
-            return self._before[one]
+        if key in self._predecessors:
+            return self._predecessors[key]
         # A leader never replaces its own entries. So an entry of the same leader must be the one.
-        same_leader = EntryId(one.term, one.index - 1)
-        if same_leader in self._entries or same_leader in self.begins:
+        same_leader = EntryId(key.term, key.index - 1)
+        if same_leader in self._entries or same_leader in self.roots:
             return same_leader
-        return self.committed.get(one.index - 1)
+        return self.committed.get(key.index - 1)

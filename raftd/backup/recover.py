@@ -20,10 +20,10 @@ from raftd.backup.archive import Checked, check_replaceable, create_backup, fini
 from raftd.backup.create import BackupCreator
 from raftd.backup.log_merge import MergedLog, merge_logs
 from raftd.backup.salvage_log import START
-from raftd.backup.salvage_store import StoreRemains, read_store
+from raftd.backup.salvage_store import SalvagedStore, salvage_store
 from raftd.base.filesystem import SalvageFileSystem
 from raftd.blobs.download import open_offline
-from raftd.blobs.local import Frames
+from raftd.blobs.local import BlobReader
 from raftd.blobs.packs import PackStore
 from raftd.codec.entries import decode_batch
 from raftd.codec.entry_summary import NO_OP, summarize_entry
@@ -43,7 +43,7 @@ from raftd.storage.errors import EntryFailed
 from raftd.storage.identity import Identity, read_identity
 from raftd.storage.snapshot_files import MAX_BLOCK_BYTES, open_snapshot
 
-SHOWN = 20
+MAX_LISTED = 20
 """How many tasks, blobs or entries to name. ``-o json`` has all of them."""
 
 
@@ -84,25 +84,25 @@ class Recovery:
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of ``raftd recover -o json``."""
-        found = asdict(self)
-        del found["backup"], found["counts"]
-        return {**found, **asdict(self.counts), "text": self.text()}
+        fields = asdict(self)
+        del fields["backup"], fields["counts"]
+        return {**fields, **asdict(self.counts), "text": self.text()}
 
     def text(self) -> str:
         """Say what is certain and what is not."""
         at = datetime.fromtimestamp(self.last_date_ms / 1000, UTC).astimezone()
-        certain = f"All entries up to {self.index:,} are here; the last is from {at:%Y-%m-%d %H:%M:%S}."
+        headline = f"All entries up to {self.index:,} are here; the last is from {at:%Y-%m-%d %H:%M:%S}."
         lines = [
-            f"{certain} Tasks that were accepted later may be missing.",
-            f"{_describe(self.counts)}.",
+            f"{headline} Tasks that were accepted later may be missing.",
+            f"{_describe_counts(self.counts)}.",
         ]
         if self.failure:
             # Each start of the members that has failed has added a no-op.
-            rows = [f"  {index}: {what}" for index, what in self.left_out.items() if what != NO_OP]
+            rows = [f"  {index}: {summary}" for index, summary in self.left_out.items() if summary != NO_OP]
             lines.append(f"warning: {self.failure}. It is left out, with all later entries:")
-            lines += rows[:SHOWN]
-            if len(rows) > SHOWN:
-                lines.append(f"  and {len(rows) - SHOWN} more; -o json shows all")
+            lines += rows[:MAX_LISTED]
+            if len(rows) > MAX_LISTED:
+                lines.append(f"  and {len(rows) - MAX_LISTED} more; -o json shows all")
         if self.end_index > (last_intact := self.index + len(self.left_out)):
             lines.append(f"warning: entries {last_intact + 1:,} to {self.end_index:,} are lost.")
         if self.commit_index < self.index:
@@ -111,19 +111,20 @@ class Recovery:
                 "accepted."
             )
         lines += [
-            f"warning: {name} cannot start from this directory: {why}" for name, why in self.unusable.items()
+            f"warning: {name} cannot start from this directory: {reason}"
+            for name, reason in self.unusable.items()
         ]
         lines += [
             f"warning: the log of {name} ends with other entries, and these disks do not prove which are right. "
-            f"The directory of {name} alone gives {_describe(counts)}."
+            f"The directory of {name} alone gives {_describe_counts(counts)}."
             for name, counts in self.other_logs.items()
         ]
         if self.tasks_without_files:
             lines.append(
-                f"warning: inputs or results of tasks are missing: {_some(self.tasks_without_files)}"
+                f"warning: inputs or results of tasks are missing: {_abbreviate(self.tasks_without_files)}"
             )
         if self.missing_names:
-            lines.append(f"warning: blobs are missing: {_some([*map(repr, self.missing_names)])}")
+            lines.append(f"warning: blobs are missing: {_abbreviate([*map(repr, self.missing_names)])}")
         if self.lost_nodes:
             lines.append(
                 f"Never start {', '.join(self.lost_nodes)} again: they cannot join the new cluster, but they could run "
@@ -132,14 +133,14 @@ class Recovery:
         return "\n".join(lines)
 
 
-def _describe(counts: queries.TaskCounts) -> str:
-    ended = counts.succeeded + counts.failed + counts.cancelled
-    return f"{counts.pending} pending, {counts.running} running and {ended} ended tasks"
+def _describe_counts(counts: queries.TaskCounts) -> str:
+    finished = counts.succeeded + counts.failed + counts.cancelled
+    return f"{counts.pending} pending, {counts.running} running and {finished} ended tasks"
 
 
-def _some(names: Sequence[str]) -> str:
-    more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
-    return ", ".join(names[:SHOWN]) + more
+def _abbreviate(names: Sequence[str]) -> str:
+    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    return ", ".join(names[:MAX_LISTED]) + more
 
 
 def recover(
@@ -181,44 +182,46 @@ def _recover(
             if fs.exists(f"{directory}/{LOCK_FILE}"):
                 locks.callback(take_lock(fs, directory).release)
         _check_identities(identities)
-        stores = [read_store(fs, path, one) for path, one in identities.items() if not one.worker]
+        stores = [salvage_store(fs, path, node) for path, node in identities.items() if not node.worker]
         if not stores:
             raise ConfigError("none of the directories belongs to a member: workers have no log")
-        chosen = _choose(stores, accept_loss)
-        last, failure = _apply(fs, stores, chosen, chosen.last.index)
+        merged = _merge(stores, accept_loss)
+        last, failure = _apply(fs, stores, merged, merged.last.index)
         state = last.state
         if not state.applied_index:
             raise StorageError("nothing can be recovered: the beginning of the log is damaged or missing")
-        commit_index = max(chosen.base.index, *(store.log.commit_index for store in stores))
+        commit_index = max(merged.base.index, *(store.log.commit_index for store in stores))
         committed = (
-            last if commit_index >= state.applied_index else _apply(fs, stores, chosen, commit_index)[0]
+            last if commit_index >= state.applied_index else _apply(fs, stores, merged, commit_index)[0]
         )
-        unusable = _unusable(stores, committed)
+        unusable = _find_unusable(stores, committed)
         if not force and failure is None:
             _check_majority(stores, unusable, committed.configuration)
         if not accept_loss:
-            _check_loss(stores, chosen, failure)
-        other_logs = _other_logs(fs, stores, chosen, commit_index)
-        blobs = _Blobs(fs, directories)
-        backup = asyncio.run(_write(state, blobs, into))
-    given = {store.identity.store_id for store in stores}
-    lost = [one.name for one in committed.members if one.store_id not in given]
-    lost += [one.name for one in state.members if one.store_id not in given and one.name not in lost]
+            _check_loss(stores, merged, failure)
+        other_logs = _find_divergent(fs, stores, merged, commit_index)
+        blobs = _OfflineBlobs(fs, directories)
+        backup = asyncio.run(_write_backup(state, blobs, into))
+    available = {store.identity.store_id for store in stores}
+    lost = [node.name for node in committed.members if node.store_id not in available]
+    lost += [node.name for node in state.members if node.store_id not in available and node.name not in lost]
     return Recovery(
         index=state.applied_index,
         last_date_ms=state.dates.date_ms(state.cluster_time_ms),
         commit_index=commit_index,
-        end_index=chosen.end_index,
+        end_index=merged.end_index,
         failure=failure.message if failure else "",
-        left_out={one.index: _content(one) for one in chosen.entries if one.index > state.applied_index},
+        left_out={
+            entry.index: _summarize(entry) for entry in merged.entries if entry.index > state.applied_index
+        },
         lost_nodes=tuple(lost),
         unusable=unusable,
         other_logs=other_logs,
         tasks_without_files=_tasks_without_files(state, blobs.missing),
         missing_names=tuple(
-            one.name
-            for one in state.blob_names.values()
-            if not one.removed and blob_key(one.digest) in blobs.missing
+            blob.name
+            for blob in state.blob_names.values()
+            if not blob.removed and blob_key(blob.digest) in blobs.missing
         ),
         counts=queries.counts(state),
         backup=backup,
@@ -227,7 +230,7 @@ def _recover(
 
 def _check_identities(identities: Mapping[str, Identity]) -> None:
     """Refuse directories of different clusters, and copies of the same one."""
-    known: dict[int, str] = {}
+    seen: dict[int, str] = {}
     first, *_ = identities.items()
     for path, identity in identities.items():
         if identity.cluster_id != first[1].cluster_id:
@@ -236,71 +239,69 @@ def _check_identities(identities: Mapping[str, Identity]) -> None:
                 f"{identity.cluster_id:016x}",
                 try_="name only directories of one cluster",
             )
-        if identity.store_id in known:
+        if identity.store_id in seen:
             raise WrongIdentity(
-                f"{known[identity.store_id]} and {path} are copies of the same directory, that of {identity.name}",
+                f"{seen[identity.store_id]} and {path} are copies of the same directory, that of {identity.name}",
                 try_="name only the newer one",
             )
-        known[identity.store_id] = path
+        seen[identity.store_id] = path
 
 
-def _choose(stores: list[StoreRemains], accept_loss: bool) -> MergedLog:
+def _merge(stores: list[SalvagedStore], accept_loss: bool) -> MergedLog:
     """Return what to apply. Use snapshots of a node whose state was wrong only if nothing else is left."""
     logs = [store.log for store in stores]
-    chosen = merge_logs(
-        logs, [one for store in stores if not store.has_wrong_state for one in store.snapshots]
-    )
-    wrong = [store for store in stores if store.has_wrong_state and store.snapshots]
-    if chosen.last != START or not wrong:
-        return chosen
+    merged = merge_logs(logs, [key for store in stores if not store.has_diverged for key in store.snapshots])
+    diverged = [store for store in stores if store.has_diverged and store.snapshots]
+    if merged.last != START or not diverged:
+        return merged
     if not accept_loss:
         raise StorageError(
-            f"only {wrong[0].identity.name} has a snapshot, and this node has ended because its state was wrong",
+            f"only {diverged[0].identity.name} has a snapshot, and this node has ended because its state was wrong",
             try_="find another copy of a data directory; or add --accept-loss to use this snapshot",
         )
-    return merge_logs(logs, [one for store in stores for one in store.snapshots])
+    return merge_logs(logs, [key for store in stores for key in store.snapshots])
 
 
-def _other_logs(
-    fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: MergedLog, commit_index: int
+def _find_divergent(
+    fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: MergedLog, commit_index: int
 ) -> dict[str, queries.TaskCounts]:
     """Return ``Recovery.other_logs``."""
-    found = {}
+    counts = {}
     for store in stores:
-        alone = merge_logs([store.log], store.snapshots)
-        shared = max((one.index for one in alone.ids() & chosen.ids()), default=alone.last.index)
+        own = merge_logs([store.log], store.snapshots)
+        shared = max((key.index for key in own.ids() & merged.ids()), default=own.last.index)
         # Entries that differ from committed ones are wrong, unless this log has committed them, too. That can happen
         # after an old copy of a directory has voted.
-        if shared < alone.last.index and not store.log.commit_index <= shared < commit_index:
-            found[store.identity.name] = queries.counts(_apply(fs, [store], alone, alone.last.index)[0].state)
-    return found
+        if shared < own.last.index and not store.log.commit_index <= shared < commit_index:
+            counts[store.identity.name] = queries.counts(_apply(fs, [store], own, own.last.index)[0].state)
+    return counts
 
 
-def _unusable(stores: Sequence[StoreRemains], committed: InitialState) -> dict[str, str]:
+def _find_unusable(stores: Sequence[SalvagedStore], committed: InitialState) -> dict[str, str]:
     """Return the members that cannot start from these directories, and why."""
-    found = {store.identity.name: store.why_unusable for store in stores if store.why_unusable}
+    reasons = {store.identity.name: store.start_error for store in stores if store.start_error}
     for store, other in permutations(stores, 2):
         if (
             store.starts
             and other.starts
             and store.starts.predates(other.starts.latest(store.identity.store_id))
         ):
-            found[store.identity.name] = (
+            reasons[store.identity.name] = (
                 f"it is an old copy: it lacks a start that {other.identity.name} knows"
             )
-    usable = {store.identity.store_id for store in stores if store.identity.name not in found}
-    if silent := ", ".join(one.name for one in committed.members if one.store_id not in usable):
-        why = f"it is a copy, and --moved needs the answers of all members, also of {silent}"
-        found = {store.identity.name: why for store in stores if store.is_moved} | found
-    return found
+    usable = {store.identity.store_id for store in stores if store.identity.name not in reasons}
+    if absent := ", ".join(member.name for member in committed.members if member.store_id not in usable):
+        reason = f"it is a copy, and --moved needs the answers of all members, also of {absent}"
+        reasons = {store.identity.name: reason for store in stores if store.is_moved} | reasons
+    return reasons
 
 
 def _check_majority(
-    stores: Sequence[StoreRemains], unusable: Container[str], configuration: Configuration
+    stores: Sequence[SalvagedStore], unusable: Container[str], configuration: Configuration
 ) -> None:
     """Refuse a recovery if the nodes can elect a leader: they know more than any backup."""
     identities = [store.identity for store in stores]
-    usable = {one.store_id: one.name for one in identities if one.name not in unusable}
+    usable = {node.store_id: node.name for node in identities if node.name not in unusable}
     if has_quorum(configuration, usable):
         raise StorageError(
             f"nothing has to be recovered: {', '.join(sorted(usable.values()))} are intact, and a majority",
@@ -309,18 +310,18 @@ def _check_majority(
         )
 
 
-def _check_loss(stores: Sequence[StoreRemains], chosen: MergedLog, failure: EntryFailed | None) -> None:
+def _check_loss(stores: Sequence[SalvagedStore], merged: MergedLog, failure: EntryFailed | None) -> None:
     """Stop if something is lost that these disks had."""
     if failure is not None:
         raise StorageError(
-            f"{failure.message}. So entries {failure.index:,} to {chosen.end_index:,} cannot be recovered",
+            f"{failure.message}. So entries {failure.index:,} to {merged.end_index:,} cannot be recovered",
             try_="add --accept-loss to write everything before them to a backup, and to see what they contain",
         )
     try_ = "find another copy of a data directory; or add --accept-loss"
-    if chosen.lost_index:
+    if merged.lost_index:
         raise StorageError(
-            f"it is not certain which entry {chosen.lost_index:,} is valid, because these disks are damaged. So "
-            f"entries {chosen.last.index + 1:,} to {chosen.end_index:,} are lost",
+            f"it is not certain which entry {merged.lost_index:,} is valid, because these disks are damaged. So "
+            f"entries {merged.last.index + 1:,} to {merged.end_index:,} are lost",
             try_=try_,
         )
     for store in stores:
@@ -328,28 +329,28 @@ def _check_loss(stores: Sequence[StoreRemains], chosen: MergedLog, failure: Entr
             raise StorageError(
                 f"the end of the log of {store.identity.name} is damaged or missing. Entries after "
                 f"{store.log.last.index:,} may be lost if no other of these logs has them. Everything up to "
-                f"{chosen.last.index:,} can be recovered",
+                f"{merged.last.index:,} can be recovered",
                 try_=try_,
             )
 
 
 def _apply(
-    fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: MergedLog, index: int
+    fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: MergedLog, index: int
 ) -> tuple[InitialState, EntryFailed | None]:
     """Return the state after the entry with this index. If an entry fails, return the state before it, and why."""
     try:
-        return replay_committed(_base(fs, stores, chosen), chosen.entries, index), None
+        return replay_committed(_load_base(fs, stores, merged), merged.entries, index), None
     except EntryFailed as failure:
         # The entry may have changed a part of the state before it failed. So begin again.
-        return replay_committed(_base(fs, stores, chosen), chosen.entries, failure.index - 1), failure
+        return replay_committed(_load_base(fs, stores, merged), merged.entries, failure.index - 1), failure
 
 
-def _base(fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: MergedLog) -> InitialState:
+def _load_base(fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: MergedLog) -> InitialState:
     """Return the state and the members before the chosen entries."""
     state, configuration = State(), Configuration(())
-    trusted_first = sorted(stores, key=lambda store: store.has_wrong_state)
+    trusted_first = sorted(stores, key=lambda store: store.has_diverged)
     path = next(
-        (store.snapshots[chosen.base] for store in trusted_first if chosen.base in store.snapshots), None
+        (store.snapshots[merged.base] for store in trusted_first if merged.base in store.snapshots), None
     )
     if path is not None:
         reader = open_snapshot(fs, path, stores[0].identity.cluster_id)
@@ -358,25 +359,25 @@ def _base(fs: SalvageFileSystem, stores: Sequence[StoreRemains], chosen: MergedL
             state = decode_snapshot(iter(lambda: reader.read(MAX_BLOCK_BYTES), b""))
         finally:
             reader.close()
-    return InitialState(state, (chosen.base.index, chosen.base.term), configuration, None, ())
+    return InitialState(state, (merged.base.index, merged.base.term), configuration, None, ())
 
 
-def _content(entry: Entry) -> str:
+def _summarize(entry: Entry) -> str:
     """Return the commands in an entry, and whose work they submit."""
     try:
         parts = [summarize_entry(entry)]
         commands = decode_batch(entry.data).commands if entry.type is EntryType.NORMAL and entry.data else ()
     except UnknownFormat as error:
         return error.message
-    for one in commands:
-        if isinstance(one, Submit):
-            parts.append(f"{array_title(one.spec)!r} of {one.spec.owner!r}")
-        elif isinstance(one, SubmitGraph):
-            parts += [f"graph {one.name!r} of {task.spec.owner!r}" for task in one.tasks[:1]]
+    for command in commands:
+        if isinstance(command, Submit):
+            parts.append(f"{array_title(command.spec)!r} of {command.spec.owner!r}")
+        elif isinstance(command, SubmitGraph):
+            parts += [f"graph {command.name!r} of {task.spec.owner!r}" for task in command.tasks[:1]]
     return "; ".join(dict.fromkeys(parts))
 
 
-class _Blobs:
+class _OfflineBlobs:
     """Reads inputs and results from the data directories.
 
     Attributes:
@@ -391,35 +392,35 @@ class _Blobs:
                 self._packs.append(PackStore(fs, f"{directory}/packs", read_only=True))
         self.missing: set[int] = set()
 
-    async def open_group(self, group: Sequence[BlobRecord]) -> list[Frames]:
+    async def open_group(self, group: Sequence[BlobRecord]) -> list[BlobReader]:
         """See ``raftd.backup.create.OpenGroup``."""
-        return [frames for record in group if (frames := self._open(record.ref)) is not None]
+        return [reader for record in group if (reader := self._open(record.ref)) is not None]
 
-    def _open(self, ref: BlobRef) -> Frames | None:
+    def _open(self, ref: BlobRef) -> BlobReader | None:
         for packs in self._packs:
             for data in packs.read([ref.digest]).values():
-                return Frames(ref, data)
+                return BlobReader(ref, data)
         # A copy that a node has fetched for its own use is a file, even if it is small.
         for directory in self._directories:
             if (download := open_offline(directory, ref.digest)) is not None:
-                return Frames(ref, download=download)
+                return BlobReader(ref, download=download)
         self.missing.add(blob_key(ref.digest))
         return None
 
 
-async def _write(state: State, blobs: _Blobs, into: Path | None) -> Checked | None:
+async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -> Checked | None:
     """Write the backup and return what is in it; or only read everything for it, to find what is missing."""
-    backups = BackupCreator(lambda: state, _nothing, blobs.open_group, one_machine=False)
-    async with aclosing(backups.create(allow_missing=True)) as pieces:
+    creator = BackupCreator(lambda: state, _skip_refresh, blobs.open_group, one_machine=False)
+    async with aclosing(creator.create(allow_missing=True)) as chunks:
         if into is None:
-            async for _ in pieces:
+            async for _ in chunks:
                 pass
             return None
         try:
             check_replaceable(into, f"{state.cluster_id:016x}", "name another file with --into")
             with create_backup(into) as file:
-                async for piece in pieces:
-                    file.write(piece)
+                async for chunk in chunks:
+                    file.write(chunk)
                 return finish_backup(file)
         except OSError as error:
             raise StorageError(
@@ -427,7 +428,7 @@ async def _write(state: State, blobs: _Blobs, into: Path | None) -> Checked | No
             ) from error
 
 
-async def _nothing() -> None:
+async def _skip_refresh() -> None:
     """Do not wait: the state does not change any more."""
 
 

@@ -60,7 +60,7 @@ def restore_backup(
     for name in (BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY):
         with suppress(FileNotFoundError):
             shutil.rmtree(data_dir / name)
-    state, lost_count = _first_state(source, genesis, partial(_store_blobs, fs, data_dir))
+    state, lost_count = _initial_state(source, genesis, partial(_store_blobs, fs, data_dir))
     _check_loss(source, lost_count)
     _write_snapshot(fs, data_dir, state, term)
 
@@ -71,19 +71,19 @@ def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.Checke
     Anybody can give a file the right checksum, so ``archive.check_backup`` alone does not show that it can be used.
     Raises the errors of ``archive.read_backup``. Corrupt task records raise ``StorageError`` unless ``accept_loss``.
     """
-    found = archive.check_backup(path)
+    summary = archive.check_backup(path)
     genesis = Genesis(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
-    source = RestoreSource(0, found.checksum, path, accept_loss)
+    source = RestoreSource(0, summary.checksum, path, accept_loss)
     try:
-        state, lost_count = _first_state(source, genesis, _check_blobs)
+        state, lost_count = _initial_state(source, genesis, _check_blobs)
         if not 0 < decode_snapshot(encode_snapshot(state)).applied_index < 1 << 63:
             raise ValueError("its log index is not valid")
     except (UnknownFormat, MemoryError):
         raise
     except Exception as error:  # records that contradict each other can fail anywhere in the state machine
-        raise archive.damaged(path, f"its contents cannot be restored: {str(error)!r:.200}") from error
+        raise archive.corrupt_error(path, f"its contents cannot be restored: {str(error)!r:.200}") from error
     _check_loss(source, lost_count)
-    return replace(found, lost_task_count=lost_count)
+    return replace(summary, lost_task_count=lost_count)
 
 
 def _check_loss(source: RestoreSource, lost_count: int) -> None:
@@ -96,19 +96,19 @@ def _check_loss(source: RestoreSource, lost_count: int) -> None:
         )
 
 
-def _first_state(
+def _initial_state(
     source: RestoreSource, genesis: Genesis, store: Callable[[_Blobs], set[str]]
 ) -> tuple[FrozenState, int]:
     """Return the new cluster's initial state and the number of lost tasks. ``store`` returns the blobs' digests."""
-    parts = source.members()
-    about = archive.decode_about(source.path, next(parts))
+    reader = source.members()
+    about = archive.decode_about(source.path, next(reader))
     frozen: FrozenState | None = None
     stored: set[str] = set()
-    for folder, members in groupby(parts, lambda part: part.folder):
+    for folder, members in groupby(reader, lambda member: member.folder):
         if folder == archive.STATE:
-            frozen = decode_frozen(chain.from_iterable(part.chunks() for part in members))
+            frozen = decode_frozen(chain.from_iterable(member.chunks() for member in members))
         elif folder == archive.BLOBS:
-            blobs = ((part.name, part.size_bytes, part.chunks()) for part in members)
+            blobs = ((member.name, member.size_bytes, member.chunks()) for member in members)
             stored |= store(blobs)
     if frozen is None:
         raise StorageError("the tasks are missing")
@@ -122,12 +122,12 @@ def _first_state(
 def _check_blobs(blobs: _Blobs) -> set[str]:
     """Return the digests of blobs. Raises ``InvalidRequest`` if one is too large, or has other contents."""
     digests: set[str] = set()
-    for digest, size_bytes, pieces in blobs:
+    for digest, size_bytes, chunks in blobs:
         check_size(size_bytes, DEFAULT_MAX_BLOB_BYTES)
-        hashed = Hash()
-        for piece in pieces:
-            hashed.update(piece)
-        check_content(BlobRef(hashed.digest(), size_bytes), digest, size_bytes)
+        hasher = Hash()
+        for chunk in chunks:
+            hasher.update(chunk)
+        check_content(BlobRef(hasher.digest(), size_bytes), digest, size_bytes)
         digests.add(digest)
     return digests
 
@@ -139,18 +139,18 @@ def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
     stored: set[str] = set()
     group: dict[str, bytes] = {}
     group_bytes = 0
-    for digest, size_bytes, pieces in blobs:
+    for digest, size_bytes, chunks in blobs:
         stored.add(digest)
         if size_bytes > SMALL_BLOB_BYTES:
             upload = disk.begin(digest=digest, size_bytes=size_bytes)
             try:
-                for piece in pieces:
-                    upload.write(piece)
+                for chunk in chunks:
+                    upload.write(chunk)
                 upload.commit(pinned=True)
             finally:
                 upload.abort()
             continue
-        data = b"".join(pieces)
+        data = b"".join(chunks)
         check_content(compute_ref(data), digest, size_bytes)
         group[digest] = data
         group_bytes += len(data)
@@ -172,8 +172,8 @@ def _write_snapshot(fs: FileSystem, data_dir: Path, state: FrozenState, term: in
     snapshots = open_snapshots(fs, str(data_dir / SNAPSHOT_DIRECTORY), genesis.cluster_id)
     writer = snapshots.begin(state.head.applied_index, term, Configuration(voters), received=True)
     try:
-        for piece in encode_snapshot(state):
-            writer.write(piece)
+        for chunk in encode_snapshot(state):
+            writer.write(chunk)
         writer.finish()
         writer.publish()
     finally:

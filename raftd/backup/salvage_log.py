@@ -48,11 +48,11 @@ START = EntryId(0, 0)
 """What is before entry 1."""
 
 
-class Found(NamedTuple):
+class SalvagedEntry(NamedTuple):
     """An intact entry, and the id of the entry before it; None if that one is damaged."""
 
     entry: Entry
-    before: EntryId | None
+    previous: EntryId | None
 
 
 @dataclass(slots=True)
@@ -72,8 +72,8 @@ class SalvagedLog:
     """
 
     last: EntryId = START
-    entries: list[Found] = field(default_factory=list)
-    corrected: list[Found] = field(default_factory=list)
+    entries: list[SalvagedEntry] = field(default_factory=list)
+    corrected: list[SalvagedEntry] = field(default_factory=list)
     replaced: set[EntryId] = field(default_factory=set)
     committed: dict[int, EntryId] = field(default_factory=dict)
     commit_index: int = 0
@@ -91,28 +91,26 @@ def salvage_log(
     except OSError:
         mark = None
     try:
-        walk = scan_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
-        check_end(directory, walk, mark)
+        scan = scan_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
+        check_end(directory, scan, mark)
     except (CorruptStore, LostEntries, OSError) as error:
         reader = _Reader(fs, directory, (cluster_id, store_id))
         reader.read_all(mark)
-        reader.remains.corruption = (
-            error.message if isinstance(error, CorruptStore | LostEntries) else str(error)
-        )
-        return reader.remains
-    return _intact(walk.recovered)
+        reader.log.corruption = error.message if isinstance(error, CorruptStore | LostEntries) else str(error)
+        return reader.log
+    return _from_intact(scan.recovered)
 
 
-def _intact(log: RecoveredLog) -> SalvagedLog:
-    before = EntryId(log.base_term, log.base_index)
+def _from_intact(log: RecoveredLog) -> SalvagedLog:
+    previous = EntryId(log.base_term, log.base_index)
     entries = []
     for entry in log.entries:
-        entries.append(Found(entry, before))
-        before = EntryId(entry.term, entry.index)
+        entries.append(SalvagedEntry(entry, previous))
+        previous = EntryId(entry.term, entry.index)
     commit_index = log.hard_state.commit
     term = log.term(commit_index)
     committed = {} if term is None else {commit_index: EntryId(term, commit_index)}
-    return SalvagedLog(before, entries, committed=committed, commit_index=commit_index, intact=log)
+    return SalvagedLog(previous, entries, committed=committed, commit_index=commit_index, intact=log)
 
 
 class _Reader:
@@ -122,11 +120,11 @@ class _Reader:
         self._fs = fs
         self._directory = directory
         self._ids = ids
-        self._present: list[EntryId] = []
+        self._surviving: list[EntryId] = []
         """The intact entries that were not replaced, in order."""
         self._terms = {0: 0}
         """The terms of the entries in the log, by index, as far as they are known. Those after the last are old."""
-        self.remains = SalvagedLog()
+        self.log = SalvagedLog()
 
     def read_all(self, mark: LogEnd | None) -> None:
         """Read all segments. ``mark`` is where the log ended when the node last acknowledged something."""
@@ -139,16 +137,16 @@ class _Reader:
             raw = raw[: len(raw) // SECTOR_BYTES * SECTOR_BYTES]
             header, chain, raw = self._read_header(raw)
             if header is None or (header.sequence, header.previous_chain) != (end.sequence + 1, seal_chain):
-                self._lose()
+                self._mark_gap()
             if header is not None:
                 # The header says which entry was the last one when this segment was created.
-                self._ends_with(EntryId(header.previous_term, first_index - 1))
+                self._set_last(EntryId(header.previous_term, first_index - 1))
             offset, seal_chain, is_sealed = self._read_records(raw, chain)
-            end = LogEnd(sequence, offset, self.remains.last.index)
+            end = LogEnd(sequence, offset, self.log.last.index)
             if header is not None and len(raw) < header.size_bytes:
-                self._lose()
+                self._mark_gap()
         if is_sealed or not end.sequence or (mark is not None and end < mark):
-            self._lose()
+            self._mark_gap()
 
     def _read_header(self, raw: bytes) -> tuple[SegmentHeader | None, int | None, bytes]:
         """Return the header of a segment, its checksum, and the segment, perhaps with a corrected bit."""
@@ -163,62 +161,59 @@ class _Reader:
 
     def _read_records(self, raw: bytes, header_chain: int | None) -> tuple[int, int, bool]:
         """Read the records of a segment. Return where they end, the checksum of the seal, and whether there is one."""
-        place = find_record(raw, SECTOR_BYTES) if header_chain is None else (SECTOR_BYTES, 1, header_chain)
-        while place is not None:
-            offset, number, chain = place
-            found, is_corrected = scan_record(raw, offset, number=number, chain=chain), False
-            if (
-                isinstance(found, Corruption)
-                and (corrected := correct_record(raw, offset, chain)) is not None
-            ):
-                again = scan_record(corrected, offset, number=number, chain=chain)
-                if not isinstance(again, Corruption):
-                    raw, found, is_corrected = corrected, again, True
-            if isinstance(found, Corruption):
-                self._lose()
-                place = find_record(raw, offset + SECTOR_BYTES)
-            elif not isinstance(found, WalRecord):
+        cursor = find_record(raw, SECTOR_BYTES) if header_chain is None else (SECTOR_BYTES, 1, header_chain)
+        while cursor is not None:
+            offset, number, chain = cursor
+            result, is_corrected = scan_record(raw, offset, number=number, chain=chain), False
+            if isinstance(result, Corruption) and (fixed := correct_record(raw, offset, chain)) is not None:
+                rescanned = scan_record(fixed, offset, number=number, chain=chain)
+                if not isinstance(rescanned, Corruption):
+                    raw, result, is_corrected = fixed, rescanned, True
+            if isinstance(result, Corruption):
+                self._mark_gap()
+                cursor = find_record(raw, offset + SECTOR_BYTES)
+            elif not isinstance(result, WalRecord):
                 return offset, encode_seal(number=number, offset=offset, chain=chain)[1], False
-            elif found.kind is RecordKind.SEAL:
-                return offset, found.chain, True
+            elif result.kind is RecordKind.SEAL:
+                return offset, result.chain, True
             else:
-                self._apply(found, self.remains.corrected if is_corrected else self.remains.entries)
-                place = found.end, number + 1, found.chain
+                self._apply(result, self.log.corrected if is_corrected else self.log.entries)
+                cursor = result.end, number + 1, result.chain
         return len(raw), 0, False
 
-    def _apply(self, record: WalRecord, entries: list[Found]) -> None:
+    def _apply(self, record: WalRecord, entries: list[SalvagedEntry]) -> None:
         """Add the content of a record; its entries are added to ``entries``."""
         if record.base is not None:
             index, term = record.base
-            self._ends_with(EntryId(term, index))
+            self._set_last(EntryId(term, index))
         for entry in record.entries:
             term_before = self._terms.get(entry.index - 1)
-            before = None if term_before is None else EntryId(term_before, entry.index - 1)
-            entries.append(Found(entry, before))
+            previous = None if term_before is None else EntryId(term_before, entry.index - 1)
+            entries.append(SalvagedEntry(entry, previous))
             self._append(EntryId(entry.term, entry.index))
         if record.hard_state is not None:
             commit_index = record.hard_state.commit
-            self.remains.commit_index = max(self.remains.commit_index, commit_index)
+            self.log.commit_index = max(self.log.commit_index, commit_index)
             if commit_index in self._terms:
-                self.remains.committed[commit_index] = EntryId(self._terms[commit_index], commit_index)
+                self.log.committed[commit_index] = EntryId(self._terms[commit_index], commit_index)
 
-    def _append(self, one: EntryId) -> None:
+    def _append(self, key: EntryId) -> None:
         """Note an entry. It replaces all entries from its index on."""
-        while self._present and self._present[-1].index >= one.index:
-            self.remains.replaced.add(self._present.pop())
-        self._present.append(one)
-        self.remains.replaced.discard(one)
-        self._ends_with(one)
+        while self._surviving and self._surviving[-1].index >= key.index:
+            self.log.replaced.add(self._surviving.pop())
+        self._surviving.append(key)
+        self.log.replaced.discard(key)
+        self._set_last(key)
 
-    def _ends_with(self, last: EntryId) -> None:
+    def _set_last(self, last: EntryId) -> None:
         """Note which entry is the last one now."""
         self._terms[last.index] = last.term
-        self.remains.last, self.remains.is_truncated = last, False
+        self.log.last, self.log.is_truncated = last, False
 
-    def _lose(self) -> None:
+    def _mark_gap(self) -> None:
         """Note that something is missing here. It may have replaced any of the entries before it."""
         self._terms = {0: 0}
-        self.remains.is_truncated = True
+        self.log.is_truncated = True
 
 
 def list_names(fs: FileSystem, directory: str) -> list[str]:

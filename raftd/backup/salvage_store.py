@@ -16,13 +16,13 @@ from raftd.storage.start_history import StartHistory
 
 
 @dataclass(frozen=True, slots=True)
-class StoreRemains:
+class SalvagedStore:
     """What is left of the store of one member.
 
     Attributes:
         snapshots: the paths of the intact snapshots, by the last entry that each of them contains.
-        why_unusable: why a node does not start from this directory; empty if it does.
-        has_wrong_state: whether the node has ended because its state was wrong. Then its snapshots can be wrong, too;
+        start_error: why a node does not start from this directory; empty if it does.
+        has_diverged: whether the node has ended because its state was wrong. Then its snapshots can be wrong, too;
             its log is as good as any other.
         is_moved: whether the directory is a copy from which the node starts only with ``--moved``.
         starts: the starts that the directory knows; None if they cannot be used.
@@ -32,17 +32,17 @@ class StoreRemains:
     identity: Identity
     log: SalvagedLog
     snapshots: dict[EntryId, str]
-    why_unusable: str
-    has_wrong_state: bool
+    start_error: str
+    has_diverged: bool
     is_moved: bool
     starts: StartHistory | None
 
 
-def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
+def salvage_store(fs: FileSystem, path: str, identity: Identity) -> SalvagedStore:
     """Read the log and the snapshots in a data directory, as far as they are intact."""
     snapshots: dict[EntryId, str] = {}
     newest: Snapshot | None = None
-    received, damage = False, ""
+    received, reason = False, ""
     for name in list_names(fs, f"{path}/{SNAPSHOT_DIRECTORY}"):
         if not name.endswith(SUFFIX):
             continue
@@ -50,12 +50,12 @@ def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
         try:
             reader = open_snapshot(fs, file, identity.cluster_id)
             try:
-                newest, received, damage = reader.verify(), reader.received, ""
+                newest, received, reason = reader.verify(), reader.received, ""
             finally:
                 reader.close()
             snapshots[EntryId(newest.term, newest.index)] = file
         except StorageError as error:
-            damage = error.message  # only damage of the last snapshot matters, because it is the newest one
+            reason = error.message  # only damage of the last snapshot matters, because it is the newest one
     log = salvage_log(
         fs,
         f"{path}/{LOG_DIRECTORY}",
@@ -63,8 +63,8 @@ def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
         store_id=identity.store_id,
         mark_path=f"{path}/{LOG_END_FILE}",
     )
-    damage = damage or log.corruption
-    has_wrong_state, is_moved, starts = False, False, None
+    reason = reason or log.corruption
+    has_diverged, is_moved, starts = False, False, None
     try:
         check_condemned(fs, path)
         last = read_incarnation(fs, path, identity.store_id)
@@ -73,6 +73,6 @@ def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
         if log.intact is not None:
             must_install(path, log.intact, newest, received=received)
     except (StorageError, OSError) as error:
-        damage = damage or (error.message if isinstance(error, StorageError) else str(error))
-        has_wrong_state = isinstance(error, Condemned) and error.reason_code == StateDiverged.code
-    return StoreRemains(path, identity, log, snapshots, damage, has_wrong_state, is_moved, starts)
+        reason = reason or (error.message if isinstance(error, StorageError) else str(error))
+        has_diverged = isinstance(error, Condemned) and error.reason_code == StateDiverged.code
+    return SalvagedStore(path, identity, log, snapshots, reason, has_diverged, is_moved, starts)

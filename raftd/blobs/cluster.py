@@ -47,8 +47,8 @@ from raftd.blobs.local import (
     GROUP_BYTES,
     GROUP_COUNT,
     Blob,
+    BlobReader,
     Chunk,
-    Frames,
     LocalBlobs,
     is_small,
     split_groups,
@@ -66,17 +66,17 @@ T = TypeVar("T")
 
 DEFAULT_TIMEOUTS = TransferTimeouts()
 
-AVOIDED_S = 10.0
+STALL_COOLDOWN_S = 10.0
 """If a transfer to a node has stalled, prefer other nodes for this long."""
 
-BATCHES_AT_ONCE = 2
+MAX_CONCURRENT_BATCHES = 2
 """How many batches are stored at the same time: one can be on its way while another one is written."""
 
 
 class PeerBlobs(Protocol):
     """The blobs on other nodes, by node name. All methods raise ``RaftdError``, and note their progress."""
 
-    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Chunk]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
         """Send a group to a node. Wait until that node has verified, pinned and synced it."""
 
     def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
@@ -125,7 +125,7 @@ DropReplicas: TypeAlias = Callable[[Sequence[str]], Awaitable[None]]
 class _Batch:
     """Small blobs of several callers that are stored together."""
 
-    storing: MonitoredTask[tuple[str, ...]] = field(init=False)
+    write: MonitoredTask[tuple[str, ...]] = field(init=False)
     blobs: list[Blob] = field(default_factory=list)
     size_bytes: int = 0
 
@@ -139,7 +139,7 @@ class _Flight:
 
 
 @dataclass(slots=True, eq=False)
-class _Store:
+class _Upload:
     """A blob that an attempt is storing, and how many of its bytes were sent to each node."""
 
     size_bytes: int
@@ -160,30 +160,30 @@ class ClusterBlobs:
         local: LocalBlobs,
         peers: PeerBlobs,
         directory: BlobDirectory,
-        enter: RecordHolders,
+        record_holders: RecordHolders,
         drop: DropReplicas | None,
-        limits: TransferTimeouts = DEFAULT_TIMEOUTS,
+        timeouts: TransferTimeouts = DEFAULT_TIMEOUTS,
     ) -> None:
         self.local = local
         self.directory = directory
         self._name = name
         self._peers = peers
-        self._enter = enter
+        self._record_holders = record_holders
         self._drop = drop
-        self._limits = limits
-        self._stores: dict[_Store, int] = {}
+        self._timeouts = timeouts
+        self._uploads: dict[_Upload, int] = {}
         """What the attempts on this node are storing, each with the id of its task."""
-        self._collecting: _Batch | None = None
-        self._turns = asyncio.Semaphore(BATCHES_AT_ONCE)
-        self._round_count = 0
-        self._avoided_until_s: dict[str, float] = {}
+        self._open_batch: _Batch | None = None
+        self._batch_permits = asyncio.Semaphore(MAX_CONCURRENT_BATCHES)
+        self._write_count = 0
+        self._cooldown_until_s: dict[str, float] = {}
         self._flights: dict[str, _Flight] = {}
 
     # --- storing --------------------------------------------------------------------------------------------------
 
-    async def store(self, many: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
+    async def store(self, contents: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
         """Store blobs. Return their references, in the same order, and the holders. Raises like ``replicate``."""
-        blobs = [await self.local.ingest(data) for data in many]
+        blobs = [await self.local.ingest(data) for data in contents]
         return [blob.ref for blob in blobs], await self.replicate(blobs)
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
@@ -201,28 +201,29 @@ class ClusterBlobs:
             raise OSError(errno.EINVAL, f"it is not a regular file (mode {mode:o})", str(path))
         with await asyncio.to_thread(path.open, "rb") as file:
             size_bytes = os.fstat(file.fileno()).st_size
-            blob = await self.local.receive(_frames(file, size_bytes), None, size_bytes)
+            blob = await self.local.receive(_read_frames(file, size_bytes), None, size_bytes)
         return await self._publish(blob, task_id)
 
     async def _publish(self, blob: Blob, task_id: int) -> BlobRef:
         """Take the three steps."""
-        store = _Store(blob.ref.size_bytes)
-        self._stores[store] = task_id
+        upload = _Upload(blob.ref.size_bytes)
+        self._uploads[upload] = task_id
         try:
-            await self._enter(blob.ref, (), task_id)
-            await self._enter(blob.ref, await self.replicate([blob], store.sent_bytes), task_id)
+            await self._record_holders(blob.ref, (), task_id)
+            await self._record_holders(blob.ref, await self.replicate([blob], upload.sent_bytes), task_id)
         finally:
-            del self._stores[store]
+            del self._uploads[upload]
             if self._drop is None:
                 await self.local.unpin(blob)
         return blob.ref
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:
         """Return how many bytes of what a task is storing were sent to a majority, and how many there are in all."""
-        wanted = quorum_size(self.directory.voters())
-        stores = [store for store, its_task in self._stores.items() if its_task == task_id]
-        sent = [sorted(store.sent_bytes.values()) for store in stores]
-        return sum(one[-wanted] for one in sent if len(one) >= wanted), sum(one.size_bytes for one in stores)
+        quorum = quorum_size(self.directory.voters())
+        uploads = [upload for upload, owner in self._uploads.items() if owner == task_id]
+        sent = [sorted(upload.sent_bytes.values()) for upload in uploads]
+        total = sum(upload.size_bytes for upload in uploads)
+        return sum(sizes[-quorum] for sizes in sent if len(sizes) >= quorum), total
 
     async def replicate(
         self, blobs: Sequence[Blob], sent_bytes: Counter[str] | None = None
@@ -241,34 +242,34 @@ class ClusterBlobs:
         """
         if not all(is_small(blob.ref) for blob in blobs):
             # In a batch, a large blob would delay the small ones, and could not be cancelled.
-            return await self._spread(
-                blobs, Counter() if sent_bytes is None else sent_bytes, self._limits.stall_s
+            return await self._push_quorum(
+                blobs, Counter() if sent_bytes is None else sent_bytes, self._timeouts.stall_s
             )
-        batch = self._collecting
+        batch = self._open_batch
         if batch is None:
-            batch = self._collecting = _Batch()
-            batch.storing = MonitoredTask(self._store_batch(batch))
+            batch = self._open_batch = _Batch()
+            batch.write = MonitoredTask(self._store_batch(batch))
             # Retrieve the exception, so that asyncio does not log it if all callers were cancelled.
-            batch.storing.task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            batch.write.task.add_done_callback(lambda done: done.cancelled() or done.exception())
         else:
-            batch.storing.share()
+            batch.write.share()
         batch.blobs += blobs
         batch.size_bytes += sum(blob.ref.size_bytes for blob in blobs)
         if batch.size_bytes >= GROUP_BYTES:
-            self._collecting = None
-        return await asyncio.shield(batch.storing.task)
+            self._open_batch = None
+        return await asyncio.shield(batch.write.task)
 
     async def _store_batch(self, batch: _Batch) -> tuple[str, ...]:
-        async with self._turns:
-            if self._collecting is batch:
-                self._collecting = None
-            return await self._spread(batch.blobs, Counter(), self._limits.hedge_s)
+        async with self._batch_permits:
+            if self._open_batch is batch:
+                self._open_batch = None
+            return await self._push_quorum(batch.blobs, Counter(), self._timeouts.hedge_s)
 
-    async def _spread(
+    async def _push_quorum(
         self, blobs: Sequence[Blob], sent_bytes: Counter[str], stall_s: float
     ) -> tuple[str, ...]:
         push = partial(self._push, blobs, sent_bytes)
-        return await self._on_voters([blob.ref for blob in blobs], push, sent_bytes, stall_s)
+        return await self._write_quorum([blob.ref for blob in blobs], push, sent_bytes, stall_s)
 
     async def replicate_existing(self, ref: BlobRef) -> tuple[str, ...]:
         """Let a majority of the voters hold a blob that the cluster seems to have, so that a client need not send it.
@@ -284,11 +285,11 @@ class ClusterBlobs:
                 raise BlobNotFound(failures[ref.digest])
 
         try:
-            return await self._on_voters([ref], hold, Counter(), self._limits.stall_s, record.holders)
+            return await self._write_quorum([ref], hold, Counter(), self._timeouts.stall_s, record.holders)
         except NotEnoughReplicas:
             return ()
 
-    async def _on_voters(
+    async def _write_quorum(
         self,
         refs: Sequence[BlobRef],
         store: Callable[[str], Awaitable[None]],
@@ -297,50 +298,48 @@ class ClusterBlobs:
         preferred: Collection[str] = (),
     ) -> tuple[str, ...]:
         voters, next_voters = self.directory.voters(), self.directory.next_voters()
-        if sum(map(self._is_likely, next_voters)) < quorum_size(next_voters):
+        if sum(map(self._is_healthy, next_voters)) < quorum_size(next_voters):
             next_voters = voters  # otherwise each store would wait for a node that is down
-        waiting = self._in_order(list(dict.fromkeys((*voters, *next_voters))), preferred)
-        transfers = QuorumWrite(store, partial(self.renew_on, refs=refs), waiting, sent_bytes, self._limits)
-        with self.local.keeping(refs):
-            holders = await transfers.run(voters, next_voters, stall_s)
-        avoided_until_s = asyncio.get_running_loop().time() + AVOIDED_S
-        self._avoided_until_s.update(dict.fromkeys(transfers.stalled, avoided_until_s))
+        candidates = self._rank_nodes(list(dict.fromkeys((*voters, *next_voters))), preferred)
+        write = QuorumWrite(store, partial(self.renew_on, refs=refs), candidates, sent_bytes, self._timeouts)
+        with self.local.protect(refs):
+            holders = await write.run(voters, next_voters, stall_s)
+        until_s = asyncio.get_running_loop().time() + STALL_COOLDOWN_S
+        self._cooldown_until_s.update(dict.fromkeys(write.stalled, until_s))
         if has_majority(holders, voters):
             return tuple(sorted(holders))
-        if transfers.full and not has_majority(set(voters) - transfers.full, voters):
-            raise DiskFull(
-                f"too many disks are full: {', '.join(sorted(transfers.full))}", try_=DISK_FULL_HINT
-            )
+        if write.full and not has_majority(set(voters) - write.full, voters):
+            raise DiskFull(f"too many disks are full: {', '.join(sorted(write.full))}", try_=DISK_FULL_HINT)
         counted = tuple(sorted(holders.intersection(voters)))
-        raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), counted, transfers.failures)
+        raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), counted, write.failures)
 
-    def _is_likely(self, name: str) -> bool:
+    def _is_healthy(self, name: str) -> bool:
         """Return whether a node will probably answer."""
-        is_avoided = self._avoided_until_s.get(name, 0.0) > asyncio.get_running_loop().time()
-        return name == self._name or (self.directory.is_up(name) and not is_avoided)
+        in_cooldown = self._cooldown_until_s.get(name, 0.0) > asyncio.get_running_loop().time()
+        return name == self._name or (self.directory.is_up(name) and not in_cooldown)
 
-    def _in_order(self, names: Sequence[str], preferred: Collection[str]) -> list[str]:
+    def _rank_nodes(self, names: Sequence[str], preferred: Collection[str]) -> list[str]:
         """Sort nodes for a round. Among equally good ones, each round begins with another."""
-        self._round_count += 1
-        first = self._round_count % max(len(names), 1)
+        self._write_count += 1
+        first = self._write_count % max(len(names), 1)
         return sorted(
             (*names[first:], *names[:first]),
-            key=lambda name: (not self._is_likely(name), name not in preferred, name != self._name),
+            key=lambda name: (not self._is_healthy(name), name not in preferred, name != self._name),
         )
 
     async def _push(self, blobs: Sequence[Blob], sent_bytes: Counter[str], name: str) -> None:
-        async def counted(pieces: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
-            async for piece in pieces:
-                yield piece
-                sent_bytes[name] += sum(map(len, piece.values()))
+        async def counted(chunks: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
+            async for chunk in chunks:
+                yield chunk
+                sent_bytes[name] += sum(map(len, chunk.values()))
 
         for group in split_groups(blobs):
             if name == self._name:
                 await self.local.pin(group)
             else:
                 async with (
-                    aclosing(self.local.send(group, name)) as pieces,
-                    aclosing(counted(pieces)) as sent,
+                    aclosing(self.local.send(group, name)) as chunks,
+                    aclosing(counted(chunks)) as sent,
                 ):
                     await self._peers.push(name, [blob.ref for blob in group], sent)
             record_progress()
@@ -352,7 +351,7 @@ class ClusterBlobs:
             if name == self._name:
                 await self.local.renew(refs[first : first + GROUP_COUNT])
             else:
-                await self._peers.renew(name, refs[first : first + GROUP_COUNT], 2 * self._limits.renew_s)
+                await self._peers.renew(name, refs[first : first + GROUP_COUNT], 2 * self._timeouts.renew_s)
 
     # --- verifying and repairing ----------------------------------------------------------------------------------
 
@@ -366,15 +365,15 @@ class ClusterBlobs:
         """
         # A member that is not a holder often has a good copy, because a task has read the blob there.
         others = list(filter(self.directory.is_up, self.directory.members()))
-        missing = {one.ref: replace(one, holders=(*one.holders, *others)) for one in group}
+        missing = {record.ref: replace(record, holders=(*record.holders, *others)) for record in group}
         try:
             for ref in await self.local.pin_intact(list(missing)):
                 del missing[ref]
-            errors = await self._get_pinned(list(missing.values()))
+            errors = await self._fetch_and_pin(list(missing.values()))
         except RaftdError as error:
             errors = dict.fromkeys(missing, error)
         errors |= {ref: BlobUnreadable(ref.digest) for ref in errors if self.local.is_unreadable(ref.digest)}
-        recorded = (one.ref.digest for one in group if one.ref in errors and self._name in one.holders)
+        recorded = (rec.ref.digest for rec in group if rec.ref in errors and self._name in rec.holders)
         if (lost := [digest for digest in recorded if self.local.stat(digest) is None]) and self._drop:
             log.warning(
                 "this node has lost %d blobs, and cannot get them back: %s",
@@ -385,9 +384,9 @@ class ClusterBlobs:
                 await self._drop(lost)
         return {ref.digest: error.message for ref, error in errors.items()}
 
-    async def _get_pinned(self, group: Sequence[BlobRecord]) -> dict[BlobRef, RaftdError]:
+    async def _fetch_and_pin(self, group: Sequence[BlobRecord]) -> dict[BlobRef, RaftdError]:
         if group and not is_small(ref := group[0].ref):
-            await self._shared(ref.digest, partial(self._keep, group[0]))
+            await self._single_flight(ref.digest, partial(self._fetch_replica, group[0]))
             await self.local.pin([Blob(ref, None)])
             return {}
         blobs, errors = await self._pull(group)
@@ -398,27 +397,27 @@ class ClusterBlobs:
 
     async def hold_on(self, name: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Call ``hold`` on any member. Raises ``RaftdError`` if it does not answer, or makes no progress."""
-        limit_s = 2 * self._limits.timeout_s  # the member may itself wait for a holder that has stalled
+        timeout_s = 2 * self._timeouts.timeout_s  # the member may itself wait for a holder that has stalled
         try:
             return await with_stall_timeout(
-                self.hold(group) if name == self._name else self._peers.hold(name, group), limit_s
+                self.hold(group) if name == self._name else self._peers.hold(name, group), timeout_s
             )
         except TimeoutError:
-            raise PeerUnreachable(f"{name} made no progress for {limit_s:g} s") from None
+            raise PeerUnreachable(f"{name} made no progress for {timeout_s:g} s") from None
 
     async def unreachable_members(self) -> dict[str, str]:
         """Ask all other members. Return the error for each that does not answer, by name."""
-        silent = {}
+        errors = {}
 
-        async def ask(name: str) -> None:
-            limit_s = self._limits.stall_s if self.directory.is_up(name) else self._limits.hedge_s
+        async def probe(name: str) -> None:
+            timeout_s = self._timeouts.stall_s if self.directory.is_up(name) else self._timeouts.hedge_s
             try:
-                await self._peers.renew(name, (), limit_s)
+                await self._peers.renew(name, (), timeout_s)
             except RaftdError as error:
-                silent[name] = f"{name} does not answer ({error.message})"
+                errors[name] = f"{name} does not answer ({error.message})"
 
-        await asyncio.gather(*(ask(name) for name in self.directory.members() if name != self._name))
-        return silent
+        await asyncio.gather(*(probe(name) for name in self.directory.members() if name != self._name))
+        return errors
 
     # --- reading many blobs ---------------------------------------------------------------------------------------
 
@@ -430,7 +429,7 @@ class ClusterBlobs:
             blobs += (await self._pull(group))[0]
         return {ref.digest: data for ref, data in blobs if data is not None}
 
-    async def open_group(self, group: Sequence[BlobRecord]) -> list[Frames]:
+    async def open_group(self, group: Sequence[BlobRecord]) -> list[BlobReader]:
         """Open a group of blobs, even if the directory no longer lists them. Leave out what cannot be read now.
 
         Raises:
@@ -444,10 +443,10 @@ class ClusterBlobs:
 
     async def _load(self, group: Sequence[BlobRecord]) -> tuple[list[Blob], dict[BlobRef, RaftdError]]:
         """Like ``_pull``, but look on this node first."""
-        here = await self.local.load(record.ref.digest for record in group)
-        refs = {blob.ref for blob in here}
+        local = await self.local.load(record.ref.digest for record in group)
+        refs = {blob.ref for blob in local}
         pulled, errors = await self._pull([record for record in group if record.ref not in refs])
-        return here + pulled, errors
+        return local + pulled, errors
 
     async def _pull(self, group: Sequence[BlobRecord]) -> tuple[list[Blob], dict[BlobRef, RaftdError]]:
         """Get a group of blobs from their other holders. Return those that have arrived, and why the others have not.
@@ -458,64 +457,64 @@ class ClusterBlobs:
         blobs: list[Blob] = []
         missing: dict[BlobRef, dict[str, RaftdError]] = {record.ref: {} for record in group}
         holders = dict.fromkeys(name for record in group for name in record.holders if name != self._name)
-        names = sorted(holders, key=lambda name: not self._is_likely(name))
+        names = sorted(holders, key=lambda name: not self._is_healthy(name))
         for name in names:
-            wanted = [record for record in group if record.ref in missing and name in record.holders]
-            if not wanted:
+            records = [record for record in group if record.ref in missing and name in record.holders]
+            if not records:
                 continue
             failure: RaftdError = BlobNotFound("it has no copy")
             try:
                 # If the connection of this node is slow, all holders seem to stall. So the last one gets more time.
-                limit_s = self._limits.timeout_s if name == names[-1] else self._limits.stall_s
-                blobs += await self._pull_from(name, wanted, limit_s)
+                timeout_s = self._timeouts.timeout_s if name == names[-1] else self._timeouts.stall_s
+                blobs += await self._pull_from(name, records, timeout_s)
             except DiskFull:
                 raise
             except (BlobNotFound, ContentMismatch, Unavailable) as error:
-                log.info("cannot read %d blobs from %s: %s", len(wanted), name, error)
+                log.info("cannot read %d blobs from %s: %s", len(records), name, error)
                 failure = error
-            for record in wanted:
+            for record in records:
                 missing[record.ref][name] = failure
             for blob in blobs:
                 missing.pop(blob.ref, None)
-        return blobs, {ref: _not_copied(ref, failures) for ref, failures in missing.items()}
+        return blobs, {ref: _fetch_error(ref, failures) for ref, failures in missing.items()}
 
-    async def _pull_from(self, name: str, group: Sequence[BlobRecord], limit_s: float) -> list[Blob]:
+    async def _pull_from(self, name: str, group: Sequence[BlobRecord], timeout_s: float) -> list[Blob]:
         """Raises ``PeerUnreachable`` if the other node stops sending, and ``BlobNotFound``."""
 
         async def pulled() -> AsyncGenerator[Chunk, None]:
             try:
-                async with aclosing(self._peers.pull(name, [one.ref.digest for one in group])) as pieces:
-                    async for piece in pieces:
-                        yield piece
+                async with aclosing(self._peers.pull(name, [rec.ref.digest for rec in group])) as chunks:
+                    async for chunk in chunks:
+                        yield chunk
             except RaftdError as error:
                 # If the disk of that node has failed, for example, another holder can still send the blobs.
                 raise (PeerUnreachable if error.retryable else BlobNotFound)(error.message) from error
 
         async def receive() -> list[Blob]:
-            async with aclosing(pulled()) as pieces:
-                return await self.local.receive_group(pieces, pinned=self._name in group[0].holders)
+            async with aclosing(pulled()) as chunks:
+                return await self.local.receive_group(chunks, pinned=self._name in group[0].holders)
 
         try:
-            return await with_stall_timeout(receive(), limit_s)
+            return await with_stall_timeout(receive(), timeout_s)
         except TimeoutError:
-            raise PeerUnreachable(f"{name} sent nothing for {limit_s:.3g} s") from None
+            raise PeerUnreachable(f"{name} sent nothing for {timeout_s:.3g} s") from None
 
     # --- keeping one blob on this node ----------------------------------------------------------------------------
 
     async def fetch(self, digest: str) -> Path:
         """Return the path of a copy on this node that was just verified. Raises like ``ensure``."""
-        return await self._intact(digest, self.local.path)
+        return await self._ensure_verified(digest, self.local.path)
 
-    async def open(self, digest: str) -> Frames:
+    async def open(self, digest: str) -> BlobReader:
         """Open a copy on this node that was just verified. Raises like ``ensure``."""
-        return await self._intact(digest, self._open_here)
+        return await self._ensure_verified(digest, self._open_local)
 
-    async def _open_here(self, digest: str) -> Frames:
+    async def _open_local(self, digest: str) -> BlobReader:
         if not (blobs := await self.local.load([digest])):
             raise BlobNotFound(f"the copy of blob {digest[:12]} on this node is corrupt or unreadable")
         return await self.local.open(blobs[0])
 
-    async def _intact(self, digest: str, verify: Callable[[str], Awaitable[T]]) -> T:
+    async def _ensure_verified(self, digest: str, verify: Callable[[str], Awaitable[T]]) -> T:
         await self.ensure(digest)
         try:
             return await verify(digest)
@@ -532,14 +531,14 @@ class ClusterBlobs:
         """
         await self.local.retry_unreadable([digest])
         if self.local.stat(digest) is None:
-            await self._shared(digest, partial(self._find, digest))
+            await self._single_flight(digest, partial(self._locate_and_fetch, digest))
 
-    async def _shared(self, digest: str, transfer: Callable[[], Coroutine[None, None, None]]) -> None:
+    async def _single_flight(self, digest: str, transfer: Callable[[], Coroutine[None, None, None]]) -> None:
         """Wait for the transfer of a blob to this node. Start it unless another caller has done so."""
         flight = self._flights.get(digest)
         if flight is None:
             flight = self._flights[digest] = _Flight(MonitoredTask(transfer()))
-            flight.transfer.task.add_done_callback(lambda _: self._forget(digest, flight))
+            flight.transfer.task.add_done_callback(lambda _: self._remove_flight(digest, flight))
         else:
             flight.transfer.share()
         flight.waiter_count += 1
@@ -549,30 +548,30 @@ class ClusterBlobs:
             flight.waiter_count -= 1
             if not flight.waiter_count and not flight.transfer.task.done():
                 # All requests for this blob were cancelled, so cancel the transfer. A later request starts a new one.
-                self._forget(digest, flight)
+                self._remove_flight(digest, flight)
                 flight.transfer.task.cancel()
 
-    def _forget(self, digest: str, flight: _Flight) -> None:
+    def _remove_flight(self, digest: str, flight: _Flight) -> None:
         if self._flights.get(digest) is flight:
             del self._flights[digest]
 
-    async def _find(self, digest: str) -> None:
+    async def _locate_and_fetch(self, digest: str) -> None:
         """Copy a blob from a node that has it.
 
         This node may not know the latest record of the blob: an attempt can start before this node has applied the
         entry that records its input. So ask the leader before raising ``BlobNotFound``.
         """
-        if (known := self.directory.record(digest)) is not None:
+        if (cached := self.directory.record(digest)) is not None:
             with suppress(BlobNotFound):
-                await self._keep(known)
+                await self._fetch_replica(cached)
                 return
         if (latest := await self.directory.latest_record(digest)) is None:
             raise BlobNotFound(f"there is no blob {digest[:12]} in this cluster")
         if not latest.holders:
             raise BlobNotFound(f"blob {digest[:12]} is lost: no member has a copy", try_=LOST_BLOB_HINT)
-        await self._keep(latest)
+        await self._fetch_replica(latest)
 
-    async def _keep(self, record: BlobRecord) -> None:
+    async def _fetch_replica(self, record: BlobRecord) -> None:
         blobs, errors = await self._pull([record])
         if errors:
             raise errors[record.ref]
@@ -581,13 +580,13 @@ class ClusterBlobs:
         await self.local.write(blobs, pinned=self._name in record.holders)
 
 
-def _not_copied(ref: BlobRef, failures: dict[str, RaftdError]) -> RaftdError:
-    why = "; ".join(f"{name}: {error}" for name, error in failures.items()) or "no other node has a copy"
+def _fetch_error(ref: BlobRef, failures: dict[str, RaftdError]) -> RaftdError:
+    reasons = "; ".join(f"{name}: {error}" for name, error in failures.items()) or "no other node has a copy"
     kind = PeerUnreachable if any(error.retryable for error in failures.values()) else BlobNotFound
-    return kind(f"blob {ref.digest[:12]} cannot be copied to this node ({why})", try_="raftctl doctor")
+    return kind(f"blob {ref.digest[:12]} cannot be copied to this node ({reasons})", try_="raftctl doctor")
 
 
-async def _frames(file: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:
+async def _read_frames(file: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:
     """Yield this many bytes of a file, even if the file grows meanwhile."""
     while size_bytes > 0 and (frame := await asyncio.to_thread(file.read, min(MAX_FRAME_BYTES, size_bytes))):
         yield frame

@@ -60,7 +60,7 @@ log = logging.getLogger(__name__)
 DEFAULT_CACHE_BYTES = 1024**3
 HEADROOM_BYTES = 64 * 1024 * 1024
 """Blobs leave this much space on the disk free for the log. Without space for its log, a node cannot work."""
-SYNCED_BYTES = 16 * 1024 * 1024
+SYNC_INTERVAL_BYTES = 16 * 1024 * 1024
 """An upload is synced in steps of this size. One fsync of gigabytes would show no progress for minutes."""
 EVICTION_GRACE_MS = 60_000
 """A cached copy that was used more recently than this is not evicted: a task may be about to open its path."""
@@ -75,7 +75,7 @@ class BlobStat:
 
 
 @dataclass(frozen=True, slots=True)
-class _Held:
+class _FileInfo:
     size_bytes: int
     pinned: bool
     used_ms: int
@@ -108,29 +108,29 @@ DISK_FULL_HINT = (
 )
 
 
-def storage_error(doing: str, error: OSError) -> StorageError | Unavailable:
+def storage_error(action: str, error: OSError) -> StorageError | Unavailable:
     """Return the error of this project for a failed disk operation."""
     if is_exhausted(error):
         return Unavailable(
-            f"{doing} failed: {error.strerror}",
+            f"{action} failed: {error.strerror}",
             try_="wait until connections or files have been closed, and repeat this",
         )
     return StorageError(
-        f"{doing} failed: {error.strerror or error}", try_=DISK_FULL_HINT if _is_full(error) else ""
+        f"{action} failed: {error.strerror or error}", try_=DISK_FULL_HINT if _is_disk_full(error) else ""
     )
 
 
-def write_error(doing: str, error: OSError) -> StorageError | Unavailable:
+def write_error(action: str, error: OSError) -> StorageError | Unavailable:
     """Return the error of this project for a failed write.
 
     It is ``DiskFull`` if the disk is full, so that the caller can use another node.
     """
-    if _is_full(error):
-        return DiskFull(f"{doing} failed: {error.strerror}", try_=DISK_FULL_HINT)
-    return storage_error(doing, error)
+    if _is_disk_full(error):
+        return DiskFull(f"{action} failed: {error.strerror}", try_=DISK_FULL_HINT)
+    return storage_error(action, error)
 
 
-def _is_full(error: OSError) -> bool:
+def _is_disk_full(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -191,7 +191,7 @@ class Upload:
             try:
                 while view:
                     view = view[os.write(self._fd, view) :]
-                if self.received_bytes - self._synced_bytes >= SYNCED_BYTES:
+                if self.received_bytes - self._synced_bytes >= SYNC_INTERVAL_BYTES:
                     self._sync(self._fd)
                     self._synced_bytes = self.received_bytes
             except OSError as error:
@@ -270,7 +270,7 @@ class DiskBlobs:
         self._quarantine = path / "quarantine"
         self._lock = threading.RLock()
         """Held during disk operations, which can take long. So the event loop must not wait for this lock."""
-        self._held: dict[str, _Held] = {}
+        self._files: dict[str, _FileInfo] = {}
         """The blobs on this node, by digest. Reading it needs no lock: it changes one entry at a time."""
         self._cached: dict[str, None] = {}
         """Unpinned blobs, least recently used first."""
@@ -279,7 +279,7 @@ class DiskBlobs:
         """The latest modification time of all blob files."""
         self._upload_count = 0
         try:
-            self._prepare(path)
+            self._load(path)
         except OSError as error:
             raise storage_error(f"opening the blob store in {path}", error) from error
 
@@ -318,22 +318,22 @@ class DiskBlobs:
         if size_bytes is not None:
             self._check_space(size_bytes, check_size(size_bytes, self.max_blob_bytes))
 
-    def _check_space(self, size_bytes: int | None, more_bytes: int) -> None:
+    def _check_space(self, size_bytes: int | None, write_bytes: int) -> None:
         """Raise ``DiskFull`` unless a blob of this size may write further bytes. First delete what is not needed."""
         # A small file is the cached input of a task, such as its environment. Tasks should still start when large blobs
         # have filled the disk, so it may use half of the reserve.
         is_small = size_bytes is not None and size_bytes <= SMALL_BLOB_BYTES
-        needed_bytes = more_bytes + self._spare_bytes // (2 if is_small else 1)
+        needed_bytes = write_bytes + self._spare_bytes // (2 if is_small else 1)
         try:
             if (missing_bytes := needed_bytes - self._free_bytes(self._temp)) <= 0:
                 return
             with self._lock:
-                for damaged in self._quarantine.iterdir():
-                    damaged.unlink()
+                for file in self._quarantine.iterdir():
+                    file.unlink()
                 self._evict(self.cached_bytes - missing_bytes)
             if needed_bytes > self._free_bytes(self._temp):
                 raise DiskFull(
-                    f"there is no space for a blob of {size_bytes or more_bytes} bytes", try_=DISK_FULL_HINT
+                    f"there is no space for a blob of {size_bytes or write_bytes} bytes", try_=DISK_FULL_HINT
                 )
         except OSError as error:
             raise storage_error("making room for a blob", error) from error
@@ -357,8 +357,8 @@ class DiskBlobs:
 
         Raises ``BlobNotFound`` if the blob is missing, corrupt or unreadable, ``BadDigest``, ``StorageError``.
         """
-        download, place = self._open(digest)
-        self._touch(digest, place)
+        download, path = self._open(digest)
+        self._touch(digest, path)
         return download
 
     def verify(self, digest: str) -> None:
@@ -368,31 +368,31 @@ class DiskBlobs:
     def _open(self, digest: str) -> tuple[Download, Path]:
         check_digest(digest)
         with self._lock:
-            held = self._held.get(digest)
-            if held is None:
-                raise _not_here(digest)
-            place = self._place(digest, held.pinned)
+            info = self._files.get(digest)
+            if info is None:
+                raise _not_found(digest)
+            path = self._path_for(digest, info.pinned)
             try:
-                file = self._open_file(place)
+                file = self._open_file(path)
             except FileNotFoundError:
-                self._set_aside(digest, None)
-                raise _not_here(digest) from None
+                self._quarantine_replica(digest, None)
+                raise _not_found(digest) from None
             except OSError as error:
                 if is_exhausted(error):
                     raise storage_error(f"reading blob {digest[:12]}", error) from error
                 self._record_read(digest, error)
                 raise BlobUnreadable(digest) from error
-        download = Download(file, digest, self._set_aside, self._record_read)
+        download = Download(file, digest, self._quarantine_replica, self._record_read)
         self._record_read(digest, None)
-        return download, place
+        return download, path
 
     def _record_read(self, digest: str, error: OSError | None) -> None:
         """Mark a file as unreadable after an error, or as readable after it was verified."""
         with self._lock:
-            if (held := self._held.get(digest)) is None:
+            if (info := self._files.get(digest)) is None:
                 return
-            self._held[digest] = replace(held, is_unreadable=error is not None)
-            if error is not None and not held.is_unreadable:
+            self._files[digest] = replace(info, is_unreadable=error is not None)
+            if error is not None and not info.is_unreadable:
                 log.warning("cannot read blob %s; keeping it to retry later: %s", digest[:12], error)
                 self.bad_replica_count += 1
 
@@ -409,40 +409,43 @@ class DiskBlobs:
         """
         self.open(digest).close()
         with self._lock:
-            held = self._held.get(digest)
-            if held is None:
-                raise _not_here(digest)
-            return self._place(digest, held.pinned)
+            info = self._files.get(digest)
+            if info is None:
+                raise _not_found(digest)
+            return self._path_for(digest, info.pinned)
 
     def stat(self, digest: str) -> BlobStat | None:
         """Return the size of a blob and whether it is pinned; None if it is missing or unreadable. Does not block."""
-        held = self._held.get(check_digest(digest))
+        info = self._files.get(check_digest(digest))
         return (
-            BlobStat(BlobRef(digest, held.size_bytes), held.pinned)
-            if held and not held.is_unreadable
+            BlobStat(BlobRef(digest, info.size_bytes), info.pinned)
+            if info and not info.is_unreadable
             else None
         )
 
     def is_unreadable(self, digest: str) -> bool:
         """Return whether the last read of a blob's file failed. Does not block."""
-        return (held := self._held.get(digest)) is not None and held.is_unreadable
+        return (info := self._files.get(digest)) is not None and info.is_unreadable
 
     def idle(self, for_ms: int) -> Iterable[tuple[str, int]]:
         """Return the blobs that were not used for this long, each with the time of its last use. Does not block."""
-        until_ms = self._clock_ms() - for_ms
-        return [(digest, one.used_ms) for digest, one in self._held.copy().items() if one.used_ms <= until_ms]
+        cutoff_ms = self._clock_ms() - for_ms
+        return [
+            (digest, info.used_ms) for digest, info in self._files.copy().items() if info.used_ms <= cutoff_ms
+        ]
 
     def list(self) -> list[BlobStat]:
         """Return every blob on this node, readable or not, sorted by digest. Does not block."""
-        held = self._held.copy()
+        files = self._files.copy()
         return [
-            BlobStat(BlobRef(digest, held[digest].size_bytes), held[digest].pinned) for digest in sorted(held)
+            BlobStat(BlobRef(digest, files[digest].size_bytes), files[digest].pinned)
+            for digest in sorted(files)
         ]
 
     def total(self) -> tuple[int, int]:
         """Return the number of blobs on this node, and their size in bytes. Does not block."""
-        held = self._held.copy()
-        return len(held), sum([one.size_bytes for one in held.values()])
+        files = self._files.copy()
+        return len(files), sum([info.size_bytes for info in files.values()])
 
     # Changes of stored blobs.
 
@@ -454,9 +457,9 @@ class DiskBlobs:
     def renew(self, digest: str) -> bool:
         """Let a pinned blob count as used just now. Return whether it is here, and pinned."""
         with self._lock:
-            if (held := self._held.get(digest)) is None or not held.pinned:
+            if (info := self._files.get(digest)) is None or not info.pinned:
                 return False
-            self._touch(digest, self._place(digest, pinned=True))
+            self._touch(digest, self._path_for(digest, pinned=True))
             return True
 
     def unpin(self, digest: str) -> None:
@@ -469,41 +472,41 @@ class DiskBlobs:
         """Delete blobs, except those that were stored or read since ``idle`` returned them."""
         for digest, used_ms in blobs:
             with self._lock:
-                if (held := self._held.get(digest)) is not None and held.used_ms == used_ms:
+                if (info := self._files.get(digest)) is not None and info.used_ms == used_ms:
                     self.delete(digest)
 
     def delete(self, digest: str) -> bool:
         """Remove a blob, pinned or not. Return whether it was on this node."""
         check_digest(digest)
         with self._lock:
-            held = self._held.get(digest)
-            if held is None:
+            info = self._files.get(digest)
+            if info is None:
                 return False
-            self._note(digest, None)
-            place = self._place(digest, held.pinned)
+            self._update_index(digest, None)
+            path = self._path_for(digest, info.pinned)
             try:
                 (self._cache / digest).unlink(missing_ok=True)
-                place.unlink(missing_ok=True)
-                sync_directory(place.parent)
+                path.unlink(missing_ok=True)
+                sync_directory(path.parent)
             except OSError as error:
                 raise storage_error(f"removing blob {digest[:12]}", error) from error
             return True
 
-    def _note(self, digest: str, held: _Held | None) -> None:
-        """Record that a blob was just used. If ``held`` is None, record that the blob is no longer on this node."""
-        known = self._held.get(digest)
-        if known is not None and not known.pinned:
+    def _update_index(self, digest: str, info: _FileInfo | None) -> None:
+        """Record that a blob was just used. If ``info`` is None, record that the blob is no longer on this node."""
+        previous = self._files.get(digest)
+        if previous is not None and not previous.pinned:
             del self._cached[digest]
-            self.cached_bytes -= known.size_bytes
-        if held is None:
-            self._held.pop(digest, None)
+            self.cached_bytes -= previous.size_bytes
+        if info is None:
+            self._files.pop(digest, None)
             return
-        self._held[digest] = held
-        if not held.pinned:
+        self._files[digest] = info
+        if not info.pinned:
             self._cached[digest] = None
-            self.cached_bytes += held.size_bytes
+            self.cached_bytes += info.size_bytes
 
-    def _prepare(self, path: Path) -> None:
+    def _load(self, path: Path) -> None:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
         for directory in (self._pinned, self._cache, self._temp, self._quarantine):
             directory.mkdir(exist_ok=True, mode=0o700)
@@ -516,7 +519,7 @@ class DiskBlobs:
         # remove files that this process reports as stored.
         sync_directory(self._pinned)
         now_ms = self._clock_ms()
-        found: list[tuple[int, str, _Held]] = []
+        files: list[tuple[int, str, _FileInfo]] = []
         for directory, pinned in ((self._cache, False), (self._pinned, True)):
             for file in directory.iterdir():
                 try:
@@ -528,12 +531,12 @@ class DiskBlobs:
                 # does not show its last use.
                 age_ms = 0 if pinned else (time.time_ns() - status.st_mtime_ns) // 1_000_000
                 used_ms = now_ms - max(age_ms, EVICTION_GRACE_MS)
-                found.append((status.st_mtime_ns, digest, _Held(status.st_size, pinned, used_ms)))
-        self._latest_ns = max((one[0] for one in found), default=0)
-        for _, digest, held in sorted(found, key=lambda one: (one[2].pinned, one[0], one[1])):
-            if held.pinned and digest in self._held:
+                files.append((status.st_mtime_ns, digest, _FileInfo(status.st_size, pinned, used_ms)))
+        self._latest_ns = max((row[0] for row in files), default=0)
+        for _, digest, info in sorted(files, key=lambda row: (row[2].pinned, row[0], row[1])):
+            if info.pinned and digest in self._files:
                 (self._cache / digest).unlink()
-            self._note(digest, held)
+            self._update_index(digest, info)
         self._evict(self._cache_limit_bytes)
 
     def _empty_quarantine(self) -> None:
@@ -554,44 +557,44 @@ class DiskBlobs:
             return isinstance(error, BlobCorrupt)
         return False
 
-    def _touch(self, digest: str, place: Path) -> None:
+    def _touch(self, digest: str, path: Path) -> None:
         with self._lock:
-            held = self._held.get(digest)
-            if held is None:
+            info = self._files.get(digest)
+            if info is None:
                 return
-            self._note(digest, replace(held, used_ms=self._clock_ms()))
-            if not held.pinned:
-                self._mark_latest(place)
+            self._update_index(digest, replace(info, used_ms=self._clock_ms()))
+            if not info.pinned:
+                self._bump_mtime(path)
 
-    def _mark_latest(self, place: Path) -> None:
+    def _bump_mtime(self, path: Path) -> None:
         """Give a file the latest modification time of all blobs. After a restart, the times show the order of use."""
         self._latest_ns = max(self._latest_ns + 1, time.time_ns())
         with suppress(OSError):
-            os.utime(place, ns=(self._latest_ns, self._latest_ns))
+            os.utime(path, ns=(self._latest_ns, self._latest_ns))
 
     def _publish(self, temp: Path, ref: BlobRef, pinned: bool) -> None:
         with self._lock:
-            known = self._held.get(ref.digest)
+            old = self._files.get(ref.digest)
             # Replace an existing copy too, in its place: it may be damaged, and the new one was just verified.
-            held = _Held(ref.size_bytes, pinned if known is None else known.pinned, self._clock_ms())
-            place = self._place(ref.digest, held.pinned)
-            os.replace(temp, place)
-            sync_directory(place.parent)
-            self._note(ref.digest, held)
+            info = _FileInfo(ref.size_bytes, pinned if old is None else old.pinned, self._clock_ms())
+            path = self._path_for(ref.digest, info.pinned)
+            os.replace(temp, path)
+            sync_directory(path.parent)
+            self._update_index(ref.digest, info)
             if pinned:
                 self._move(ref.digest, pinned=True)
-            elif not held.pinned:
-                self._mark_latest(place)
+            elif not info.pinned:
+                self._bump_mtime(path)
             self._evict(self._cache_limit_bytes)
 
     def _move(self, digest: str, *, pinned: bool) -> BlobRef:
         check_digest(digest)
         with self._lock:
-            held = self._held.get(digest)
-            if held is None:
-                raise _not_here(digest)
-            if held.pinned != pinned:
-                source, target = self._place(digest, held.pinned), self._place(digest, pinned)
+            info = self._files.get(digest)
+            if info is None:
+                raise _not_found(digest)
+            if info.pinned != pinned:
+                source, target = self._path_for(digest, info.pinned), self._path_for(digest, pinned)
                 try:
                     if not (pinned and _link(source, target)):
                         os.replace(source, target)
@@ -602,44 +605,44 @@ class DiskBlobs:
                     sync_directory(source.parent)
                 except OSError as error:
                     raise write_error(f"moving blob {digest[:12]}", error) from error
-                self._note(digest, replace(held, pinned=pinned))
-            return BlobRef(digest, held.size_bytes)
+                self._update_index(digest, replace(info, pinned=pinned))
+            return BlobRef(digest, info.size_bytes)
 
     def _evict(self, limit_bytes: int) -> None:
-        spare_from_ms = self._clock_ms() - EVICTION_GRACE_MS
+        cutoff_ms = self._clock_ms() - EVICTION_GRACE_MS
         if self.cached_bytes <= limit_bytes:
             return
         for digest in list(self._cached):
-            if self._held[digest].used_ms <= spare_from_ms:
-                self._place(digest, pinned=False).unlink(missing_ok=True)
-                self._note(digest, None)
+            if self._files[digest].used_ms <= cutoff_ms:
+                self._path_for(digest, pinned=False).unlink(missing_ok=True)
+                self._update_index(digest, None)
                 if self.cached_bytes <= limit_bytes:
                     return
 
-    def _set_aside(self, digest: str, inode: int | None) -> None:
+    def _quarantine_replica(self, digest: str, inode: int | None) -> None:
         """Forget a copy that is corrupt or missing, and move a corrupt file to quarantine.
 
         ``inode`` identifies the damaged file; it is None if the file is missing.
         """
         with self._lock:
-            held = self._held.get(digest)
-            if held is None:
+            info = self._files.get(digest)
+            if info is None:
                 return
-            place = self._place(digest, held.pinned)
+            path = self._path_for(digest, info.pinned)
             try:
                 # A valid copy may have replaced the damaged file in the meantime.
-                if place.exists() and place.stat().st_ino != inode:
+                if path.exists() and path.stat().st_ino != inode:
                     return
-                self._note(digest, None)
+                self._update_index(digest, None)
                 self.bad_replica_count += 1
                 with suppress(FileNotFoundError):
-                    os.replace(place, self._quarantine / digest)
+                    os.replace(path, self._quarantine / digest)
                 (self._cache / digest).unlink(missing_ok=True)
-                sync_directory(place.parent)
+                sync_directory(path.parent)
             except OSError as error:
                 raise storage_error(f"moving blob {digest[:12]} to quarantine", error) from error
 
-    def _place(self, digest: str, pinned: bool) -> Path:
+    def _path_for(self, digest: str, pinned: bool) -> Path:
         return (self._pinned if pinned else self._cache) / digest
 
 
@@ -652,5 +655,5 @@ def _link(source: Path, target: Path) -> bool:
     return True
 
 
-def _not_here(digest: str) -> BlobNotFound:
+def _not_found(digest: str) -> BlobNotFound:
     return BlobNotFound(f"blob {digest[:12]} is not on this node")

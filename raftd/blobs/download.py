@@ -35,16 +35,16 @@ class Download:
         self,
         file: BinaryIO,
         digest: str,
-        damaged: Callable[[str, int], None] = lambda *_: None,
-        unreadable: Callable[[str, OSError], None] = lambda *_: None,
+        on_corrupt: Callable[[str, int], None] = lambda *_: None,
+        on_unreadable: Callable[[str, OSError], None] = lambda *_: None,
     ) -> None:
         self._file = file
         self._digest = digest
-        self._damaged = damaged
-        self._unreadable = unreadable
+        self._on_corrupt = on_corrupt
+        self._on_unreadable = on_unreadable
         self._lock = threading.Lock()
         self._hash = Hash()
-        self._left_bytes = 0
+        self._remaining_bytes = 0
         try:
             self._verify()
         except BaseException:
@@ -56,21 +56,21 @@ class Download:
         self._file.close()
 
     def _verify(self) -> None:
-        found = Hash()
+        hasher = Hash()
         try:
             while frame := self._file.read(FRAME_BYTES):
-                found.update(frame)
-                self._left_bytes += len(frame)
+                hasher.update(frame)
+                self._remaining_bytes += len(frame)
                 record_progress()
             self._file.seek(0)
         except OSError as error:
-            self._unreadable(self._digest, error)
+            self._on_unreadable(self._digest, error)
             raise BlobUnreadable(self._digest) from error
-        if found.digest() != self._digest:
-            raise self._corrupt()
+        if hasher.digest() != self._digest:
+            raise self._report_corrupt()
 
-    def _corrupt(self) -> BlobCorrupt:
-        self._damaged(self._digest, os.fstat(self._file.fileno()).st_ino)
+    def _report_corrupt(self) -> BlobCorrupt:
+        self._on_corrupt(self._digest, os.fstat(self._file.fileno()).st_ino)
         return BlobCorrupt(self._digest)
 
     def read(self, size_bytes: int = FRAME_BYTES) -> bytes:
@@ -79,21 +79,21 @@ class Download:
             if self._file.closed:
                 return b""
             try:
-                frame = self._file.read(min(size_bytes, self._left_bytes))
+                frame = self._file.read(min(size_bytes, self._remaining_bytes))
             except OSError as error:
-                self._unreadable(self._digest, error)
+                self._on_unreadable(self._digest, error)
                 raise BlobUnreadable(self._digest) from error
             self._hash.update(frame)
-            self._left_bytes -= len(frame)
+            self._remaining_bytes -= len(frame)
             # Return the last frame only after the whole file was verified again.
-            if not frame or not self._left_bytes:
+            if not frame or not self._remaining_bytes:
                 if self._hash.digest() != self._digest:
-                    raise self._corrupt()
+                    raise self._report_corrupt()
                 self._file.close()
             return frame
 
     @property
-    def ended(self) -> bool:
+    def closed(self) -> bool:
         """Whether the last frame was read, or ``close`` was called."""
         return self._file.closed
 

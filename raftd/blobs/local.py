@@ -46,10 +46,10 @@ GROUP_BYTES = 1024 * 1024
 GROUP_COUNT = 500
 """A group of small blobs is complete when it has reached one of these limits."""
 
-VERIFIED_BYTES = 32 * 1024 * 1024
+SCRUB_BYTES = 32 * 1024 * 1024
 """How many bytes of files ``scrub_next`` reads. With a call every 30 seconds, this is 90 GB a day."""
 
-PACE_COUNT = 256
+MAX_RECEIVERS = 256
 """For how many receivers a node remembers the pace."""
 
 Chunk: TypeAlias = Mapping[BlobRef, bytes]
@@ -93,7 +93,7 @@ def split_groups(items: Iterable[Item]) -> Iterator[list[Item]]:
     yield from ([item] for item in large)
 
 
-class Frames:
+class BlobReader:
     """An open blob. Iterate over its frames once, and close it (``contextlib.aclosing``).
 
     Args:
@@ -116,14 +116,14 @@ class Frames:
 
     async def read(self, size_bytes: int) -> bytes:
         """Return a frame of at most this size; no bytes at the end."""
-        if self._download is not None and not self._download.ended:
+        if self._download is not None and not self._download.closed:
             return await asyncio.to_thread(self._download.read, size_bytes)
         frame, self._data = self._data[:size_bytes], self._data[size_bytes:]
         return frame
 
     async def aclose(self) -> None:
         """Close the blob. If a thread is still reading it, wait for the thread."""
-        if self._download is not None and not self._download.ended:
+        if self._download is not None and not self._download.closed:
             await asyncio.shield(asyncio.to_thread(self._download.close))
 
 
@@ -136,10 +136,10 @@ class LocalBlobs:
     def __init__(self, disk: DiskBlobs, packs: PackStore) -> None:
         self.disk = disk
         self.packs = packs
-        self._verified = ""
+        self._scrub_cursor = ""
         """The digest of the file that ``scrub_next`` has read last."""
         self._in_use: Counter[str] = Counter()
-        self.frame_size_for: Callable[[str], AdaptiveFrameSize] = lru_cache(PACE_COUNT)(
+        self.frame_size_for: Callable[[str], AdaptiveFrameSize] = lru_cache(MAX_RECEIVERS)(
             lambda _: AdaptiveFrameSize()
         )
         """Returns the pace for a receiver, by its name or address."""
@@ -161,15 +161,15 @@ class LocalBlobs:
         """
         if digest is not None:
             check_digest(digest)
-        start = b""
+        prefix = b""
         if size_bytes is None or size_bytes <= SMALL_BLOB_BYTES:
-            start = await _start_of(frames)
-            if len(start) <= SMALL_BLOB_BYTES:
-                return _checked(start, digest, size_bytes)
+            prefix = await _read_prefix(frames)
+            if len(prefix) <= SMALL_BLOB_BYTES:
+                return _verify_small(prefix, digest, size_bytes)
         upload = await self._begin(digest, size_bytes)
         try:
-            if start:
-                await asyncio.to_thread(upload.write, start)
+            if prefix:
+                await asyncio.to_thread(upload.write, prefix)
             async for frame in frames:
                 await asyncio.to_thread(upload.write, frame)
             return Blob(await asyncio.to_thread(upload.commit, pinned=pinned), None)
@@ -180,30 +180,30 @@ class LocalBlobs:
 
     async def _begin(self, digest: str | None, size_bytes: int | None) -> Upload:
         """Start an upload in a thread. If the caller is cancelled in the meantime, abort the upload."""
-        beginning = asyncio.ensure_future(
+        future = asyncio.ensure_future(
             asyncio.to_thread(self.disk.begin, digest=digest, size_bytes=size_bytes)
         )
         try:
-            return await asyncio.shield(beginning)
+            return await asyncio.shield(future)
         except asyncio.CancelledError:
-            beginning.add_done_callback(_throw_away)
+            future.add_done_callback(_abort_upload)
             raise
 
-    async def receive_group(self, pieces: AsyncIterator[Chunk], *, pinned: bool = True) -> list[Blob]:
+    async def receive_group(self, chunks: AsyncIterator[Chunk], *, pinned: bool = True) -> list[Blob]:
         """Receive and check what ``send`` yields on another node."""
         blobs: list[Blob] = []
         size_bytes = 0
-        async for piece in pieces:
+        async for chunk in chunks:
             record_progress()
-            for ref, data in piece.items():
+            for ref, data in chunk.items():
                 if is_small(ref):
                     # Small blobs stay in memory until the group is complete.
                     if len(blobs) >= GROUP_COUNT or size_bytes > 2 * GROUP_BYTES:
                         raise ContentMismatch("received more small blobs than one group can have")
                     size_bytes += len(data)
-                    blobs.append(_checked(data, ref.digest, ref.size_bytes))
+                    blobs.append(_verify_small(data, ref.digest, ref.size_bytes))
                 else:
-                    frames = _continued(data, pieces)
+                    frames = _chain_frames(data, chunks)
                     blobs.append(await self.receive(frames, ref.digest, ref.size_bytes, pinned=pinned))
         return blobs
 
@@ -225,13 +225,13 @@ class LocalBlobs:
 
     async def pin_intact(self, refs: Sequence[BlobRef]) -> list[BlobRef]:
         """Verify and pin those blobs of a group that are here. Return them, without the damaged ones."""
-        wanted = set(refs)
-        blobs = [blob for blob in await self.load(ref.digest for ref in refs) if blob.ref in wanted]
+        requested = set(refs)
+        blobs = [blob for blob in await self.load(ref.digest for ref in refs) if blob.ref in requested]
         if not blobs:
             return []
         in_packs = await asyncio.to_thread(lambda: {ref for ref, _ in blobs if self.packs.renew(ref.digest)})
         try:
-            with self.keeping(refs):
+            with self.protect(refs):
                 await self.pin([blob for blob in blobs if blob.ref not in in_packs])
         except BlobNotFound:  # only a large blob raises this, and it is alone in its group
             return []
@@ -244,16 +244,16 @@ class LocalBlobs:
 
     def _renew(self, refs: Sequence[BlobRef]) -> None:
         for ref in refs:
-            found = self.stat(ref.digest)
+            stat = self.stat(ref.digest)
             if (
-                found is None
-                or found.ref != ref
+                stat is None
+                or stat.ref != ref
                 or not (self.packs.renew(ref.digest) or self.disk.renew(ref.digest))
             ):
                 raise BlobNotFound(f"it does not have blob {ref.digest[:12]}")
 
     @contextmanager
-    def keeping(self, refs: Iterable[BlobRef]) -> Iterator[None]:
+    def protect(self, refs: Iterable[BlobRef]) -> Iterator[None]:
         """Keep the cleanup away from the files of these blobs within the block."""
         digests = Counter(ref.digest for ref in refs if not is_small(ref))
         self._in_use += digests
@@ -273,51 +273,51 @@ class LocalBlobs:
         """Return those of these blobs that are here. Small ones are read and verified; large ones are not."""
         digests = list(digests)
         await self.retry_unreadable(digests)
-        here = [stat.ref for digest in digests if (stat := self.stat(digest)) is not None]
-        small = [ref for ref in here if is_small(ref)]
-        found = await asyncio.to_thread(self._load_small, small) if small else []
-        return found + [Blob(ref, None) for ref in here if not is_small(ref)]
+        refs = [stat.ref for digest in digests if (stat := self.stat(digest)) is not None]
+        small = [ref for ref in refs if is_small(ref)]
+        blobs = await asyncio.to_thread(self._load_small, small) if small else []
+        return blobs + [Blob(ref, None) for ref in refs if not is_small(ref)]
 
     def _load_small(self, refs: Sequence[BlobRef]) -> list[Blob]:
-        found = self.packs.read(ref.digest for ref in refs)
+        contents = self.packs.read(ref.digest for ref in refs)
         for ref in refs:
-            if ref.digest not in found:
+            if ref.digest not in contents:
                 with suppress(BlobNotFound):
-                    found[ref.digest] = b"".join(self.disk.read(ref.digest))
-        return [Blob(ref, found[ref.digest]) for ref in refs if ref.digest in found]
+                    contents[ref.digest] = b"".join(self.disk.read(ref.digest))
+        return [Blob(ref, contents[ref.digest]) for ref in refs if ref.digest in contents]
 
-    async def open(self, blob: Blob) -> Frames:
+    async def open(self, blob: Blob) -> BlobReader:
         """Open a blob. A file is verified first: raises ``BlobNotFound`` if it is missing or damaged."""
         if blob.data is not None:
-            return Frames(blob.ref, blob.data)
-        return Frames(blob.ref, download=await asyncio.to_thread(self.disk.open, blob.ref.digest))
+            return BlobReader(blob.ref, blob.data)
+        return BlobReader(blob.ref, download=await asyncio.to_thread(self.disk.open, blob.ref.digest))
 
     async def send(self, group: Sequence[Blob], receiver: str) -> AsyncGenerator[Chunk, None]:
         """Yield a group for another node, in pieces that suit the connection. Raises like ``open``."""
-        pace, now_s = self.frame_size_for(receiver), asyncio.get_running_loop().time
+        sizer, now_s = self.frame_size_for(receiver), asyncio.get_running_loop().time
         small = {ref: data for ref, data in group if data is not None}
         while small:
-            piece, size_bytes, most_bytes = {}, 0, pace.frame_bytes(now_s())
-            while small and size_bytes < most_bytes:
+            chunk, size_bytes, max_bytes = {}, 0, sizer.frame_bytes(now_s())
+            while small and size_bytes < max_bytes:
                 ref = next(iter(small))
-                piece[ref] = small.pop(ref)
+                chunk[ref] = small.pop(ref)
                 size_bytes += ref.size_bytes
-            yield piece
-            pace.record(size_bytes, now_s())
+            yield chunk
+            sizer.record(size_bytes, now_s())
         for blob in group:
             if blob.data is None:
-                async with aclosing(await self.open(blob)) as frames:
-                    while frame := await frames.read(pace.frame_bytes(now_s())):
+                async with aclosing(await self.open(blob)) as reader:
+                    while frame := await reader.read(sizer.frame_bytes(now_s())):
                         yield {blob.ref: frame}
-                        pace.record(len(frame), now_s())
+                        sizer.record(len(frame), now_s())
 
     async def path(self, digest: str) -> Path:
         """Verify a blob and return the path of a file with its bytes. Raises ``BlobNotFound`` if it is missing."""
         return await asyncio.to_thread(self._path, digest)
 
     def _path(self, digest: str) -> Path:
-        if self.disk.stat(digest) is None and (found := self.packs.read([digest])):
-            self.disk.put(found[digest], pinned=False)
+        if self.disk.stat(digest) is None and (contents := self.packs.read([digest])):
+            self.disk.put(contents[digest], pinned=False)
         return self.disk.path(digest)
 
     def stat(self, digest: str) -> BlobStat | None:
@@ -356,13 +356,13 @@ class LocalBlobs:
     async def scrub_next(self) -> None:
         """Read the next pack, and the next few pinned files. Damaged blobs count as missing afterwards."""
         await asyncio.to_thread(self.packs.scrub_next)
-        files = [one.ref for one in self.disk.list() if one.pinned]
+        files = [stat.ref for stat in self.disk.list() if stat.pinned]
         read_bytes = 0
-        for ref in [ref for ref in files if ref.digest > self._verified] or files:
-            self._verified = ref.digest
+        for ref in [ref for ref in files if ref.digest > self._scrub_cursor] or files:
+            self._scrub_cursor = ref.digest
             await self.is_intact(ref.digest)
             read_bytes += ref.size_bytes
-            if read_bytes >= VERIFIED_BYTES:
+            if read_bytes >= SCRUB_BYTES:
                 return
 
     @property
@@ -370,27 +370,23 @@ class LocalBlobs:
         """How many corrupt, unreadable or missing copies were found since the start."""
         return self.disk.bad_replica_count + self.packs.bad_replica_count
 
-    async def delete(self, copies: Sequence[ReplicaVersion]) -> None:
+    async def delete(self, replicas: Sequence[ReplicaVersion]) -> None:
         """Delete copies, except those that were stored again since they were listed. Free their space."""
-        await asyncio.to_thread(self._delete, [copy for copy in copies if copy[0] not in self._in_use])
+        await asyncio.to_thread(self._delete, [item for item in replicas if item[0] not in self._in_use])
 
-    def _delete(self, copies: Sequence[ReplicaVersion]) -> None:
-        self.disk.delete_unchanged(
-            [(digest, used_ms) for digest, used_ms in copies if isinstance(used_ms, int)]
-        )
-        self.packs.delete_unchanged(
-            [(digest, place) for digest, place in copies if isinstance(place, PackEntry)]
-        )
+    def _delete(self, replicas: Sequence[ReplicaVersion]) -> None:
+        self.disk.delete_unchanged([(key, used_ms) for key, used_ms in replicas if isinstance(used_ms, int)])
+        self.packs.delete_unchanged([(key, entry) for key, entry in replicas if isinstance(entry, PackEntry)])
         self.packs.reclaim()
 
 
-def _checked(data: bytes, digest: str | None, size_bytes: int | None) -> Blob:
+def _verify_small(data: bytes, digest: str | None, size_bytes: int | None) -> Blob:
     ref = compute_ref(data)
     check_content(ref, digest, size_bytes)
     return Blob(ref, data)
 
 
-async def _start_of(frames: AsyncIterator[bytes]) -> bytes:
+async def _read_prefix(frames: AsyncIterator[bytes]) -> bytes:
     """Return all bytes of a small blob. Stop reading as soon as there are too many for that."""
     data = bytearray()
     async for frame in frames:
@@ -401,14 +397,14 @@ async def _start_of(frames: AsyncIterator[bytes]) -> bytes:
     return bytes(data)
 
 
-async def _continued(first: bytes, pieces: AsyncIterator[Chunk]) -> AsyncIterator[bytes]:
+async def _chain_frames(first: bytes, chunks: AsyncIterator[Chunk]) -> AsyncIterator[bytes]:
     """Yield the frames of a large blob. It is alone in its group, so all further pieces belong to it."""
     yield first
-    async for piece in pieces:
-        for frame in piece.values():
+    async for chunk in chunks:
+        for frame in chunk.values():
             yield frame
 
 
-def _throw_away(beginning: asyncio.Future[Upload]) -> None:
-    if not beginning.cancelled() and beginning.exception() is None:
-        beginning.result().abort()
+def _abort_upload(future: asyncio.Future[Upload]) -> None:
+    if not future.cancelled() and future.exception() is None:
+        future.result().abort()

@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 PACK_BYTES = 64 * 1024 * 1024
 """A pack is complete when it has reached this size."""
 
-COPIED_BYTES = 1024 * 1024
+COPY_BATCH_BYTES = 1024 * 1024
 """How many bytes to copy in one step while a pack is removed. Between two steps, new blobs can be stored."""
 
 SECTOR_BYTES = 512
@@ -72,20 +72,20 @@ class _Pack:
 
     Attributes:
         written_bytes: the size of all blobs that were written to it, with their headers.
-        needed_bytes: the size of those that were neither deleted nor stored again elsewhere.
+        live_bytes: the size of those that were neither deleted nor stored again elsewhere.
     """
 
-    __slots__ = ("needed_bytes", "number", "written_bytes")
+    __slots__ = ("live_bytes", "number", "written_bytes")
 
     def __init__(self, number: int, written_bytes: int = 0) -> None:
         self.number = number
         self.written_bytes = written_bytes
-        self.needed_bytes = 0
+        self.live_bytes = 0
 
     @property
-    def is_mostly_unneeded(self) -> bool:
+    def needs_compaction(self) -> bool:
         """Whether less than half of the pack is needed."""
-        return not self.needed_bytes or 2 * self.needed_bytes < self.written_bytes
+        return not self.live_bytes or 2 * self.live_bytes < self.written_bytes
 
 
 class PackStore:
@@ -110,7 +110,7 @@ class PackStore:
         self._read_only = read_only
         self._lock = threading.RLock()
         """Held while blobs are written. Reading needs no lock."""
-        self._places: dict[bytes, PackEntry] = {}
+        self._entries: dict[bytes, PackEntry] = {}
         self._packs: dict[int, _Pack] = {}
         self._unloaded: list[int] = []
         """The packs that could not be read since startup. Their contents are unknown."""
@@ -118,7 +118,7 @@ class PackStore:
         """The current pack; None if the next blobs begin a new one."""
         self._offset = 0
         self._number = 0
-        self._verified = 0
+        self._scrubbed = 0
         self.bad_replica_count = 0
         """How many corrupt, unreadable or missing blobs were found."""
         try:
@@ -128,25 +128,25 @@ class PackStore:
 
     def entry(self, digest: str) -> PackEntry | None:
         """Return where a blob is, or None if it is not here. Does not block."""
-        return self._places.get(bytes.fromhex(digest))
+        return self._entries.get(bytes.fromhex(digest))
 
     def size_bytes(self, digest: str) -> int | None:
         """Return the size of a blob, or None if it is missing or unreadable. Does not block."""
-        place = self.entry(digest)
-        return None if place is None or place.is_unreadable else place.size_bytes
+        entry = self.entry(digest)
+        return None if entry is None or entry.is_unreadable else entry.size_bytes
 
     def is_unreadable(self, digest: str) -> bool:
         """Return whether the last read of a blob failed, or it may be in an unloaded pack. Does not block."""
-        place = self.entry(digest)
-        return bool(self._unloaded) if place is None else place.is_unreadable
+        entry = self.entry(digest)
+        return bool(self._unloaded) if entry is None else entry.is_unreadable
 
     def entries(self) -> list[tuple[str, PackEntry]]:
         """Return the digests of all blobs, and where they are. Does not block."""
-        return [(digest.hex(), place) for digest, place in self._places.copy().items()]
+        return [(digest.hex(), entry) for digest, entry in self._entries.copy().items()]
 
     def total(self) -> tuple[int, int]:
         """Return the number of blobs here, and their size in bytes with a short header for each. Does not block."""
-        return len(self._places), sum([pack.needed_bytes for pack in self._packs.copy().values()])
+        return len(self._entries), sum([pack.live_bytes for pack in self._packs.copy().values()])
 
     # --- storing and reading ------------------------------------------------------------------------------------
 
@@ -171,115 +171,115 @@ class PackStore:
 
         A corrupt blob counts as missing from now on, and an unreadable one until a read succeeds.
         """
-        found: dict[str, bytes] = {}
-        wanted: dict[int, list[tuple[bytes, PackEntry]]] = {}
+        contents: dict[str, bytes] = {}
+        by_pack: dict[int, list[tuple[bytes, PackEntry]]] = {}
         for digest in digests:
             key = bytes.fromhex(digest)
-            if (place := self._places.get(key)) is not None:
-                wanted.setdefault(place.pack, []).append((key, place))
-        for number, places in wanted.items():
-            found.update(self._read_from(number, places))
-        return found
+            if (entry := self._entries.get(key)) is not None:
+                by_pack.setdefault(entry.pack, []).append((key, entry))
+        for number, entries in by_pack.items():
+            contents.update(self._read_from(number, entries))
+        return contents
 
-    def _read_from(self, number: int, places: Sequence[tuple[bytes, PackEntry]]) -> dict[str, bytes]:
-        found = {}
+    def _read_from(self, number: int, entries: Sequence[tuple[bytes, PackEntry]]) -> dict[str, bytes]:
+        contents = {}
         with ExitStack() as stack:
             file = None
-            for key, place in sorted(places, key=lambda one: one[1].offset):
+            for key, entry in sorted(entries, key=lambda item: item[1].offset):
                 try:
                     file = file or stack.enter_context(closing(self._fs.open_read(self._path(number))))
-                    data = file.pread(place.size_bytes, place.offset)
+                    data = file.pread(entry.size_bytes, entry.offset)
                 except FileNotFoundError:
                     data = None
                 except OSError as error:
                     self._record_read(key, number, error)
                     continue
                 if data is not None and digest_of(data) == key.hex():
-                    found[key.hex()] = data
-                    if place.is_unreadable:
+                    contents[key.hex()] = data
+                    if entry.is_unreadable:
                         self._record_read(key, number, None)
-                elif not self._lose(key, place):
-                    found.update(self.read([key.hex()]))
-        return found
+                elif not self._drop_corrupt(key, entry):
+                    contents.update(self.read([key.hex()]))
+        return contents
 
     def _record_read(self, key: bytes, number: int, error: OSError | None) -> None:
         """Mark a blob in this pack as unreadable after an error, or as readable after it was verified."""
         with self._lock:
-            place = self._places.get(key)
-            if place is None or place.pack != number or place.is_unreadable == (error is not None):
+            entry = self._entries.get(key)
+            if entry is None or entry.pack != number or entry.is_unreadable == (error is not None):
                 return
-            self._places[key] = replace(place, is_unreadable=error is not None)
+            self._entries[key] = replace(entry, is_unreadable=error is not None)
             if error is not None:
                 log.warning("cannot read blob %s; keeping it to retry later: %s", key.hex()[:12], error)
                 self.bad_replica_count += 1
 
-    def _lose(self, key: bytes, place: PackEntry) -> bool:
+    def _drop_corrupt(self, key: bytes, entry: PackEntry) -> bool:
         """Delete a corrupt blob. Return False if it has moved in the meantime, so that it can be read again."""
         with self._lock:
-            if self._places.get(key) is not place:
+            if self._entries.get(key) is not entry:
                 return False
-            self.delete_unchanged([(key.hex(), place)])
+            self.delete_unchanged([(key.hex(), entry)])
             self.bad_replica_count += 1
-        log.warning("blob %s in %s is corrupt", key.hex()[:12], self._path(place.pack))
+        log.warning("blob %s in %s is corrupt", key.hex()[:12], self._path(entry.pack))
         return True
 
     def scrub_next(self) -> None:
         """Retry the unloaded packs, and ``read`` all blobs of the next pack. Only one thread may do this at a time."""
         self._load_packs()
-        numbers = sorted({place.pack for place in self._places.copy().values()})
+        numbers = sorted({entry.pack for entry in self._entries.copy().values()})
         if numbers:
-            self._verified = next((number for number in numbers if number > self._verified), numbers[0])
-            for part in self._needed_in(self._verified):
-                self.read(part)
+            self._scrubbed = next((number for number in numbers if number > self._scrubbed), numbers[0])
+            for batch in self._live_batches(self._scrubbed):
+                self.read(batch)
 
     # --- deleting -----------------------------------------------------------------------------------------------
 
     def renew(self, digest: str) -> bool:
         """Let a blob count as stored again, so that ``delete_unchanged`` keeps it. Return whether it is here and readable."""
         with self._lock:
-            if (place := self.entry(digest)) is not None:
-                self._places[bytes.fromhex(digest)] = replace(place, renewed_count=place.renewed_count + 1)
-        return place is not None and not place.is_unreadable
+            if (entry := self.entry(digest)) is not None:
+                self._entries[bytes.fromhex(digest)] = replace(entry, renewed_count=entry.renewed_count + 1)
+        return entry is not None and not entry.is_unreadable
 
     def delete_unchanged(self, blobs: Iterable[tuple[str, PackEntry]]) -> None:
         """Delete blobs, except those that were stored again since ``entries`` returned these places."""
         with self._lock:
-            for digest, place in blobs:
+            for digest, entry in blobs:
                 key = bytes.fromhex(digest)
-                if self._places.get(key) is place:
-                    del self._places[key]
-                    self._packs[place.pack].needed_bytes -= _HEADER_BYTES + place.size_bytes
+                if self._entries.get(key) is entry:
+                    del self._entries[key]
+                    self._packs[entry.pack].live_bytes -= _HEADER_BYTES + entry.size_bytes
 
     def reclaim(self) -> None:
         """Remove all packs of which less than half is needed, after copying what is needed. Raises like ``put``."""
         with self._lock:
-            packs = [pack for pack in self._packs.values() if pack.is_mostly_unneeded]
+            packs = [pack for pack in self._packs.values() if pack.needs_compaction]
             if self._packs.get(self._number) in packs:
                 self.close()
         for pack in packs:
-            for part in self._needed_in(pack.number):
-                self.put(self.read(part), 0)  # borrow the log's reserve, or a full disk could free nothing
+            for batch in self._live_batches(pack.number):
+                self.put(self.read(batch), 0)  # borrow the log's reserve, or a full disk could free nothing
             with self._lock:
-                if pack.needed_bytes:  # some blobs were unreadable; the next call retries them
+                if pack.live_bytes:  # some blobs were unreadable; the next call retries them
                     continue
                 del self._packs[pack.number]
             for path in (self._index_path(pack.number), self._path(pack.number)):
                 with suppress(FileNotFoundError):
                     self._fs.unlink(path)
 
-    def _needed_in(self, number: int) -> Iterator[list[str]]:
-        """Yield the digests of the blobs in a pack, in parts of about ``COPIED_BYTES``."""
-        part: list[str] = []
+    def _live_batches(self, number: int) -> Iterator[list[str]]:
+        """Yield the digests of the blobs in a pack, in parts of about ``COPY_BATCH_BYTES``."""
+        batch: list[str] = []
         size_bytes = 0
-        for digest, place in self.entries():
-            if place.pack != number:
+        for digest, entry in self.entries():
+            if entry.pack != number:
                 continue
-            part.append(digest)
-            size_bytes += place.size_bytes
-            if size_bytes >= COPIED_BYTES:
-                yield part
-                part, size_bytes = [], 0
-        yield part
+            batch.append(digest)
+            size_bytes += entry.size_bytes
+            if size_bytes >= COPY_BATCH_BYTES:
+                yield batch
+                batch, size_bytes = [], 0
+        yield batch
 
     # --- writing ------------------------------------------------------------------------------------------------
 
@@ -327,13 +327,13 @@ class PackStore:
             self._file.close()
             self._file = None
 
-    def _add(self, digest: bytes, place: PackEntry) -> None:
-        size_bytes = _HEADER_BYTES + place.size_bytes
-        before = self._places.get(digest)
-        if before is not None:
-            self._packs[before.pack].needed_bytes -= _HEADER_BYTES + before.size_bytes
-        self._places[digest] = place
-        self._packs[place.pack].needed_bytes += size_bytes
+    def _add(self, digest: bytes, entry: PackEntry) -> None:
+        size_bytes = _HEADER_BYTES + entry.size_bytes
+        previous = self._entries.get(digest)
+        if previous is not None:
+            self._packs[previous.pack].live_bytes -= _HEADER_BYTES + previous.size_bytes
+        self._entries[digest] = entry
+        self._packs[entry.pack].live_bytes += size_bytes
 
     # --- indexes, and reading packs at the start ----------------------------------------------------------------
 
@@ -346,9 +346,9 @@ class PackStore:
     def _write_index(self, pack: _Pack) -> None:
         """Write the index of a complete pack. It is not synced: if it is damaged, the next start reads the pack."""
         rest = _INDEX_HEADER.pack(0, pack.written_bytes)[4:] + b"".join(
-            _INDEX_ENTRY.pack(digest, place.offset, place.size_bytes)
-            for digest, place in self._places.items()
-            if place.pack == pack.number
+            _INDEX_ENTRY.pack(digest, entry.offset, entry.size_bytes)
+            for digest, entry in self._entries.items()
+            if entry.pack == pack.number
         )
         path = self._index_path(pack.number)
         try:
@@ -368,11 +368,11 @@ class PackStore:
                 return
             self._fs.mkdir(self._directory)
             self._fs.fsync_dir(self._directory.rpartition("/")[0])
-        found = list(filter(None, map(_NAME.fullmatch, self._fs.listdir(self._directory))))
-        packs = {int(name[1]) for name in found if name[2] == "pack"}
-        for name in found:
+        matches = list(filter(None, map(_NAME.fullmatch, self._fs.listdir(self._directory))))
+        packs = {int(match[1]) for match in matches if match[2] == "pack"}
+        for match in matches:
             # Names are sorted, so this is the highest number at the end. A number is not used again.
-            self._number = int(name[1])
+            self._number = int(match[1])
             if self._number not in packs and not self._read_only:
                 self._fs.unlink(self._index_path(self._number))
         self._unloaded = sorted(packs)
@@ -393,19 +393,19 @@ class PackStore:
         pack = _Pack(number)
         needs_index = False
         try:
-            pack.written_bytes, places = _decode_index(number, self._fs.read(self._index_path(number)))
+            pack.written_bytes, entries = _decode_index(number, self._fs.read(self._index_path(number)))
         except (OSError, StorageError):
-            places = dict(_scan(number, self._fs.read(self._path(number))))
-            pack.written_bytes = sum(_HEADER_BYTES + place.size_bytes for place in places.values())
+            entries = dict(_scan(number, self._fs.read(self._path(number))))
+            pack.written_bytes = sum(_HEADER_BYTES + entry.size_bytes for entry in entries.values())
             needs_index = not self._read_only
         if needs_index:
             self._sync(number)
         with self._lock:
             self._packs[number] = pack
-            for digest, place in places.items():
+            for digest, entry in entries.items():
                 # The newest replica wins, because it may have replaced a corrupt one.
-                if self._places.get(digest, place).pack <= number:
-                    self._add(digest, place)
+                if self._entries.get(digest, entry).pack <= number:
+                    self._add(digest, entry)
             if needs_index:
                 self._write_index(pack)
 
@@ -448,11 +448,11 @@ def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, PackEntry]]:
     match their digests count.
     """
     view = memoryview(raw)
-    at = raw.find(_MAGIC)
-    while 0 <= at <= len(raw) - _HEADER_BYTES:
-        start = at + _HEADER_BYTES
-        _, digest, size_bytes = _HEADER.unpack_from(raw, at)
-        is_header = crc32(view[at : start - 4]).to_bytes(4, "little") == raw[start - 4 : start]
+    offset = raw.find(_MAGIC)
+    while 0 <= offset <= len(raw) - _HEADER_BYTES:
+        start = offset + _HEADER_BYTES
+        _, digest, size_bytes = _HEADER.unpack_from(raw, offset)
+        is_header = crc32(view[offset : start - 4]).to_bytes(4, "little") == raw[start - 4 : start]
         end = start + size_bytes
         if (
             is_header
@@ -461,6 +461,6 @@ def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, PackEntry]]:
             and digest_of(view[start:end]) == digest.hex()
         ):
             yield digest, PackEntry(number, start, size_bytes)
-            at = raw.find(_MAGIC, end)
+            offset = raw.find(_MAGIC, end)
         else:
-            at = raw.find(_MAGIC, at + 1)
+            offset = raw.find(_MAGIC, offset + 1)

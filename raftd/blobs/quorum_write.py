@@ -55,18 +55,18 @@ class QuorumWrite:
         self,
         store: Callable[[str], Awaitable[None]],
         renew: Callable[[str], Awaitable[None]],
-        waiting: Iterable[str],
+        candidates: Iterable[str],
         sent_bytes: Counter[str],
-        limits: TransferTimeouts,
+        timeouts: TransferTimeouts,
     ) -> None:
         self._store = store
         self._renew = renew
-        self._waiting = list(waiting)
+        self._candidates = list(candidates)
         self._sent_bytes = sent_bytes
-        self._limits = limits
+        self._timeouts = timeouts
         self._now_s = asyncio.get_running_loop().time
         self._transfers: dict[str, MonitoredTask[None]] = {}
-        self._kept_until_s: dict[str, float] = {}
+        self._expires_at_s: dict[str, float] = {}
         self._changed = asyncio.Event()
         self.failures: dict[str, str] = {}
         self.full: set[str] = set()
@@ -80,23 +80,23 @@ class QuorumWrite:
                 do not wait for a stalled one: the present voters alone decide whether the cluster can work.
             stall_s: if a node makes no progress for this long, begin with one more.
         """
-        timeout_s = self._limits.timeout_s
+        timeout_s = self._timeouts.timeout_s
         try:
             while True:
                 self._changed.clear()
-                holders = self._holders()
+                holders = self._poll_holders()
                 for nodes in (next_voters, voters):
-                    self._start_enough(nodes, holders | self._moving(stall_s))
+                    self._start_transfers(nodes, holders | self._active(stall_s))
                 if has_majority(holders, voters):
-                    if has_majority(holders, next_voters) or self._moving(stall_s) <= holders:
+                    if has_majority(holders, next_voters) or self._active(stall_s) <= holders:
                         break
-                elif self._moving(timeout_s) <= holders:
+                elif self._active(timeout_s) <= holders:
                     break
-                await self._stop_surplus(holders, self._moving(stall_s), (voters, next_voters))
+                await self._stop_surplus(holders, self._active(stall_s), (voters, next_voters))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(stall_s, timeout_s) / 4):
                         await self._changed.wait()
-            self.stalled = self._transfers.keys() - holders - self._moving(min(stall_s, timeout_s))
+            self.stalled = self._transfers.keys() - holders - self._active(min(stall_s, timeout_s))
             self.failures.update(dict.fromkeys(self.stalled, f"no progress for {timeout_s:g} s"))
             return holders
         finally:
@@ -105,7 +105,7 @@ class QuorumWrite:
             # The traceback of a cancelled transfer refers to this round. That cycle would keep small blobs in memory.
             self._transfers.clear()
 
-    def _holders(self) -> set[str]:
+    def _poll_holders(self) -> set[str]:
         """Note the transfers that have failed, and return the nodes whose copies count now."""
         for name in [name for name, transfer in self._transfers.items() if transfer.task.done()]:
             try:
@@ -114,45 +114,45 @@ class QuorumWrite:
                 self.failures[name] = str(error)
                 if isinstance(error, DiskFull):
                     self.full.add(name)
-        return {name for name in self._transfers if self._kept_until_s.get(name, 0.0) > self._now_s()}
+        return {name for name in self._transfers if self._expires_at_s.get(name, 0.0) > self._now_s()}
 
-    def _moving(self, within_s: float) -> set[str]:
+    def _active(self, within_s: float) -> set[str]:
         return {name for name, transfer in self._transfers.items() if transfer.idle_s < within_s}
 
-    def _start_enough(self, nodes: Collection[str], expected: set[str]) -> None:
+    def _start_transfers(self, nodes: Collection[str], expected: set[str]) -> None:
         missing_count = quorum_size(nodes) - len(expected.intersection(nodes))
-        for name in [name for name in self._waiting if name in nodes][: max(0, missing_count)]:
-            self._waiting.remove(name)
+        for name in [name for name in self._candidates if name in nodes][: max(0, missing_count)]:
+            self._candidates.remove(name)
             self._transfers[name] = MonitoredTask(self._store_and_renew(name))
             self._transfers[name].task.add_done_callback(lambda _: self._changed.set())
 
     async def _stop_surplus(
-        self, holders: set[str], moving: set[str], groups: Iterable[Collection[str]]
+        self, holders: set[str], active: set[str], groups: Iterable[Collection[str]]
     ) -> None:
         """If a stalled transfer moves again, stop the one that has sent least. It would only slow down the others."""
-        newest_first = [name for name in reversed(self._transfers) if name in moving - holders]
-        last = min(newest_first, key=lambda name: self._sent_bytes[name], default=None)
-        if last is not None and all(has_majority((holders | moving) - {last}, nodes) for nodes in groups):
-            await self._transfers.pop(last).stop()
-            del self._sent_bytes[last]
-            self._kept_until_s.pop(last, None)
-            self._waiting.insert(0, last)
+        newest_first = [name for name in reversed(self._transfers) if name in active - holders]
+        victim = min(newest_first, key=lambda name: self._sent_bytes[name], default=None)
+        if victim is not None and all(has_majority((holders | active) - {victim}, nodes) for nodes in groups):
+            await self._transfers.pop(victim).stop()
+            del self._sent_bytes[victim]
+            self._expires_at_s.pop(victim, None)
+            self._candidates.insert(0, victim)
 
     async def _store_and_renew(self, name: str) -> None:
         # Count from the request, as for a lease: this process may be paused before it reads the answer.
-        asked_s = self._now_s()
+        sent_s = self._now_s()
         await self._store(name)
-        self._confirmed(name, asked_s)
+        self._extend_lease(name, sent_s)
         while True:
-            await asyncio.sleep(asked_s + self._limits.renew_s - self._now_s())
-            asked_s = self._now_s()
+            await asyncio.sleep(sent_s + self._timeouts.renew_s - self._now_s())
+            sent_s = self._now_s()
             with suppress(Unavailable):  # if this goes on, the node counts as stalled
                 await self._renew(name)
-                self._confirmed(name, asked_s)
+                self._extend_lease(name, sent_s)
 
-    def _confirmed(self, name: str, asked_s: float) -> None:
+    def _extend_lease(self, name: str, sent_s: float) -> None:
         record_progress()
-        self._kept_until_s[name] = asked_s + 3 * self._limits.renew_s
+        self._expires_at_s[name] = sent_s + 3 * self._timeouts.renew_s
         self._changed.set()
 
 

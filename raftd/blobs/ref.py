@@ -36,8 +36,8 @@ class BadDigest(InvalidArguments):
 class BadBlobName(InvalidArguments):
     """The text is not a valid name for a blob."""
 
-    def __init__(self, name: str, why: str) -> None:
-        super().__init__(f"{name[:80]!r} is not a valid name for a blob: {why}")
+    def __init__(self, name: str, reason: str) -> None:
+        super().__init__(f"{name[:80]!r} is not a valid name for a blob: {reason}")
 
 
 class ContentMismatch(InvalidRequest):
@@ -72,10 +72,10 @@ class NotEnoughReplicas(Unavailable):
     """
 
     def __init__(self, digest: str, needed: int, holders: tuple[str, ...], failures: dict[str, str]) -> None:
-        why = "; ".join(f"{name}: {reason}" for name, reason in sorted(failures.items()))
+        reasons = "; ".join(f"{name}: {reason}" for name, reason in sorted(failures.items()))
         super().__init__(
             f"blob {digest[:12]} is on {len(holders)} of the {needed} nodes that must hold it"
-            + (f" ({why})" if why else ""),
+            + (f" ({reasons})" if reasons else ""),
             try_="start or reconnect the missing nodes",
         )
         self.holders = holders

@@ -111,8 +111,8 @@ def init_directory(
     """
     fs = fs or RealFileSystem()
     path = path.rstrip("/") or "/"
-    with _creating_store(fs, path, identity):
-        _clear_remains(fs, path)
+    with _create_store(fs, path, identity):
+        _clear_partial_init(fs, path)
         create_log(
             fs,
             f"{path}/{LOG_DIRECTORY}",
@@ -126,7 +126,7 @@ def init_directory(
 
 
 @contextmanager
-def _creating_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[None]:
+def _create_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[None]:
     """Lock an empty directory while the block writes its files. Then write the identity, which makes it a store."""
     try:
         make_directories(fs, path)
@@ -149,17 +149,17 @@ def _creating_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[N
 
 
 @contextmanager
-def _opening_store(fs: FileSystem, path: str) -> Iterator[tuple[Lock, Identity]]:
+def _open_store(fs: FileSystem, path: str) -> Iterator[tuple[Lock, Identity]]:
     """Lock a store, and yield the lock and its identity. The store stays locked unless the block raises an error."""
     try:
         check_initialised(fs, path)
         read_identity(fs, path)  # refuses other formats before the lock writes to the directory
-        with ExitStack() as unless_opened:
+        with ExitStack() as cleanup:
             lock = take_lock(fs, path)
-            unless_opened.callback(lock.release)
+            cleanup.callback(lock.release)
             check_initialised(fs, path)
             yield lock, read_identity(fs, path)
-            unless_opened.pop_all()
+            cleanup.pop_all()
     except OSError as error:
         raise StorageFailed(f"opening {path}", error) from error
 
@@ -175,8 +175,8 @@ class OpenDirectory:
     def __init__(self, fs: FileSystem, path: str, lock: Lock, identity: Identity, incarnation: int) -> None:
         self._fs = fs
         self._lock = lock
-        self._changing = threading.Lock()
-        self._condemned: str | None = None
+        self._write_lock = threading.Lock()
+        self._ban_reason: str | None = None
         self._closed = False
         self.path = path
         self.identity = identity
@@ -185,9 +185,9 @@ class OpenDirectory:
 
     def next_incarnation(self) -> int:
         """Increase the incarnation durably and return it. Raises ``StorageFailed`` and ``Condemned``."""
-        with self._changing:
-            if self._condemned is not None:
-                raise Condemned(self.path, self._condemned)
+        with self._write_lock:
+            if self._ban_reason is not None:
+                raise Condemned(self.path, self._ban_reason)
             try:
                 if self._closed:
                     raise OSError(errno.EBADF, "the directory is closed; another process may use it")
@@ -202,8 +202,8 @@ class OpenDirectory:
 
         Call it after closing the log. Raises ``StorageFailed``.
         """
-        with self._changing:
-            if self._condemned is None:
+        with self._write_lock:
+            if self._ban_reason is None:
                 try:
                     self._write_incarnation(self.incarnation, stopped=True)
                 except OSError as error:
@@ -221,8 +221,8 @@ class OpenDirectory:
         # If the disk is full, write_condemned cannot store the reason. It then deletes the incarnation file, because a
         # store without that file does not start. Remember the reason, so that next_incarnation does not write the file
         # again.
-        with self._changing:
-            self._condemned = self._condemned or reason
+        with self._write_lock:
+            self._ban_reason = self._ban_reason or reason
             try:
                 write_condemned(self._fs, self.path, reason, code)
             except OSError as error:
@@ -235,12 +235,12 @@ class OpenDirectory:
         Otherwise a new process could start and write its own number to the file, and that thread could then overwrite
         it with the old number.
         """
-        if self._changing.acquire(blocking=False):
+        if self._write_lock.acquire(blocking=False):
             try:
                 self._closed = True
                 self._lock.release()
             finally:
-                self._changing.release()
+                self._write_lock.release()
 
 
 class DataDirectory(OpenDirectory):
@@ -305,7 +305,7 @@ class DataDirectory(OpenDirectory):
         """
         fs = fs or RealFileSystem()
         path = path.rstrip("/") or "/"
-        with _opening_store(fs, path) as (lock, identity):
+        with _open_store(fs, path) as (lock, identity):
             check_identity(identity, path, name=name, cluster_id=cluster_id, store_id=store_id)
             check_condemned(fs, path)
             if fs.exists(f"{path}/{INITIALISING_FILE}"):
@@ -323,20 +323,20 @@ class DataDirectory(OpenDirectory):
                 segment_bytes=segment_bytes,
                 mark_path=f"{path}/{LOG_END_FILE}",
             )
-            with ExitStack() as unless_opened:
-                unless_opened.callback(log.close)
+            with ExitStack() as cleanup:
+                cleanup.callback(log.close)
                 recovered = _reconcile(f"{path}/{LOG_DIRECTORY}", log, recovered, snapshots)
-                opened = cls(fs, path, lock, identity, last.number, log, recovered, snapshots)
+                directory = cls(fs, path, lock, identity, last.number, log, recovered, snapshots)
                 if kept_entries is not None:
-                    opened._compact(kept_entries, kept_bytes)
+                    directory._compact(kept_entries, kept_bytes)
                 log.allocate_mark()
                 if copied:
                     # If this process ends now, the directory is still a copy that must be confirmed.
-                    opened.is_unconfirmed = True
+                    directory.is_unconfirmed = True
                 else:
-                    opened.record_start()
-                unless_opened.pop_all()
-        return opened
+                    directory.record_start()
+                cleanup.pop_all()
+        return directory
 
     def record_start(self) -> None:
         """Record a new start, durably. Before that, the node must not vote or acknowledge anything.
@@ -351,9 +351,9 @@ class DataDirectory(OpenDirectory):
 
     def _compact(self, kept_entries: int, kept_bytes: int) -> None:
         """Delete old entries at startup, because the log may have filled the disk and so ended the previous process."""
-        found, snapshot = self.recovered, self.snapshots.newest
+        tail, snapshot = self.recovered, self.snapshots.newest
         if snapshot is not None:
-            view = LogStore(found.entries, base_index=found.base_index, base_term=found.base_term)
+            view = LogStore(tail.entries, base_index=tail.base_index, base_term=tail.base_term)
             self.log.compact(view.compaction_index(snapshot.index, kept_entries, kept_bytes))
 
 
@@ -366,17 +366,17 @@ def _reconcile(path: str, log: Wal, recovered: RecoveredLog, snapshots: Snapshot
     different entry at that index.
     """
     snapshot = snapshots.newest
-    is_older = must_install(path, recovered, snapshot, received=snapshots.newest_received)
-    if snapshot is None or not is_older:
+    needs_install = must_install(path, recovered, snapshot, received=snapshots.newest_received)
+    if snapshot is None or not needs_install:
         return recovered
     old = recovered.hard_state
     term = max(old.term, snapshot.term)
     hard_state = HardState(term, old.vote if term == old.term else 0, max(old.commit, snapshot.index))
     try:
         log.install(snapshot, hard_state, ())
-    except StorageFull as full:
+    except StorageFull as error:
         # At startup there is no retry on a full disk: the process ends and must be started again.
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from full
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
     return RecoveredLog(hard_state, [], recovered.torn_tail, snapshot.index, snapshot.term)
 
 
@@ -423,8 +423,8 @@ def take_lock(fs: FileSystem, path: str) -> Lock:
     """Lock the directory. Raises ``DataDirectoryLocked``, ``NoFileLocks``; ``OSError``."""
     try:
         return fs.lock(f"{path}/{LOCK_FILE}")
-    except LockHeld as held:
-        raise DataDirectoryLocked(f"{path}/{LOCK_FILE}", held.pid) from None
+    except LockHeld as conflict:
+        raise DataDirectoryLocked(f"{path}/{LOCK_FILE}", conflict.pid) from None
     except LocksUnsupported as error:
         raise NoFileLocks(path, str(error)) from error
 
@@ -434,9 +434,9 @@ def check_empty(fs: FileSystem, path: str) -> None:
     names = fs.listdir(path)
     if IDENTITY_FILE in names:
         raise AlreadyInitialised(path, f"it belongs to {read_identity(fs, path)}")
-    strange = [name for name in names if name != LOCK_FILE]
-    if strange and INITIALISING_FILE not in names:
-        raise AlreadyInitialised(path, f"it is not empty, it has {strange[0]!r}")
+    unexpected = [name for name in names if name != LOCK_FILE]
+    if unexpected and INITIALISING_FILE not in names:
+        raise AlreadyInitialised(path, f"it is not empty, it has {unexpected[0]!r}")
 
 
 def check_initialised(fs: FileSystem, path: str) -> None:
@@ -448,13 +448,13 @@ def check_initialised(fs: FileSystem, path: str) -> None:
         return
     if INITIALISING_FILE in names:
         raise NotInitialised(path, "its first start did not finish")
-    strange = [name for name in names if name != LOCK_FILE]
+    unexpected = [name for name in names if name != LOCK_FILE]
     raise NotInitialised(
-        path, f"it has no {IDENTITY_FILE}, but it has {strange[0]!r}" if strange else "it is empty"
+        path, f"it has no {IDENTITY_FILE}, but it has {unexpected[0]!r}" if unexpected else "it is empty"
     )
 
 
-def _clear_remains(fs: FileSystem, path: str) -> None:
+def _clear_partial_init(fs: FileSystem, path: str) -> None:
     """Remove the files of an interrupted first start, and leave an empty log directory."""
     for name in (f"{INCARNATION_FILE}.tmp", f"{IDENTITY_FILE}.tmp", INCARNATION_FILE):
         if fs.exists(f"{path}/{name}"):
@@ -505,7 +505,7 @@ def init_worker(path: str, identity: Identity, key: bytes) -> None:
     Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``.
     """
     fs = RealFileSystem()
-    with _creating_store(fs, path, identity):
+    with _create_store(fs, path, identity):
         replace_file(fs, path, CERTIFICATE_FILE, key)
 
 
@@ -527,14 +527,14 @@ class WorkerDirectory(OpenDirectory):
         ``CopiedDirectory``, ``UnknownFormat``, ``CorruptStore``, ``StorageFailed``.
         """
         fs = RealFileSystem()
-        with _opening_store(fs, path) as (lock, identity):
+        with _open_store(fs, path) as (lock, identity):
             check_identity(identity, path, name=name, cluster_id=cluster_id, worker=True)
             check_condemned(fs, path)
             last = read_incarnation(fs, path, identity.store_id)
             is_copy(fs, path, identity, last, moved=moved)
-            opened = cls(fs, path, lock, identity, last.number)
-            opened.next_incarnation()
-        return opened
+            directory = cls(fs, path, lock, identity, last.number)
+            directory.next_incarnation()
+        return directory
 
     def nodes(self) -> tuple[Member, ...]:
         """Return the members of the cluster that were recorded last; empty until the worker has found a leader once.
@@ -574,7 +574,7 @@ class WorkerDirectory(OpenDirectory):
         data = json.dumps({"format": NODES_FORMAT, "nodes": rows}).encode() + b"\n"
         try:
             with (
-                self._changing
+                self._write_lock
             ):  # the thread of a cancelled call may still be writing the same temporary file
                 replace_file(self._fs, self.path, NODES_FILE, data)
         except OSError as error:

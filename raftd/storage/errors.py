@@ -37,9 +37,9 @@ class NotInitialised(StorageError):
     code = "not_initialised"
     remedy = Remedy.REPLACE
 
-    def __init__(self, path: str, found: str) -> None:
+    def __init__(self, path: str, detail: str) -> None:
         super().__init__(
-            f"{path} is not an initialised data directory: {found}",
+            f"{path} is not an initialised data directory: {detail}",
             try_="check the path. If the files of a node are lost, replace it: raftctl node replace NODE",
         )
 
@@ -49,8 +49,8 @@ class AlreadyInitialised(StorageError):
 
     code = "already_initialised"
 
-    def __init__(self, path: str, found: str) -> None:
-        super().__init__(f"{path} cannot be initialised: {found}", try_="choose an empty or a new directory")
+    def __init__(self, path: str, detail: str) -> None:
+        super().__init__(f"{path} cannot be initialised: {detail}", try_="choose an empty or a new directory")
 
 
 class DataDirectoryLocked(StorageError):
@@ -76,9 +76,9 @@ class NoFileLocks(StorageError):
 
     code = "no_file_locks"
 
-    def __init__(self, path: str, found: str) -> None:
+    def __init__(self, path: str, detail: str) -> None:
         super().__init__(
-            f"{path} is on a disk without file locks ({found})",
+            f"{path} is on a disk without file locks ({detail})",
             try_="choose a directory on a local disk with --data-dir",
         )
 
@@ -109,17 +109,17 @@ class CopiedDirectory(StorageError):
 
     code = "copied_directory"
 
-    def __init__(self, path: str, found: str, *, stopped: bool) -> None:
+    def __init__(self, path: str, store: str, *, stopped: bool) -> None:
         self.remedy = Remedy.MOVE if stopped else Remedy.REPLACE
         if stopped:
             super().__init__(
-                f"{path} is a copy of the data directory of {found}",
+                f"{path} is a copy of the data directory of {store}",
                 try_="start the node in the original directory. If that is gone, and the node has not run since "
                 f"this copy was made: {MOVED_HINT}. Otherwise replace the node: raftctl node replace NODE",
             )
         else:
             super().__init__(
-                f"{path} is a copy of the data directory of {found}, made while the node ran or after it was "
+                f"{path} is a copy of the data directory of {store}, made while the node ran or after it was "
                 "killed: votes may be missing from it",
                 try_="start the node in the original directory. If that is gone, replace the node: "
                 "raftctl node replace NODE",
@@ -132,9 +132,9 @@ class LostStore(StorageError):
     code = "lost_store"
     remedy = Remedy.REPLACE
 
-    def __init__(self, path: object, name: str, found: str) -> None:
+    def __init__(self, path: object, name: str, detail: str) -> None:
         super().__init__(
-            f"{path} has no store of {name}, and a new one must not take its place: {found}",
+            f"{path} has no store of {name}, and a new one must not take its place: {detail}",
             try_="if the store is in another directory, use --data-dir, or mount its disk. If it is lost: raftctl node "
             f"replace {name}",
         )
@@ -164,11 +164,11 @@ class CorruptStore(StorageError):
     code = "damaged_log"
     remedy = Remedy.REPLACE
 
-    def __init__(self, file: str, offset: int, found: str) -> None:
-        super().__init__(f"damage in {file} at offset {offset}: {found}", try_=REPLACE_STORE)
+    def __init__(self, file: str, offset: int, detail: str) -> None:
+        super().__init__(f"damage in {file} at offset {offset}: {detail}", try_=REPLACE_STORE)
         self.file = file
         self.offset = offset
-        self.detail = found
+        self.detail = detail
 
 
 class StateDiverged(StorageError):
@@ -235,14 +235,14 @@ class StorageFailed(StorageError):
 
     code = "storage_failed"
 
-    def __init__(self, doing: str, cause: OSError) -> None:
+    def __init__(self, action: str, cause: OSError) -> None:
         self.full = is_disk_full(cause)
         try_ = (
             "free space on this disk, then start the node again"
             if self.full
             else "check the disk, then start the node again"
         )
-        super().__init__(f"{doing} failed: {cause.strerror or cause}", try_=try_)
+        super().__init__(f"{action} failed: {cause.strerror or cause}", try_=try_)
         self.errno = cause.errno or 0
 
 

@@ -51,8 +51,8 @@ class Identity:
             raise ValueError("a node needs a name")
 
     def __str__(self) -> str:
-        what = "worker" if self.worker else "node"
-        return f"{what} {self.name}, store {self.store_id:016x} of cluster {self.cluster_id:016x}"
+        kind = "worker" if self.worker else "node"
+        return f"{kind} {self.name}, store {self.store_id:016x} of cluster {self.cluster_id:016x}"
 
 
 def write_identity(fs: FileSystem, directory: str, identity: Identity) -> None:
@@ -63,13 +63,13 @@ def write_identity(fs: FileSystem, directory: str, identity: Identity) -> None:
         "name": identity.name,
         **({"worker": True} if identity.worker else {}),
     }
-    replace_file(fs, directory, IDENTITY_FILE, seal(fields))
+    replace_file(fs, directory, IDENTITY_FILE, encode_json(fields))
 
 
 def read_identity(fs: FileSystem, directory: str) -> Identity:
     """Return the identity. Raises ``CorruptStore``, ``UnknownFormat``; ``OSError``."""
     path = f"{directory}/{IDENTITY_FILE}"
-    fields = unseal(path, read_file(fs, path))
+    fields = decode_json(path, read_file(fs, path))
     try:
         return Identity(
             int(fields["cluster_id"], 16),
@@ -109,11 +109,13 @@ def write_incarnation(fs: FileSystem, directory: str, store_id: int, incarnation
         "inodes": incarnation.inodes,
         "stopped": incarnation.stopped,
     }
-    replace_file(fs, directory, INCARNATION_FILE, lambda temp: seal({**fields, "own_inode": fs.inode(temp)}))
+    replace_file(
+        fs, directory, INCARNATION_FILE, lambda temp: encode_json({**fields, "own_inode": fs.inode(temp)})
+    )
     path = f"{directory}/{INCARNATION_FILE}"
-    if unseal(path, read_file(fs, path))["own_inode"] != list(fs.inode(path)):
+    if decode_json(path, read_file(fs, path))["own_inode"] != list(fs.inode(path)):
         # Some FUSE file systems compute the inode from the path. The next start would take the file for a copy.
-        replace_file(fs, directory, INCARNATION_FILE, seal(fields))
+        replace_file(fs, directory, INCARNATION_FILE, encode_json(fields))
 
 
 def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnation:
@@ -125,23 +127,23 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
     """
     path = f"{directory}/{INCARNATION_FILE}"
     try:
-        fields = unseal(path, read_file(fs, path))
+        fields = decode_json(path, read_file(fs, path))
     except FileNotFoundError as error:
-        found = (
+        detail = (
             "the file is missing. Somebody deleted it, or raftd did: if the cluster has refused a node for good, and "
             "the disk is too full to record that, raftd deletes this file so that the node does not start again"
         )
-        raise CorruptStore(path, 0, found) from error
+        raise CorruptStore(path, 0, detail) from error
     incarnation = fields.get("incarnation")
     if fields.get("store_id") != f"{store_id:016x}" or not isinstance(incarnation, int) or incarnation < 0:
         raise CorruptStore(path, 0, "the file belongs to another store")
     inodes = fields.get("inodes")
     try:
-        known = None if inodes is None else tuple(Inode(*map(int, one)) for one in inodes)
+        parsed = None if inodes is None else tuple(Inode(*map(int, inode)) for inode in inodes)
         own = Inode(*map(int, fields["own_inode"])) if "own_inode" in fields else None
     except (TypeError, ValueError) as error:
         raise CorruptStore(path, 0, f"invalid inodes: {error}") from error
-    return Incarnation(incarnation, known, fields.get("stopped") is True, own)
+    return Incarnation(incarnation, parsed, fields.get("stopped") is True, own)
 
 
 def find_inodes(fs: FileSystem, directory: str) -> tuple[Inode, ...]:
@@ -169,9 +171,11 @@ def is_copy(fs: FileSystem, directory: str, identity: Identity, last: Incarnatio
     """
     if last.inodes is None:
         return False
-    found = find_inodes(fs, directory)
-    is_put_back = last.own_inode and not _is_same(last.own_inode, fs.inode(f"{directory}/{INCARNATION_FILE}"))
-    if len(found) == len(last.inodes) and all(map(_is_same, found, last.inodes)) and not is_put_back:
+    inodes = find_inodes(fs, directory)
+    is_restored = last.own_inode and not _same_inode(
+        last.own_inode, fs.inode(f"{directory}/{INCARNATION_FILE}")
+    )
+    if len(inodes) == len(last.inodes) and all(map(_same_inode, inodes, last.inodes)) and not is_restored:
         return False
     if not (moved and last.stopped):
         store = f"node {identity.name}, store {identity.store_id:016x}"
@@ -179,8 +183,8 @@ def is_copy(fs: FileSystem, directory: str, identity: Identity, last: Incarnatio
     return True
 
 
-def _is_same(one: Inode, other: Inode) -> bool:
-    return one.number == other.number and (one.version == other.version or 0 in (one.version, other.version))
+def _same_inode(a: Inode, b: Inode) -> bool:
+    return a.number == b.number and (a.version == b.version or 0 in (a.version, b.version))
 
 
 def write_condemned(fs: FileSystem, directory: str, reason: str, code: str) -> None:
@@ -190,11 +194,11 @@ def write_condemned(fs: FileSystem, directory: str, reason: str, code: str) -> N
     does not start.
     """
     try:
-        replace_file(fs, directory, CONDEMNED_FILE, seal({"reason": reason, "code": code}))
+        replace_file(fs, directory, CONDEMNED_FILE, encode_json({"reason": reason, "code": code}))
     except OSError:
-        counter = f"{directory}/{INCARNATION_FILE}"
-        if fs.exists(counter):
-            fs.unlink(counter)
+        path = f"{directory}/{INCARNATION_FILE}"
+        if fs.exists(path):
+            fs.unlink(path)
         fs.fsync_dir(directory)
 
 
@@ -202,12 +206,12 @@ def check_condemned(fs: FileSystem, directory: str) -> None:
     """Refuse a directory that must not be used again. Raises ``Condemned``, ``CorruptStore``; ``OSError``."""
     path = f"{directory}/{CONDEMNED_FILE}"
     if fs.exists(path):
-        found = unseal(path, read_file(fs, path))
-        raise Condemned(directory, str(found.get("reason", "")), str(found.get("code", "")))
+        fields = decode_json(path, read_file(fs, path))
+        raise Condemned(directory, str(fields.get("reason", "")), str(fields.get("code", "")))
 
 
 def check_identity(
-    found: Identity,
+    actual: Identity,
     path: str,
     *,
     name: str | None,
@@ -219,24 +223,24 @@ def check_identity(
 
     ``name``, ``cluster_id`` and ``store_id`` say what is expected. None accepts every value.
     """
-    if found.worker != worker:
+    if actual.worker != worker:
         raise WrongIdentity(
-            f"{path} belongs to {found}, which {'is a worker' if found.worker else 'is not a worker'}",
+            f"{path} belongs to {actual}, which {'is a worker' if actual.worker else 'is not a worker'}",
             try_="start this node with its own join file and data directory",
         )
-    if name is not None and name != found.name:
+    if name is not None and name != actual.name:
         raise WrongIdentity(
-            f"{path} belongs to {found}, not to node {name}",
-            try_=f"start it as {found.name}, or give {name} its own data directory",
+            f"{path} belongs to {actual}, not to node {name}",
+            try_=f"start it as {actual.name}, or give {name} its own data directory",
         )
-    if cluster_id is not None and cluster_id != found.cluster_id:
+    if cluster_id is not None and cluster_id != actual.cluster_id:
         raise WrongIdentity(
-            f"{path} belongs to {found}, not to cluster {cluster_id:016x}",
+            f"{path} belongs to {actual}, not to cluster {cluster_id:016x}",
             try_="use a data directory of that cluster",
         )
-    if store_id is not None and store_id != found.store_id:
+    if store_id is not None and store_id != actual.store_id:
         raise WrongIdentity(
-            f"{path} belongs to {found}, not to store {store_id:016x}",
+            f"{path} belongs to {actual}, not to store {store_id:016x}",
             try_="start this node with its own join file and data directory",
         )
 
@@ -265,14 +269,14 @@ def replace_file(fs: FileSystem, directory: str, name: str, data: bytes | Callab
     fs.fsync_dir(directory)
 
 
-def seal(fields: dict[str, Any]) -> bytes:
+def encode_json(fields: dict[str, Any]) -> bytes:
     """Return one line of JSON with these fields, the format, the version of raftd and a checksum."""
     versioned = {"format": BASE_FORMAT, "version": __version__, **fields}
     return json.dumps({**versioned, "checksum": _checksum(versioned)}).encode() + b"\n"
 
 
-def unseal(path: str, data: bytes) -> dict[str, Any]:
-    """Return the fields that ``seal`` has written to this file. Raises ``CorruptStore``, ``UnknownFormat``."""
+def decode_json(path: str, data: bytes) -> dict[str, Any]:
+    """Return the fields that ``encode_json`` has written to this file. Raises ``CorruptStore``, ``UnknownFormat``."""
     try:
         fields = decode(data, dict[str, Any])
         checksum = fields.pop("checksum")

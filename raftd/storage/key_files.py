@@ -70,8 +70,8 @@ def _read(path: Path, *, signing: bool) -> bytes:
     try:
         check_pem(text := read_small(path), signing=signing)
     except (OSError, ValueError) as error:
-        why = getattr(error, "strerror", error)
+        reason = getattr(error, "strerror", error)
         raise ConfigError(
-            f"cannot read {path}: {why}", "start the node with an empty data directory"
+            f"cannot read {path}: {reason}", "start the node with an empty data directory"
         ) from None
     return text

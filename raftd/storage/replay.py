@@ -116,7 +116,7 @@ class Tail:
 
 
 @dataclass(frozen=True, slots=True)
-class Walk:
+class LogScan:
     """The result of reading all segments.
 
     Attributes:
@@ -130,7 +130,7 @@ class Walk:
 
     recovered: RecoveredLog
     tail: Tail
-    before: Tail | None
+    previous: Tail | None
     segments: list[tuple[str, int]]
     replaced: int
 
@@ -213,11 +213,11 @@ class Replay:
         return self.hard_state
 
 
-def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) -> Walk:
+def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) -> LogScan:
     """Read the whole log. Raises ``CorruptStore``; ``OSError`` if the disk cannot be read."""
     first, paths = _segment_paths(fs, directory)
     replay = Replay()
-    before: Tail | None = None
+    previous: Tail | None = None
     sealed_chain: int | None = 0
     torn: TornTail | None = None
     tail: Tail | None = None
@@ -226,7 +226,7 @@ def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
     for sequence, path in enumerate(paths, first):
         raw = fs.read(path)
         header, chain = _check_header(path, raw, cluster_id, store_id, sequence)
-        last = path == paths[-1]
+        is_last = path == paths[-1]
         if tail is None and sequence > 1:
             # The earlier segments were removed, because a snapshot covers their entries.
             replay.base = (header.first_index - 1, header.previous_term)
@@ -237,14 +237,14 @@ def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
             )
         if sealed_chain is None:
             assert tail is not None
-            before = _interrupted_roll(tail, path, raw, last)
+            previous = _check_interrupted_roll(tail, path, raw, is_last)
             sealed_chain = encode_seal(number=tail.number, offset=tail.offset, chain=tail.chain)[1]
-        elif last and tail is not None and is_zero_from(raw, SECTOR_BYTES):
-            before = tail
+        elif is_last and tail is not None and is_zero_from(raw, SECTOR_BYTES):
+            previous = tail
         if header.previous_chain != sealed_chain:
             raise CorruptStore(path, 0, "a segment that does not continue the previous one")
         segments.append((path, header.first_index))
-        tail, sealed_chain, torn = _read_segment(path, raw, header, chain, replay, last)
+        tail, sealed_chain, torn = _read_segment(path, raw, header, chain, replay, is_last)
         if replay.replaced:
             replaced, replay.replaced = len(segments) - 1, False
     assert tail is not None
@@ -257,7 +257,7 @@ def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
     except ValueError as error:
         raise CorruptStore(tail.file, tail.offset, str(error)) from error
     recovered = RecoveredLog(hard_state, replay.entries, torn, *replay.base)
-    return Walk(recovered, tail, before, segments, replaced)
+    return LogScan(recovered, tail, previous, segments, replaced)
 
 
 def _segment_paths(fs: FileSystem, directory: str) -> tuple[int, list[str]]:
@@ -290,8 +290,8 @@ def _check_header(
             f"a segment of cluster {header.cluster_id:016x} and store {header.store_id:016x} in the log of cluster "
             f"{cluster_id:016x} and store {store_id:016x}",
         )
-    named = parse_segment_name(path.rpartition("/")[2])
-    if named != (header.sequence, header.first_index) or header.sequence != sequence:
+    parsed = parse_segment_name(path.rpartition("/")[2])
+    if parsed != (header.sequence, header.first_index) or header.sequence != sequence:
         raise CorruptStore(path, 0, f"segment {header.sequence} under another segment's name")
     if header.size_bytes != len(raw):
         raise CorruptStore(
@@ -302,13 +302,13 @@ def _check_header(
     return header, chain
 
 
-def _interrupted_roll(unsealed: Tail, path: str, raw: bytes, last: bool) -> Tail:
+def _check_interrupted_roll(unsealed: Tail, path: str, raw: bytes, is_last: bool) -> Tail:
     """Check that a crash explains why the segment before ``path`` has no seal (its last record).
 
     raftd first creates a segment, then seals the previous one, and only then writes records to the new one. So after a
     crash, ``path`` must be the last segment and have no record.
     """
-    if not last or not is_zero_from(raw, SECTOR_BYTES):
+    if not is_last or not is_zero_from(raw, SECTOR_BYTES):
         raise CorruptStore(
             unsealed.file, unsealed.offset, f"the segment ends without its seal, but {path} follows it"
         )
@@ -316,33 +316,33 @@ def _interrupted_roll(unsealed: Tail, path: str, raw: bytes, last: bool) -> Tail
 
 
 def _read_segment(
-    path: str, raw: bytes, header: SegmentHeader, chain: int, replay: Replay, last: bool
+    path: str, raw: bytes, header: SegmentHeader, chain: int, replay: Replay, is_last: bool
 ) -> tuple[Tail, int | None, TornTail | None]:
     """Replay one segment. Return its end, the checksum of its seal (or None), and its torn last record (or None)."""
     offset, number, start = SECTOR_BYTES, 1, 0
     while True:
         tail = Tail(path, header, offset, number, chain, b"")
-        found = scan_record(raw, offset, number=number, chain=chain)
-        if isinstance(found, WalRecord) and found.kind is RecordKind.ITEMS:
+        result = scan_record(raw, offset, number=number, chain=chain)
+        if isinstance(result, WalRecord) and result.kind is RecordKind.ITEMS:
             try:
-                replay.apply(found)
+                replay.apply(result)
             except ValueError as error:
                 raise CorruptStore(path, offset, str(error)) from error
-            start, offset, number, chain = offset, found.end, number + 1, found.chain
+            start, offset, number, chain = offset, result.end, number + 1, result.chain
             continue
         tail = Tail(path, header, offset, number, chain, raw[start:offset])
-        if isinstance(found, WalRecord):
-            if not is_zero_from(raw, found.end):
-                raise CorruptStore(path, found.end, "data after the seal of a segment")
-            return tail, found.chain, None
-        if isinstance(found, EndOfLog):
+        if isinstance(result, WalRecord):
+            if not is_zero_from(raw, result.end):
+                raise CorruptStore(path, result.end, "data after the seal of a segment")
+            return tail, result.chain, None
+        if isinstance(result, EndOfLog):
             return tail, None, None
-        if isinstance(found, TornWrite) and last:
-            return tail, None, TornTail(path, offset, found.end)
-        where = found.offset if isinstance(found, Corruption) else offset
-        what = (
-            found.detail
-            if isinstance(found, Corruption)
+        if isinstance(result, TornWrite) and is_last:
+            return tail, None, TornTail(path, offset, result.end)
+        position = result.offset if isinstance(result, Corruption) else offset
+        detail = (
+            result.detail
+            if isinstance(result, Corruption)
             else "an unfinished record in a segment that is not the last"
         )
-        raise CorruptStore(path, where, what)
+        raise CorruptStore(path, position, detail)

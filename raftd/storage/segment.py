@@ -203,8 +203,8 @@ def encode_record(
     out = bytearray(count * SECTOR_BYTES)
     position = 0
     for start in range(0, len(out), SECTOR_BYTES):
-        piece = payload[position : position + PAYLOAD_BYTES]
-        out[start : start + len(piece)] = piece
+        chunk = payload[position : position + PAYLOAD_BYTES]
+        out[start : start + len(chunk)] = chunk
         position += PAYLOAD_BYTES
     _write_tags(out, count, offset // SECTOR_BYTES, chain)
     record_crc = crc32(memoryview(out)[4:], chain)
@@ -238,11 +238,11 @@ def scan_record(
         return _classify_without_header(raw, offset, chain)
     if raw[offset + PAYLOAD_BYTES : offset + SECTOR_BYTES] != tag:
         return Corruption(offset, "a sector that does not belong here")
-    record_crc, header_crc, length, count, found_number, kind, version = _HEADER.unpack_from(raw, offset)
-    if header_crc != crc32(_HEADER_CHECKED.pack(length, count, found_number, kind, version), chain):
+    record_crc, header_crc, length, count, stored_number, kind, version = _HEADER.unpack_from(raw, offset)
+    if header_crc != crc32(_HEADER_CHECKED.pack(length, count, stored_number, kind, version), chain):
         return Corruption(offset, "a record header with a wrong checksum")
     end = offset + sectors_for(length) * SECTOR_BYTES
-    if end > len(raw) or found_number != number:
+    if end > len(raw) or stored_number != number:
         return Corruption(offset, "a record header with a wrong number or length")
     if record_crc != crc32(memoryview(raw)[offset + 4 : end], chain):
         return _classify_bad_checksum(raw, offset, end, chain)
@@ -250,8 +250,8 @@ def scan_record(
         return Corruption(
             offset, f"a record of kind {kind} and version {version}, which this build does not know"
         )
-    pieces = [raw[start : start + PAYLOAD_BYTES] for start in range(offset, end, SECTOR_BYTES)]
-    body = b"".join(pieces)[_HEADER.size : _HEADER.size + length]
+    chunks = [raw[start : start + PAYLOAD_BYTES] for start in range(offset, end, SECTOR_BYTES)]
+    body = b"".join(chunks)[_HEADER.size : _HEADER.size + length]
     try:
         hard_state, entries, base = decode_items(body, count)
     except ValueError as error:
@@ -338,14 +338,14 @@ def _classify_bad_checksum(raw: bytes, offset: int, end: int, chain: int) -> Tor
     return _classify_sectors(raw, offset, end, chain, "a record with a wrong checksum")
 
 
-def _classify_sectors(raw: bytes, offset: int, end: int, chain: int, what: str) -> TornWrite | Corruption:
+def _classify_sectors(raw: bytes, offset: int, end: int, chain: int, detail: str) -> TornWrite | Corruption:
     last_end, zero_seen = offset, False
     for start in range(offset, end, SECTOR_BYTES):
         if raw[start : start + SECTOR_BYTES] == _ZERO_SECTOR:
             zero_seen = True
             continue
         if raw[start + PAYLOAD_BYTES : start + SECTOR_BYTES] != _tag(start, chain):
-            return Corruption(start, f"{what}, followed by a sector that belongs to another record")
+            return Corruption(start, f"{detail}, followed by a sector that belongs to another record")
         last_end = start + SECTOR_BYTES
     # An interrupted write leaves at least one sector of zeros. So this record was written completely, and has changed.
     if not zero_seen:
@@ -456,12 +456,12 @@ def encode_seal(*, number: int, offset: int, chain: int) -> tuple[bytes, int]:
     return encode_record(RecordKind.SEAL, b"", 0, number=number, offset=offset, chain=chain)
 
 
-SLICE_BYTES = 1 << 20
+ZERO_FILL_BYTES = 1 << 20
 """How many zeros are written and synced in one step. It is small, so that a new record waits only a few milliseconds
 for it."""
 
 
-class SegmentMaker:
+class SegmentAllocator:
     """Prepares the next segment, in steps. Every method may raise ``OSError``.
 
     The steps are: write zeros, sync, write the header, sync, rename, sync the directory. So a file that has a segment's
@@ -493,7 +493,7 @@ class SegmentMaker:
         self._file = self._fs.create(self._temp)
 
     def zero_slice(self, size_bytes: int) -> None:
-        """Write and sync one slice of zeros: ``SLICE_BYTES``, or less if the file then has ``size_bytes``.
+        """Write and sync one slice of zeros: ``ZERO_FILL_BYTES``, or less if the file then has ``size_bytes``.
 
         If the disk has no room for the whole file, write nothing. An unfinished file would use up the last free space,
         which is needed for a snapshot. Only after that snapshot can old segments be deleted.
@@ -504,7 +504,7 @@ class SegmentMaker:
         if self._file is None:
             self.open()
         assert self._file is not None, "opened"
-        length = min(SLICE_BYTES, missing)
+        length = min(ZERO_FILL_BYTES, missing)
         if length > 0:
             self._file.pwrite(bytes(length), self.zeroed_bytes)
             self._file.sync()
@@ -515,7 +515,7 @@ class SegmentMaker:
         while self._file is None or self.zeroed_bytes < size_bytes:
             self.zero_slice(size_bytes)
 
-    def name(self, header: SegmentHeader, first_record: bytes = b"") -> None:
+    def finalize(self, header: SegmentHeader, first_record: bytes = b"") -> None:
         """Finish the file and rename it. Until this returns, the file is not part of the log and may be discarded.
 
         Args:

@@ -32,7 +32,7 @@ MAX_BLOCK_BYTES = 1 << 20
 
 _HEADER = struct.Struct("<8sIQQQBIII")
 _BLOCK = struct.Struct("<II")
-_END = struct.Struct("<IIQ")
+_TRAILER = struct.Struct("<IIQ")
 _CRC = struct.Struct("<I")
 _MAX_STORES = 1 << 16
 
@@ -46,11 +46,11 @@ class SnapshotWriter:
         finished: whether it is complete and synced, and was not removed.
     """
 
-    def __init__(self, store: SnapshotStore, path: str, place: Snapshot, received: bool) -> None:
+    def __init__(self, store: SnapshotStore, path: str, metadata: Snapshot, received: bool) -> None:
         self._store = store
         self._fs = store.fs
         self.path = path
-        self._place = place
+        self._metadata = metadata
         self.received = received
         self.size_bytes = 0
         self.finished = False
@@ -58,38 +58,38 @@ class SnapshotWriter:
         self._file: File | None = None
         try:
             self._file = self._fs.create(path)
-            header = _encode_header(store.cluster_id, place, received)
+            header = _encode_header(store.cluster_id, metadata, received)
             self._chain = crc32(header)
             self._offset = len(header) + _CRC.size
             self._file.pwrite(header + _CRC.pack(self._chain), 0)
         except OSError as error:
             self.abort()
-            raise self.failed("creating", error) from error
+            raise self.wrap_error("creating", error) from error
 
     @property
     def snapshot(self) -> Snapshot:
         """The snapshot, with the size that was written so far."""
-        place = self._place
-        return Snapshot(place.index, place.term, place.configuration, self.size_bytes)
+        metadata = self._metadata
+        return Snapshot(metadata.index, metadata.term, metadata.configuration, self.size_bytes)
 
     def write(self, data: bytes) -> None:
         """Append bytes. Raises ``StorageFull`` and ``StorageFailed``; then call ``abort``."""
         for start in range(0, len(data), MAX_BLOCK_BYTES):
-            piece = data[start : start + MAX_BLOCK_BYTES]
-            self._chain = crc32(piece, self._chain)
-            self._put(_BLOCK.pack(len(piece), self._chain) + piece)
-            self.size_bytes += len(piece)
+            chunk = data[start : start + MAX_BLOCK_BYTES]
+            self._chain = crc32(chunk, self._chain)
+            self._append(_BLOCK.pack(len(chunk), self._chain) + chunk)
+            self.size_bytes += len(chunk)
 
     def finish(self) -> None:
         """Mark the file as complete and sync it. Raises ``StorageFull`` and ``StorageFailed``; then call ``abort``."""
         size = self.size_bytes
-        self._put(_END.pack(0, crc32(size.to_bytes(8, "little"), self._chain), size))
-        file = self._open_file()
+        self._append(_TRAILER.pack(0, crc32(size.to_bytes(8, "little"), self._chain), size))
+        file = self._require_file()
         try:
             file.sync()
             file.close()
         except OSError as error:
-            raise self.failed("syncing", error) from error
+            raise self.wrap_error("syncing", error) from error
         self._file = None
         self.finished = True
 
@@ -104,7 +104,7 @@ class SnapshotWriter:
             self._published = self._store.publish(self)
         return self._published
 
-    def published(self, snapshot: Snapshot) -> None:
+    def mark_published(self, snapshot: Snapshot) -> None:
         """Remember that the store has renamed the file."""
         self._published = snapshot
 
@@ -120,20 +120,20 @@ class SnapshotWriter:
         except OSError as error:
             raise StorageFailed(f"removing the snapshot {self.path}", error) from error
 
-    def _put(self, data: bytes) -> None:
+    def _append(self, data: bytes) -> None:
         try:
-            self._open_file().pwrite(data, self._offset)
+            self._require_file().pwrite(data, self._offset)
         except OSError as error:
-            raise self.failed("writing", error) from error
+            raise self.wrap_error("writing", error) from error
         self._offset += len(data)
 
-    def failed(self, doing: str, error: OSError) -> StorageFailed | StorageFull:
+    def wrap_error(self, action: str, error: OSError) -> StorageFailed | StorageFull:
         """Return the error to raise for a disk failure. The file is not in use yet, so a full disk is not fatal."""
         if is_disk_full(error):
-            return StorageFull(self.path.rpartition("/")[0], f"the snapshot of entry {self._place.index}")
-        return StorageFailed(f"{doing} the snapshot {self.path}", error)
+            return StorageFull(self.path.rpartition("/")[0], f"the snapshot of entry {self._metadata.index}")
+        return StorageFailed(f"{action} the snapshot {self.path}", error)
 
-    def _open_file(self) -> File:
+    def _require_file(self) -> File:
         if self._file is None:
             raise RuntimeError(f"the snapshot {self.path} is finished or aborted")
         return self._file
@@ -150,18 +150,18 @@ class SnapshotReader:
     def __init__(self, path: str, file: ReadableFile, cluster_id: int) -> None:
         self._path = path
         self._file = file
-        self._held = b""
+        self._buffer = b""
         self._size_bytes = 0
-        self._ended = False
-        fixed = self._get(_HEADER.size, 0, "a header")
+        self._at_eof = False
+        fixed = self._read_exact(_HEADER.size, 0, "a header")
         magic, version, cluster, index, term, received, *counts = _HEADER.unpack(fixed)
         if magic != MAGIC or version != FORMAT_VERSION:
             raise CorruptStore(path, 0, f"a snapshot of format {version}, which this build does not know")
         if sum(counts) > _MAX_STORES:
             raise CorruptStore(path, 0, "a header with too many store ids")
-        stores = self._get(8 * sum(counts), _HEADER.size, "a header")
+        stores = self._read_exact(8 * sum(counts), _HEADER.size, "a header")
         self._offset = _HEADER.size + len(stores)
-        (crc,) = _CRC.unpack(self._get(_CRC.size, self._offset, "a header"))
+        (crc,) = _CRC.unpack(self._read_exact(_CRC.size, self._offset, "a header"))
         self._offset += _CRC.size
         self._chain = crc32(fixed + stores)
         if crc != self._chain:
@@ -184,17 +184,17 @@ class SnapshotReader:
             CorruptStore: a checksum is wrong, or the file is not complete.
             StorageFailed: the disk failed.
         """
-        if not self._held and not self._ended:
-            self._held = self._next_block()
-        piece, self._held = self._held[:max_bytes], self._held[max_bytes:]
-        return piece
+        if not self._buffer and not self._at_eof:
+            self._buffer = self._next_block()
+        chunk, self._buffer = self._buffer[:max_bytes], self._buffer[max_bytes:]
+        return chunk
 
     def verify(self) -> Snapshot:
         """Read the whole file, and return the snapshot with its size. Raises like ``read``."""
         while self.read(MAX_BLOCK_BYTES):
             pass
-        place = self.snapshot
-        return Snapshot(place.index, place.term, place.configuration, self._size_bytes)
+        metadata = self.snapshot
+        return Snapshot(metadata.index, metadata.term, metadata.configuration, self._size_bytes)
 
     def close(self) -> None:
         """Close the file."""
@@ -202,13 +202,13 @@ class SnapshotReader:
 
     def _next_block(self) -> bytes:
         start = self._offset
-        length, crc = _BLOCK.unpack(self._get(_BLOCK.size, start, "a block"))
+        length, crc = _BLOCK.unpack(self._read_exact(_BLOCK.size, start, "a block"))
         if not length:
-            self._end(start, crc)
+            self._check_trailer(start, crc)
             return b""
         if length > MAX_BLOCK_BYTES:
             raise CorruptStore(self._path, start, f"a block with an invalid length of {length} bytes")
-        block = self._get(length, start + _BLOCK.size, "a block")
+        block = self._read_exact(length, start + _BLOCK.size, "a block")
         self._chain = crc32(block, self._chain)
         if crc != self._chain:
             raise CorruptStore(self._path, start, "a block with a wrong checksum")
@@ -216,15 +216,15 @@ class SnapshotReader:
         self._size_bytes += length
         return block
 
-    def _end(self, start: int, crc: int) -> None:
-        _, _, size = _END.unpack(self._get(_END.size, start, "an end"))
+    def _check_trailer(self, start: int, crc: int) -> None:
+        _, _, size = _TRAILER.unpack(self._read_exact(_TRAILER.size, start, "an end"))
         if crc != crc32(size.to_bytes(8, "little"), self._chain) or size != self._size_bytes:
             raise CorruptStore(self._path, start, "an end with a wrong checksum")
-        if self._file.pread(1, start + _END.size):
-            raise CorruptStore(self._path, start + _END.size, "data after the end of a snapshot")
-        self._ended = True
+        if self._file.pread(1, start + _TRAILER.size):
+            raise CorruptStore(self._path, start + _TRAILER.size, "data after the end of a snapshot")
+        self._at_eof = True
 
-    def _get(self, length: int, offset: int, what: str) -> bytes:
+    def _read_exact(self, length: int, offset: int, what: str) -> bytes:
         try:
             data = self._file.pread(length, offset)
         except OSError as error:
@@ -303,9 +303,9 @@ class SnapshotStore:
             try:
                 self.fs.rename(writer.path, self.path_for(snapshot))
             except OSError as error:
-                raise writer.failed("naming", error) from error
+                raise writer.wrap_error("naming", error) from error
             try:
-                writer.published(snapshot)
+                writer.mark_published(snapshot)
                 self.fs.fsync_dir(self._directory)
                 self._newest, self._newest_received = snapshot, writer.received
                 if newest is not None and self.path_for(newest) != self.path_for(snapshot):
@@ -375,18 +375,18 @@ def open_snapshot(fs: FileSystem, path: str, cluster_id: int) -> SnapshotReader:
         file = fs.open_read(path)
     except OSError as error:
         raise StorageFailed(f"opening the snapshot {path}", error) from error
-    with ExitStack() as unless_read:
-        unless_read.callback(file.close)
+    with ExitStack() as cleanup:
+        cleanup.callback(file.close)
         reader = SnapshotReader(path, file, cluster_id)
-        unless_read.pop_all()
+        cleanup.pop_all()
     return reader
 
 
-def _encode_header(cluster_id: int, place: Snapshot, received: bool) -> bytes:
-    configuration = place.configuration
+def _encode_header(cluster_id: int, metadata: Snapshot, received: bool) -> bytes:
+    configuration = metadata.configuration
     groups = (configuration.voters, configuration.learners, configuration.outgoing)
     fixed = _HEADER.pack(
-        MAGIC, FORMAT_VERSION, cluster_id, place.index, place.term, received, *map(len, groups)
+        MAGIC, FORMAT_VERSION, cluster_id, metadata.index, metadata.term, received, *map(len, groups)
     )
     stores = [store for group in groups for store in group]
     return fixed + struct.pack(f"<{len(stores)}Q", *stores)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from raftd.base.filesystem import FileSystem
 from raftd.storage.errors import CorruptStore, StorageFailed
-from raftd.storage.identity import read_file, replace_file, seal, unseal
+from raftd.storage.identity import decode_json, encode_json, read_file, replace_file
 
 STARTS_FILE = "starts.json"
 OWN_STARTS_FILE = "own-starts.json"
@@ -86,7 +86,7 @@ class StartHistory:
 
     def _read(self, name: str, table: str) -> dict[int, int]:
         path = f"{self._directory}/{name}"
-        fields = unseal(path, read_file(self._fs, path)) if self._fs.exists(path) else {}
+        fields = decode_json(path, read_file(self._fs, path)) if self._fs.exists(path) else {}
         try:
             return {int(key, 16): int(value) for key, value in fields.get(table, {}).items()}
         except (ValueError, TypeError, AttributeError) as error:
@@ -95,6 +95,6 @@ class StartHistory:
     def _write(self, name: str, **tables: Mapping[int, int]) -> None:
         fields = {table: {f"{key:016x}": rows[key] for key in rows} for table, rows in tables.items()}
         try:
-            replace_file(self._fs, self._directory, name, seal(fields))
+            replace_file(self._fs, self._directory, name, encode_json(fields))
         except OSError as error:
             raise StorageFailed(f"writing {self._directory}/{name}", error) from error

@@ -35,14 +35,14 @@ from zlib import crc32
 from raftd.base.filesystem import File, FileSystem
 from raftd.raft.types import Entry, HardState, LostEntries, Snapshot
 from raftd.storage.errors import StorageFailed, StorageFull, is_disk_full
-from raftd.storage.replay import RecoveredLog, Walk, scan_log
+from raftd.storage.replay import LogScan, RecoveredLog, scan_log
 from raftd.storage.segment import (
     SECTOR_BYTES,
     TEMP_NAME,
     Base,
     RecordKind,
+    SegmentAllocator,
     SegmentHeader,
-    SegmentMaker,
     encode_header,
     encode_items,
     encode_record,
@@ -130,11 +130,11 @@ class EndMark:
             self._file.pwrite(bytes(MARK_BYTES), 0)
             self._is_allocated = True
 
-    def wrote(self, first_index: int, end: LogEnd) -> None:
+    def on_write(self, first_index: int, end: LogEnd) -> None:
         """Remember a record that contains entries from ``first_index`` on."""
         self._uncommitted.append((first_index, end))
 
-    def committed(self, index: int) -> None:
+    def on_commit(self, index: int) -> None:
         """Move the mark to the end of the record with this entry, because the entry is committed."""
         end = None
         while self._uncommitted and self._uncommitted[0][0] <= index:
@@ -142,7 +142,7 @@ class EndMark:
         if end is not None:
             self._write(end)
 
-    def acknowledged(self, end: LogEnd) -> None:
+    def on_acknowledge(self, end: LogEnd) -> None:
         """Move the mark to the end of the log. Call this just before this node acknowledges everything in the log."""
         self._uncommitted.clear()
         self._write(end)
@@ -177,10 +177,10 @@ def create_log(
     header = SegmentHeader(cluster_id, store_id, 1, 1, size, 0, 0)
     _, chain = encode_header(header)
     record, _ = encode_record(RecordKind.ITEMS, body, count, number=1, offset=SECTOR_BYTES, chain=chain)
-    maker = SegmentMaker(fs, directory)
+    allocator = SegmentAllocator(fs, directory)
     try:
-        maker.name(header, record)
-        file, _ = maker.publish()
+        allocator.finalize(header, record)
+        file, _ = allocator.publish()
         file.close()
     except OSError as error:
         raise StorageFailed(f"creating the log in {directory}", error) from error
@@ -193,12 +193,12 @@ class Wal:
         self,
         fs: FileSystem,
         directory: str,
-        walk: Walk,
+        scan: LogScan,
         file: File,
         segment_bytes: int,
         mark: EndMark,
     ) -> None:
-        tail, recovered = walk.tail, walk.recovered
+        tail, recovered = scan.tail, scan.recovered
         self._fs = fs
         self._directory = directory
         self._segment_bytes = segment_bytes
@@ -211,16 +211,16 @@ class Wal:
         self._last_index = recovered.last_index
         self._last_term = recovered.term(recovered.last_index) or 0
         self._hard_state = recovered.hard_state
-        self._segments = walk.segments
+        self._segments = scan.segments
         """(Path, first index) of all segments, oldest first; records are written to the last one."""
-        self._maker = SegmentMaker(fs, directory)
-        self._covered = 0
+        self._allocator = SegmentAllocator(fs, directory)
+        self._compact_index = 0
         """The highest index passed to ``compact``.
 
         ``compact`` cannot always remove all segments up to this index, for example if the current segment has no record
         yet. Then a later call removes them.
         """
-        self._held: HardState | None = None
+        self._deferred: HardState | None = None
         self._mark = mark
         self._failure: StorageFailed | None = None
         self.bytes_written = 0
@@ -228,7 +228,7 @@ class Wal:
     @property
     def needs_flush(self) -> bool:
         """Whether a new commit index is not written yet; ``flush`` or the next record writes it."""
-        return self._held is not None
+        return self._deferred is not None
 
     @property
     def segment_sequence(self) -> int:
@@ -248,12 +248,12 @@ class Wal:
             StorageFull: nothing was written; the same call can be repeated.
             StorageFailed: the process must end, and must not acknowledge any of this.
         """
-        self._check_alive()
-        hard_state = hard_state if hard_state is not None else self._held
+        self._raise_if_failed()
+        hard_state = hard_state if hard_state is not None else self._deferred
         if not entries and not sync:
-            self._held = hard_state
+            self._deferred = hard_state
             if hard_state is not None:
-                self._note_commit(hard_state.commit)
+                self._advance_mark(hard_state.commit)
             return
         if not entries and hard_state is None:
             return
@@ -273,9 +273,9 @@ class Wal:
 
         Raises ``StorageFull`` and ``StorageFailed`` like ``append``.
         """
-        self._check_alive()
+        self._raise_if_failed()
         self._check_order(snapshot.index, snapshot.index, entries)
-        hard_state = hard_state if hard_state is not None else self._held
+        hard_state = hard_state if hard_state is not None else self._deferred
         commit = (hard_state or self._hard_state).commit
         if commit > snapshot.index + len(entries):
             raise ValueError(f"commit is {commit}, but the log would end at {snapshot.index + len(entries)}")
@@ -283,9 +283,9 @@ class Wal:
         try:
             self._append(hard_state, entries, base)
         except StorageFull:
-            before = len(self._segments)
+            previous = len(self._segments)
             self.compact(snapshot.index)
-            if len(self._segments) == before:
+            if len(self._segments) == previous:
                 raise
             self._append(hard_state, entries, base)
         self._remove_segments(len(self._segments) - 1)
@@ -305,15 +305,15 @@ class Wal:
 
         The next start checks that the log still contains all of it. Raises ``StorageFailed``.
         """
-        self._check_alive()
+        self._raise_if_failed()
         try:
-            self._mark.acknowledged(self._end())
+            self._mark.on_acknowledge(self._end())
         except OSError as error:
             raise self._fail("updating the end mark of the log", error) from error
 
-    def _note_commit(self, index: int) -> None:
+    def _advance_mark(self, index: int) -> None:
         try:
-            self._mark.committed(index)
+            self._mark.on_commit(index)
         except OSError as error:
             raise self._fail("updating the end mark of the log", error) from error
 
@@ -327,8 +327,8 @@ class Wal:
             index: a complete snapshot on disk must contain all entries up to this index. Segments that the log
                 still needed at an earlier call (see the example below) are removed, too.
         """
-        self._check_alive()
-        self._covered = max(self._covered, index)
+        self._raise_if_failed()
+        self._compact_index = max(self._compact_index, index)
         if self._offset == SECTOR_BYTES:
             # Remove nothing yet. The current segment has no record, and the previous one may be empty as well. So an
             # older segment may contain the only copy of the hard state.
@@ -337,7 +337,7 @@ class Wal:
         # leader has replaced entries by fewer ones. Example: the first segment ends with entry 100, and the name of the
         # second one says that it begins with entry 101. Then the second segment gets a new entry 98, which replaces the
         # entries 98 to 100. Without the first segment, the log would begin at 101 but end at 98.
-        index = min(self._covered, self._last_index)
+        index = min(self._compact_index, self._last_index)
         count = 0
         while count < len(self._segments) - 1 and self._segments[count + 1][1] - 1 <= index:
             count += 1
@@ -351,15 +351,15 @@ class Wal:
 
     def preallocate(self) -> None:
         """Preallocate the whole next segment. Raises ``StorageFull`` and ``StorageFailed``."""
-        self._check_alive()
+        self._raise_if_failed()
         try:
-            self._maker.prepare(self._segment_bytes)
+            self._allocator.prepare(self._segment_bytes)
         except OSError as error:
-            raise self._no_room("preallocating the next log segment", error) from error
+            raise self._allocation_error("preallocating the next log segment", error) from error
 
     def flush(self) -> None:
         """Write the latest commit index if it is not on disk yet. Raises ``StorageFull`` and ``StorageFailed``."""
-        if self._held is not None:
+        if self._deferred is not None:
             self.append(None, (), sync=True)
 
     def prepare_next(self) -> bool:
@@ -369,20 +369,20 @@ class Wal:
         needed. The file is created when the current segment begins. Then zeros are written to it step by step: when the
         current segment is half full, the next one is complete. Raises ``StorageFull`` and ``StorageFailed``.
         """
-        self._check_alive()
+        self._raise_if_failed()
         try:
-            if not self._maker.is_open:
-                self._maker.open()
+            if not self._allocator.is_open:
+                self._allocator.open()
                 return True
         except OSError as error:
-            raise self._no_room("creating the next log segment", error) from error
-        wanted = min(self._segment_bytes, 2 * self._offset * self._segment_bytes // self._header.size_bytes)
-        if self._maker.zeroed_bytes >= wanted or 4 * self._offset < self._header.size_bytes:
+            raise self._allocation_error("creating the next log segment", error) from error
+        target = min(self._segment_bytes, 2 * self._offset * self._segment_bytes // self._header.size_bytes)
+        if self._allocator.zeroed_bytes >= target or 4 * self._offset < self._header.size_bytes:
             return False
         try:
-            self._maker.zero_slice(self._segment_bytes)
+            self._allocator.zero_slice(self._segment_bytes)
         except OSError as error:
-            raise self._no_room("preallocating the next log segment", error) from error
+            raise self._allocation_error("preallocating the next log segment", error) from error
         return True
 
     def close(self) -> None:
@@ -391,11 +391,11 @@ class Wal:
             if self._failure is None:
                 self.flush()
         finally:
-            self._maker.close()
+            self._allocator.close()
             self._file.close()
             self._mark.close()
 
-    def _check_alive(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._failure is not None:
             raise self._failure
 
@@ -418,11 +418,11 @@ class Wal:
             self._last_index, self._last_term = base
         if entries:
             self._last_index, self._last_term = entries[-1].index, entries[-1].term
-            self._mark.wrote(entries[0].index, self._end())
+            self._mark.on_write(entries[0].index, self._end())
         if hard_state is not None:
             self._hard_state = hard_state
-        self._held = None
-        self._note_commit(self._hard_state.commit)
+        self._deferred = None
+        self._advance_mark(self._hard_state.commit)
 
     def _write(self, hard_state: HardState | None, entries: Sequence[Entry], base: Base | None) -> None:
         has_records = self._offset > SECTOR_BYTES
@@ -461,14 +461,14 @@ class Wal:
             self._last_term,
         )
         try:
-            self._maker.name(header)
+            self._allocator.finalize(header)
         except OSError as error:
-            raise self._no_room("making the next log segment", error) from error
-        file, chain = self._maker.publish()
+            raise self._allocation_error("making the next log segment", error) from error
+        file, chain = self._allocator.publish()
         self._file.pwrite(seal, self._offset)
         self._file.sync()
         self._file.close()
-        self._maker = SegmentMaker(self._fs, self._directory)
+        self._allocator = SegmentAllocator(self._fs, self._directory)
         self._header, self._file, self._offset, self._number, self._chain = (
             header,
             file,
@@ -491,21 +491,21 @@ class Wal:
             raise self._fail("removing an old log segment", error) from error
         del self._segments[:count]
 
-    def _no_room(self, doing: str, error: OSError) -> StorageFailed | StorageFull:
+    def _allocation_error(self, action: str, error: OSError) -> StorageFailed | StorageFull:
         """Return the error for a failure while preparing the next segment.
 
         That segment is not part of the log yet, so a full disk is not fatal: the segment can be prepared again.
         """
         if not is_disk_full(error):
-            return self._fail(doing, error)
+            return self._fail(action, error)
         try:
-            self._maker.discard()
+            self._allocator.discard()
         except OSError as failure:
             return self._fail("removing what was preallocated", failure)
         return StorageFull(self._directory)
 
-    def _fail(self, doing: str, error: OSError) -> StorageFailed:
-        self._failure = StorageFailed(f"{doing} in {self._directory}", error)
+    def _fail(self, action: str, error: OSError) -> StorageFailed:
+        self._failure = StorageFailed(f"{action} in {self._directory}", error)
         return self._failure
 
 
@@ -538,20 +538,20 @@ def open_log(
         if TEMP_NAME in fs.listdir(directory):
             fs.unlink(f"{directory}/{TEMP_NAME}")
         fs.fsync_dir(directory)
-        walk = scan_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
-        check_end(directory, walk, read_mark(fs, mark_path))
-        file = _repair_tail(fs, walk)
+        scan = scan_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
+        check_end(directory, scan, read_mark(fs, mark_path))
+        file = _repair_tail(fs, scan)
         mark = EndMark(fs, mark_path)
     except OSError as error:
         raise StorageFailed(f"opening the log in {directory}", error) from error
-    wal = Wal(fs, directory, walk, file, segment_bytes, mark)
-    wal.remove_replaced(walk.replaced)
-    return wal, walk.recovered
+    wal = Wal(fs, directory, scan, file, segment_bytes, mark)
+    wal.remove_replaced(scan.replaced)
+    return wal, scan.recovered
 
 
-def check_end(directory: str, walk: Walk, mark: LogEnd | None) -> None:
+def check_end(directory: str, scan: LogScan, mark: LogEnd | None) -> None:
     """Refuse a log that ends before ``mark``, which is where it ended at the last acknowledgement."""
-    tail, last_index = walk.tail, walk.recovered.last_index
+    tail, last_index = scan.tail, scan.recovered.last_index
     if mark is not None and LogEnd(tail.header.sequence, tail.offset, last_index) < mark:
         raise LostEntries(
             f"the end of the log in {directory} is missing, with entries or votes that this node had acknowledged: "
@@ -559,23 +559,23 @@ def check_end(directory: str, walk: Walk, mark: LogEnd | None) -> None:
         )
 
 
-def _repair_tail(fs: FileSystem, walk: Walk) -> File:
+def _repair_tail(fs: FileSystem, scan: LogScan) -> File:
     """Remove an incomplete last record, and write the last complete record again.
 
     The last complete record may have been read from the operating system's cache and not from the disk. This happens if
     the process was killed between a write and its fsync, or after a failed fsync. All earlier records are on the disk,
     because each record is synced before the next one is written. So it is enough to write and sync the last one again.
     """
-    if walk.before is not None:
-        before = walk.before
-        seal, _ = encode_seal(number=before.number, offset=before.offset, chain=before.chain)
-        sealed = fs.open(before.file)
-        sealed.pwrite(seal, before.offset)
+    if scan.previous is not None:
+        previous = scan.previous
+        seal, _ = encode_seal(number=previous.number, offset=previous.offset, chain=previous.chain)
+        sealed = fs.open(previous.file)
+        sealed.pwrite(seal, previous.offset)
         sealed.sync()
         sealed.close()
-    tail = walk.tail
+    tail = scan.tail
     file = fs.open(tail.file)
-    torn = walk.recovered.torn_tail
+    torn = scan.recovered.torn_tail
     if torn is not None:
         file.pwrite(bytes(torn.end - torn.offset), torn.offset)
     file.pwrite(tail.last_record, tail.offset - len(tail.last_record))

@@ -152,10 +152,10 @@ class StorageThread:
         self._full = False
         self._next_check_s = 0.0
         self._queue: SimpleQueue[_Item] = SimpleQueue()
-        self._put_back: list[_Item] = []
+        self._requeued: list[_Item] = []
         """Items that were taken from the queue and not written, because the disk was full or they need a group of their
         own. The last one in this list is the next one to write."""
-        self._covered = 0
+        self._compact_index = 0
         """The highest index up to which entries may be removed, because a snapshot contains them."""
         self._close_event = threading.Event()
         self._thread = threading.Thread(target=self._run, name="storage", daemon=True)
@@ -201,7 +201,7 @@ class StorageThread:
     def compact(self, index: int) -> None:
         """Queue the removal of entries up to an index. A complete snapshot must cover them."""
         if not self._closing:
-            self._covered = max(self._covered, index)
+            self._compact_index = max(self._compact_index, index)
             self._queue.put(_Compaction(index))
 
     def close(self, timeout_s: float | None = None) -> bool:
@@ -237,7 +237,7 @@ class StorageThread:
     def _run(self) -> None:
         try:
             while (group := self._next_group()) is not None:
-                if not self._write_or_put_back(group) and self._close_event.wait(self._full_retry_s):
+                if not self._write_or_requeue(group) and self._close_event.wait(self._full_retry_s):
                     break  # the queued submissions were never acknowledged, so they can be dropped
             # ``close`` writes the latest commit index. If the disk is full, this fails, but the leader will send the
             # index again after the restart.
@@ -253,7 +253,7 @@ class StorageThread:
         Return None if the log must be closed. While the disk is full, return one submission at a time, because a small
         one may fit. Prepare the next segment while waiting.
         """
-        first = self._put_back.pop() if self._put_back else self._wait()
+        first = self._requeued.pop() if self._requeued else self._wait()
         if first is None or isinstance(first, _Compaction):
             return first
         group = [first]
@@ -267,7 +267,7 @@ class StorageThread:
             except Empty:
                 return group
             if item is None or isinstance(item, _Compaction) or item.install is not None:
-                self._put_back.append(item)
+                self._requeued.append(item)
                 return group
             group.append(item)
         return group
@@ -275,13 +275,13 @@ class StorageThread:
     @property
     def has_queued(self) -> bool:
         """Whether anything waits to be written."""
-        return bool(self._put_back) or not self._queue.empty()
+        return bool(self._requeued) or not self._queue.empty()
 
     def _wait(self) -> _Item:
         while self._full:
             wait_s = self._next_check_s - self._clock()
             if wait_s <= 0:
-                self._check_for_room()
+                self._probe_space()
                 continue
             try:
                 return self._queue.get(timeout=wait_s)
@@ -304,7 +304,7 @@ class StorageThread:
                     return self._wait()
         return self._queue.get()
 
-    def _check_for_room(self) -> None:
+    def _probe_space(self) -> None:
         self._next_check_s = self._clock() + self._full_retry_s
         try:
             self._log.preallocate()
@@ -327,19 +327,19 @@ class StorageThread:
             return False
         return True
 
-    def _write_or_put_back(self, group: list[_Submission] | _Compaction) -> bool:
+    def _write_or_requeue(self, group: list[_Submission] | _Compaction) -> bool:
         """Write the group, or put it back if there is no room. Return False if the caller must wait before a retry."""
         if self._full:
             # A queued compaction would free space, but it may be queued after the submissions that need the space. So
             # do it now.
-            self._log.compact(self._covered)
+            self._log.compact(self._compact_index)
         try:
             self._write(group)
         except StorageFull:
             assert isinstance(group, list), "a compaction needs no room"
             was_full = self._full
             self._set_full(True)
-            self._put_back.extend(reversed(group))
+            self._requeued.extend(reversed(group))
             return not was_full
         return True
 
@@ -360,17 +360,17 @@ class StorageThread:
         else:
             self._log.append(hard_state, entries, sync=sync)
         if sync:
-            self._count(self._clock() - started)
+            self._record_fsync(self._clock() - started)
         if any(submission.acknowledges for submission in group):
             self._log.acknowledge()
         self._completed += len(group)
         self._on_done(group[-1].number)
 
-    def _count(self, took_s: float) -> None:
+    def _record_fsync(self, elapsed_s: float) -> None:
         self._groups += 1
-        self._last_s = took_s
-        self._max_s = max(self._max_s, took_s)
-        self.fsyncs_s.add(took_s)
+        self._last_s = elapsed_s
+        self._max_s = max(self._max_s, elapsed_s)
+        self.fsyncs_s.add(elapsed_s)
 
 
 # --- the copy of the log in memory -----------------------------------------------------------------------------------

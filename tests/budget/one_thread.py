@@ -80,7 +80,7 @@ def _replace_clocks(selector: _Selector) -> None:
 def _replace_storage_threads(loop: asyncio.AbstractEventLoop) -> None:
     def write(storage: StorageThread) -> None:
         while storage.has_queued and (group := storage._next_group()) is not None:
-            storage._write_or_put_back(group)
+            storage._write_or_requeue(group)
 
     def and_write(queue: Callable[..., None]) -> Callable[..., None]:
         def queue_and_write(storage: StorageThread, *args: Any, **kwargs: Any) -> None:

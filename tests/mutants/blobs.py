@@ -14,7 +14,7 @@ MUTANTS = (
     Mutant(
         "delete blobs of an attempt whose holders are recorded late",
         "what an attempt stores is kept until the attempt has ended",
-        (Edit(CLUSTER, "await self._enter(blob.ref, (), task_id)", "pass"),),
+        (Edit(CLUSTER, "await self._record_holders(blob.ref, (), task_id)", "pass"),),
         checks=WHERE,
         tests=("tests/sim/test_late_reports.py",),
         focus="late reports",
@@ -30,7 +30,7 @@ MUTANTS = (
     Mutant(
         "delete a file that was stored again during the cleanup",
         "a node deletes only the copy that it has checked",
-        (Edit("raftd/blobs/disk.py", " is not None and held.used_ms == used_ms:", " is not None:"),),
+        (Edit("raftd/blobs/disk.py", " is not None and info.used_ms == used_ms:", " is not None:"),),
         checks=(TESTS,),
         tests=("tests/node/test_blob_cleanup.py",),
     ),

@@ -67,7 +67,7 @@ MUTANTS = (
     _mutant(
         "ignore the inode of the incarnation file",
         "a copy that was written over its original is refused",
-        Edit("raftd/storage/identity.py", " and not is_put_back:", ":"),
+        Edit("raftd/storage/identity.py", " and not is_restored:", ":"),
         DIRECTORY_TESTS,
     ),
     _mutant(
@@ -97,13 +97,13 @@ MUTANTS = (
     _mutant(
         "recover the log with the highest term",
         "no entry is lost that one of the disks knows to be committed",
-        Edit(CHOICE, " if known.is_possible(log.last)", ""),
+        Edit(CHOICE, " if graph.is_viable(log.last)", ""),
         CHOICE_TESTS,
     ),
     _mutant(
         "recover entries that follow an impossible one",
         "a log is left out from where it contradicts a committed entry",
-        Edit(CHOICE, "self._cuts.setdefault(one.term, one.index)", "pass"),
+        Edit(CHOICE, "self._first_conflict.setdefault(key.term, key.index)", "pass"),
         CHOICE_TESTS,
     ),
     _mutant(
@@ -121,8 +121,8 @@ MUTANTS = (
         "a recovery is refused only if the committed voters can elect a leader",
         Edit(
             RECOVERING,
-            "_apply(fs, stores, chosen, commit_index)",
-            "_apply(fs, stores, chosen, chosen.last.index)",
+            "_apply(fs, stores, merged, commit_index)",
+            "_apply(fs, stores, merged, merged.last.index)",
         ),
         RECOVERING_TESTS,
     ),

@@ -20,7 +20,7 @@ SNAPSHOT_TESTS = (
     "tests/storage/test_compaction_histories.py",
 )
 
-_ROLL = """        file, chain = self._maker.publish()
+_ROLL = """        file, chain = self._allocator.publish()
         self._file.pwrite(seal, self._offset)
         self._file.sync()
         self._file.close()
@@ -33,8 +33,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/backup/log_merge.py",
-                "        same_leader = EntryId(one.term, one.index - 1)\n",
-                "        same_leader = next((it for it in self._entries if it.index == one.index - 1), START)\n",
+                "        same_leader = EntryId(key.term, key.index - 1)\n",
+                "        same_leader = next((it for it in self._entries if it.index == key.index - 1), START)\n",
             ),
         ),
         checks=(TESTS,),
@@ -43,7 +43,7 @@ MUTANTS = (
     Mutant(
         "start with a log that lost acknowledged records",
         "a log that ends before its end mark is refused, because records are missing",
-        (Edit(WAL, "        check_end(directory, walk, read_mark(fs, mark_path))\n", ""),),
+        (Edit(WAL, "        check_end(directory, scan, read_mark(fs, mark_path))\n", ""),),
         checks=(TESTS,),
         tests=("tests/storage/test_end_mark.py",),
     ),
@@ -164,7 +164,7 @@ MUTANTS = (
                 WAL,
                 _ROLL,
                 "        self._file.pwrite(seal, self._offset)\n        self._file.sync()\n"
-                "        file, chain = self._maker.publish()\n        self._file.close()\n",
+                "        file, chain = self._allocator.publish()\n        self._file.close()\n",
             ),
         ),
         checks=WHERE,
@@ -192,7 +192,7 @@ MUTANTS = (
             Edit(
                 WAL,
                 _ROLL,
-                "        file, chain = self._maker.publish()\n        self._file.close()\n",
+                "        file, chain = self._allocator.publish()\n        self._file.close()\n",
             ),
         ),
         checks=WHERE,
@@ -311,8 +311,8 @@ MUTANTS = (
         (
             Edit(
                 SNAPSHOTS,
-                "                writer.published(snapshot)\n                self.fs.fsync_dir(self._directory)\n",
-                "                writer.published(snapshot)\n",
+                "                writer.mark_published(snapshot)\n                self.fs.fsync_dir(self._directory)\n",
+                "                writer.mark_published(snapshot)\n",
             ),
         ),
         checks=WHERE,

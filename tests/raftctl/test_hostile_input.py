@@ -91,7 +91,7 @@ def state_with_tasks() -> bytes:
 
 def sealed(data: bytes) -> bytes:
     with suppress(ValueError, TypeError, RecursionError):
-        return identity.seal(json.loads(data))
+        return identity.encode_json(json.loads(data))
     return data
 
 

@@ -291,7 +291,7 @@ class SteppedStorage(StorageThread):
     def _next_write(self) -> Callable[[], object]:
         group = self._next_group()
         assert group is not None, "nothing closes the queue"
-        return lambda: self._write_or_put_back(group)
+        return lambda: self._write_or_requeue(group)
 
     def _try_again(self) -> object:
         """Repeat the write that failed because the disk was full. It is the first in the queue."""
@@ -359,7 +359,7 @@ class SteppedStorage(StorageThread):
 
     def _look(self, idle_number: int) -> None:
         if idle_number == self._idle_number and self._under_way is None and not self._failed:
-            self._try(self._check_for_room)
+            self._try(self._probe_space)
             self._rest()
 
     def _flush_held(self, idle_number: int) -> None:
