@@ -376,7 +376,7 @@ class ClusterBlobs:
         recorded = (rec.ref.digest for rec in group if rec.ref in errors and self._name in rec.holders)
         if (lost := [digest for digest in recorded if self.local.stat(digest) is None]) and self._drop:
             log.warning(
-                "this node has lost %d blobs, and cannot get them back: %s",
+                "lost %d blob replicas and failed to refetch them: %s",
                 len(lost),
                 next(iter(errors.values())),
             )
@@ -470,7 +470,7 @@ class ClusterBlobs:
             except DiskFull:
                 raise
             except (BlobNotFound, ContentMismatch, Unavailable) as error:
-                log.info("cannot read %d blobs from %s: %s", len(records), name, error)
+                log.info("failed to fetch %d blobs from %s: %s", len(records), name, error)
                 failure = error
             for record in records:
                 missing[record.ref][name] = failure

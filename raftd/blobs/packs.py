@@ -360,7 +360,7 @@ class PackStore:
             finally:
                 file.close()
         except OSError as error:
-            log.warning("cannot write %s, so the next start takes longer: %s", path, error)
+            log.warning("cannot write %s; the next startup will scan the pack: %s", path, error)
 
     def _load(self) -> None:
         if not self._fs.exists(self._directory):
