@@ -1,1 +1,1 @@
-"""Queries: pages of tasks, counts, explanations and the demand for workers. They change nothing."""
+"""Read-only queries: task listings, counts, scheduling diagnostics and autoscaling demand."""

@@ -1,4 +1,4 @@
-"""Which blobs have too few copies, and which are lost. Each blob should be on a majority of all voters."""
+"""Detection of under-replicated and lost blobs. Every blob should have replicas on a majority of the voters."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from raftd.scheduler.state.model import Health
 from raftd.scheduler.state.replicated import State
 
 LOST_AFTER_MS = 300_000
-"""If a voter is down for this long, its copies do not count. Most voters return sooner."""
+"""A voter's replicas stop counting after this much downtime. Most outages are shorter."""
 
 
 def quorum_size(voters: Sized) -> int:
-    """Return how many of these voters must have a blob."""
+    """Return the required replica count for a set of voters."""
     return len(voters) // 2 + 1
 
 
 def remaining_voters(state: State) -> list[str]:
-    """Return the names of the voters, except those whose removal is in the log already."""
+    """Return the voter names, excluding voters whose removal is already in the log."""
     return [member.name for member in state.members if member.standing is Standing.VOTER]
 
 
 def next_voters(state: State) -> list[str]:
-    """Return the names of the voters after the changes that the leader prepares; without any, the present ones."""
+    """Return the voter names as they will be once any ongoing decommissioning completes."""
     departing = {member.store_id for member in state.members if member.departing}
     return [
         member.name
@@ -34,7 +34,7 @@ def next_voters(state: State) -> list[str]:
 
 
 def live_voters(state: State, now_ms: int, lost_after_ms: int = LOST_AFTER_MS) -> list[str]:
-    """Return the voters whose copies count at this cluster time."""
+    """Return the voters whose replicas count: those that are up or only recently went down."""
 
     def is_live(name: str) -> bool:
         node = state.nodes.get(name)
@@ -44,7 +44,7 @@ def live_voters(state: State, now_ms: int, lost_after_ms: int = LOST_AFTER_MS) -
 
 
 def under_replicated(state: State, voters: Collection[str]) -> dict[tuple[str, ...], set[int]]:
-    """Return the keys of the blobs with too few copies on these voters, by their holders. Do not change the sets."""
+    """Return the keys of blobs with too few replicas on ``voters``, by replica set. Do not modify the sets."""
     quorum = quorum_size(remaining_voters(state))
     return {
         holders: keys
@@ -54,14 +54,14 @@ def under_replicated(state: State, voters: Collection[str]) -> dict[tuple[str, .
 
 
 class BlobHealth(NamedTuple):
-    """How many blobs have too few copies, and how many others have none."""
+    """The number of degraded blobs (some replicas, but too few) and lost blobs (none)."""
 
     degraded_count: int
     lost_count: int
 
 
 def blob_health(state: State, now_ms: int) -> BlobHealth:
-    """Count the blobs that lack copies. The time that this takes does not grow with the number of blobs."""
+    """Count degraded and lost blobs, in time independent of the number of blobs."""
     degraded = under_replicated(state, live_voters(state, now_ms))
     lost_count = len(degraded.pop((), ()))
     return BlobHealth(sum(map(len, degraded.values())), lost_count)

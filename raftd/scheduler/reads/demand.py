@@ -1,7 +1,7 @@
-"""Which tasks wait for a slot, and how many more workers they would fill. ``raftctl pool`` asks this.
+"""The autoscaling signal for ``raftctl pool``: the runnable backlog, and how many more workers it would fill.
 
-Only tasks that may start now count. Those that wait for other tasks, for a time or for their turn in a job are not in
-the queue. The tasks of a large array that have no record yet wait until another one has ended, not for a slot.
+Tasks held back by a dependency, a delay or their job's concurrency limit do not count. Neither do unmaterialized array
+tasks, which are waiting for an earlier task to finish rather than for a slot.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.resources import check_labels
 
 MAX_WORKERS = 32
-"""Counting ends here, because the node does nothing else meanwhile. A pool asks for only a few workers at a time."""
+"""Cap on the estimate, because computing it blocks the node. Pools request only a few workers at a time anyway."""
 
 START_MS = 60_000
-"""How much of its time limit a worker may need to start. Otherwise workers would come for a task, each too late."""
+"""Startup time deducted from the time limit. Without it, a pool could keep starting workers too short-lived to use."""
 
 MAX_CLASSES = 1_000
-"""An answer lists at most this many classes. The others count, too."""
+"""Maximum classes listed in a response. Unlisted classes still count towards the estimate."""
 
 
 class Offer(Struct, frozen=True):
-    """A worker that could be started; see ``GetDemandRequest`` in scheduler.proto."""
+    """A prospective worker; see ``GetDemandRequest`` in scheduler.proto."""
 
     slots: int
     labels: tuple[tuple[str, str], ...] = ()
@@ -48,7 +48,7 @@ class Offer(Struct, frozen=True):
 
 
 class WaitingClass(Struct, frozen=True):
-    """The waiting tasks of one class: one of them, their number, and why the worker could not run them."""
+    """One task class's backlog: a sample task, the task count, and any reasons why the worker cannot run it."""
 
     task_id: TaskId
     count: int
@@ -56,17 +56,17 @@ class WaitingClass(Struct, frozen=True):
 
 
 class Demand(Struct, frozen=True):
-    """The waiting tasks, and how many workers they would fill."""
+    """The backlog, and the number of workers it would fill."""
 
     classes: tuple[WaitingClass, ...]
     workers: int
 
 
 def demand(state: State, offer: Offer, now_ms: int) -> Demand:
-    """Return the demand for workers like this one.
+    """Estimate demand by bin-packing the backlog onto workers that match ``offer``.
 
     Raises:
-        InvalidRequest: no node can have these slots or labels.
+        InvalidRequest: the offer's slot count or labels are invalid.
     """
     if offer.slots > MAX_SLOTS or len(offer.labels) > MAX_LABELS:
         raise InvalidRequest(f"a node can have at most {MAX_SLOTS} slots and {MAX_LABELS} labels")
@@ -105,16 +105,16 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
 
 
 def _packing_order(cls: TaskClass) -> tuple[int, int, int]:
-    """Return the order in which tasks are packed: small ones last, into the gaps."""
+    """Return the size key for packing largest first, so that small tasks fill the gaps."""
     needs = cls.needs or Needs()
     return needs.milli_gpus, cls.slots, needs.memory_mib
 
 
 def _pack_node(node: Node, waiting: dict[TaskClass, int], headroom: dict[str, int]) -> bool:
-    """Put tasks on an empty node, and subtract them from the other arguments. Return whether it got any.
+    """Pack tasks onto an empty node, decrementing ``waiting`` and ``headroom``. Return whether any fit.
 
     Args:
-        allowed: how many more tasks may start, for each name of a limit.
+        headroom: how many more tasks may start under each named limit.
     """
     capacity, free = FreeCapacity(node), node.slots
     for cls in tuple(waiting):

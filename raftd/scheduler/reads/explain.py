@@ -36,16 +36,16 @@ from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.resources import WAITS_FOR_PYTHON, format_gpus, format_memory
 
 MAX_LISTED = 10
-"""How many tasks an explanation lists one by one."""
+"""Maximum tasks listed individually in an explanation."""
 
 
 class Verdict(Struct, frozen=True):
-    """Whether a pending task could run on one node.
+    """A node's feasibility for a pending task.
 
     Attributes:
-        fits: the node could run the task, now or after slots become free.
-        available: the node could run it now.
-        reasons: why the node cannot run the task now, one reason for each missing requirement.
+        fits: the node can run the task, possibly after slots free up.
+        available: the node can run it now.
+        reasons: one per unmet requirement.
     """
 
     node: str
@@ -58,10 +58,10 @@ class Explanation(Struct, frozen=True):
     """Why a task is in its current state.
 
     Attributes:
-        summary: one line.
-        waits: the things that must happen before the task can start, in this order.
-        ahead: how many tasks of its owner before it in the queue could run on the same nodes.
-        nodes: a verdict for each node, by name, if the task is pending.
+        summary: a one-line description.
+        waits: the preconditions for starting, in order.
+        ahead: the number of the owner's tasks queued ahead of it for the same nodes.
+        nodes: for a pending task, one verdict per node, sorted by name.
     """
 
     task: Task
@@ -79,13 +79,13 @@ def explain(
     lease_left_ms: int | None = None,
     last: PlannerState | None = None,
 ) -> Explanation:
-    """Explain the current state of a task.
+    """Explain a task's current state.
 
     Args:
         now_ms: cluster time.
-        silent: names of nodes without a working Attach stream (``Observations.silent``). Only the leader knows them.
-        lease_left_ms: after which time a running task starts elsewhere if its node stays silent; None if unknown.
-        last: what the leader remembers of its last plan; None on other nodes.
+        disconnected: names of nodes without a working Attach stream. Known only to the leader.
+        lease_left_ms: time until a running task is reassigned if its node stays unreachable; None if unknown.
+        last: the leader's state from its last planning pass; None on other nodes.
     """
     match task.state:
         case TaskState.PENDING:
@@ -103,7 +103,7 @@ def explain(
 
 
 def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
-    """Explain a schedule. The verdicts of the nodes are those that a run would get."""
+    """Explain a schedule, with the node verdicts that would apply to its runs."""
     task = as_pending.task
     assert task.schedule is not None
     waits = [*_pause_waits(state, task), f"its next date, {format_utc(task.schedule.next_date_ms)}"]
@@ -197,7 +197,7 @@ def _explain_pending(
 
 
 def _pause_waits(state: State, task: Task) -> list[str]:
-    """Return the words after "waits for" if a task is paused."""
+    """Return the "waits for" clause for a paused task, or an empty list."""
     if not task.spec.paused:
         return []
     jobs = filter(None, map(state.jobs.get, (task.job_id or 0, *task.counts_in)))
@@ -224,7 +224,7 @@ def _state_name(task: Task | None) -> str:
 
 
 def _delay_wait(task: Task, now_ms: int) -> str:
-    """Return the words after "waits for" for a task that must not start yet."""
+    """Return the "waits for" clause for a start delay or retry backoff."""
     left_ms = task.not_before_ms - now_ms
     left = f"{left_ms // 1_000}.{left_ms % 1_000 // 100} s"
     if not task.attempts:
@@ -237,7 +237,7 @@ def _delay_wait(task: Task, now_ms: int) -> str:
 def _blocking_holds(
     state: State, task: Task, now_ms: int, disconnected: frozenset[str], last: PlannerState | None
 ) -> list[Hold]:
-    """Return what is kept free for tasks of other owners, and for earlier tasks of the same owner."""
+    """Return the capacity held for other owners' tasks, and for this owner's earlier tasks."""
     view, key = PlanningView(state, InFlight(), last=last or PlannerState()), state.indexes.queue_key
     return [
         hold
@@ -247,7 +247,7 @@ def _blocking_holds(
 
 
 def _count_ahead(state: State, task: Task, disconnected: frozenset[str], now_ms: int) -> tuple[int, int]:
-    """Return how many earlier tasks of its owner, and how many other owners, wait for the same nodes as this task."""
+    """Count the owner's earlier tasks, and the other owners, that compete for the same nodes."""
     key, own = state.indexes.queue_key(task), classify(task.spec)
     nodes = [node for node in state.nodes.values() if not _unfit(node, own, disconnected, now_ms)]
     rivals = [cls for cls in state.indexes.queue if any(can_run(node, cls, now_ms) for node in nodes)]
@@ -256,16 +256,16 @@ def _count_ahead(state: State, task: Task, disconnected: frozenset[str], now_ms:
 
 
 def _unfit(node: Node, cls: TaskClass, disconnected: frozenset[str], now_ms: int) -> list[str]:
-    """Return ``unfit_reasons``, and that a node is silent."""
+    """Like ``unfit_reasons``, but also report a disconnected node."""
     detached = node.health is Health.UP and node.name in disconnected
     return [*["it has no working connection to the leader"] * detached, *unfit_reasons(node, cls, now_ms)]
 
 
 def _shortages(state: State, node: Node, cls: TaskClass, holds: Sequence[Hold]) -> dict[str, str]:
-    """Return why a task cannot start on a node now: for each thing that it lacks, such as "memory", the details.
+    """Map each resource that keeps a task from starting on a node, such as "memory", to a description.
 
     Args:
-        holds: what is kept free for tasks that come before this one.
+        holds: capacity held for tasks that take precedence.
     """
     node_holds = [hold for hold in holds if hold.node == node.name]
     shortages = dict(_slot_shortage(node, cls.slots, node_holds))
@@ -328,7 +328,7 @@ def _hold_ids(holds: Sequence[Hold]) -> str:
 
 
 def _format_running(state: State, task_ids: Collection[int]) -> str:
-    """Return a list of running tasks. The parent of a task is not recorded, but it is among the waiting tasks."""
+    """List running tasks, warning of a possible deadlock. Parents are not tracked, so any blocked task may be one."""
     text = _format_ids(sorted(task_ids))
     if waiting := filter_waiting(state, sorted(task_ids)):
         subject = f"{_format_ids(waiting)} {'waits' if len(waiting) == 1 else 'wait'}"

@@ -1,4 +1,4 @@
-"""How far jobs are, together with their retries, and an estimate of the time that they still need."""
+"""Job progress including retries, and remaining time estimates."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from raftd.scheduler.state.replicated import State
 
 @dataclass(frozen=True, slots=True)
 class UnfinishedJob:
-    """A job whose tasks have not all ended.
+    """A job in progress.
 
     Attributes:
         job: see ``with_retries``.
         spec: see ``sample_spec``.
-        left_ms: about how long it takes until all of its tasks have ended; None if that cannot be estimated yet.
+        left_ms: the estimated time to completion; None if unknown.
     """
 
     job: Job
@@ -31,9 +31,9 @@ class UnfinishedJob:
 
 
 def with_retries(state: State, job: Job) -> Job:
-    """Return a job as users see it: the counts include reused tasks, and each task is replaced by its newest retry.
+    """Return the user-facing view of a job, counting reused tasks and substituting each task's latest retry.
 
-    It is ``paused`` if any of these tasks is. Do not use ``task_ids`` of the result.
+    The result is ``paused`` if any of those tasks is. Its ``task_ids`` is not meaningful.
     """
     occupants = (state.tasks[task_id] for node in state.nodes.values() for task_id in node.occupants)
     running = sum(job.id in task.counts_in for task in occupants) if job.retrying else 0
@@ -62,7 +62,7 @@ def _is_paused(state: State, job: Job) -> bool:
 
 
 def paused_count(state: State) -> int:
-    """Return how many pending tasks are paused, also those without records."""
+    """Return the number of paused pending tasks, including unmaterialized ones."""
     large = [state.jobs[job_id] for job_id, array in state.arrays.items() if array.spec.paused]
     return state.indexes.paused.count_below(task_key(1, 0)) + sum(
         job.uncreated for job in large if not job.stopping
@@ -70,7 +70,7 @@ def paused_count(state: State) -> int:
 
 
 def current_task_ids(state: State, job: Job) -> list[int]:
-    """Return the tasks that ``with_retries`` counts, in the order of their indexes. Some may have no record."""
+    """Return the task ids that ``with_retries`` counts, in array index order. Some may have no record."""
 
     def newest(task_id: int) -> int:
         while (task := state.tasks.get(task_id)) is not None and task.replaced_by is not None:
@@ -89,14 +89,14 @@ def current_task_ids(state: State, job: Job) -> list[int]:
 
 
 def active_jobs(state: State) -> Iterator[Job]:
-    """Yield the unfinished jobs, oldest first, except those whose remaining tasks all belong to other jobs."""
+    """Yield unfinished jobs, oldest first, skipping those whose remaining tasks all belong to other jobs."""
     for job in map(state.jobs.__getitem__, state.indexes.unfinished_jobs):
         if not job.finished_at_ms or tasks_for_job(state.indexes.counted_standalone, job.id, limit=1):
             yield job
 
 
 def unfinished(state: State, now_ms: int, limit: int) -> tuple[UnfinishedJob, ...]:
-    """Return the first jobs of ``active_jobs``. `now_ms` is the cluster time."""
+    """Return the progress of the first ``limit`` active jobs at cluster time ``now_ms``."""
     return tuple(
         UnfinishedJob(with_retries(state, job), sample_spec(state, job), _eta_ms(state, job, now_ms))
         for job in islice(active_jobs(state), limit)
@@ -104,22 +104,22 @@ def unfinished(state: State, now_ms: int, limit: int) -> tuple[UnfinishedJob, ..
 
 
 def sample_spec(state: State, job: Job) -> TaskSpec:
-    """Return the spec of the first task of a job that has a record. All tasks of a job have the same owner."""
-    # The records of its tasks may have been deleted. Then the next record belongs to something else.
+    """Return the spec of a job's first retained task. All tasks in a job have the same owner."""
+    # If all its tasks were evicted, the next record is not part of this job.
     task = next(state.tasks.values_from(job.first_task_id), None)
     return TaskSpec(job.kind) if task is None or task.job_id != job.id else task.spec
 
 
 def title(job: Job, spec: TaskSpec) -> str:
-    """Return the name of a job, or else the program and the arguments in the spec of its tasks."""
+    """Return a job's name, falling back to its tasks' command line."""
     return job.name or (array_title(spec) if job.kind else "graph")
 
 
 def _eta_ms(state: State, job: Job, now_ms: int) -> int | None:
-    """Estimate the rest from the rate since the first task started. Running tasks count as half done.
+    """Extrapolate the remaining time from throughput since the first task started, counting running tasks as half.
 
-    The estimate is None before a task has ended, and for graphs, because their tasks can differ in any way.
-    It is also None during a pause, and if only retries are left.
+    There is no estimate until a task has finished, while the job is paused, or once only retries remain. Nor is there
+    one for task graphs, whose tasks are heterogeneous.
     """
     finished = job.succeeded + job.failed + job.cancelled
     first = state.tasks.get(job.first_task_id)

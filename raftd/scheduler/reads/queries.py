@@ -1,6 +1,6 @@
-"""Read-only queries of the state: tables, counts, pages of tasks and jobs, assignments, and why a task does not run.
+"""Status tables, counts, paginated listings and node assignments.
 
-The cost of frequent queries depends on the size of their result, not on the size of the state.
+Frequent queries take time proportional to their result, not to the size of the state.
 """
 
 from __future__ import annotations
@@ -29,16 +29,14 @@ from raftd.scheduler.state.resources import MIB
 from raftd.scheduler.state.tables import TaskSummary
 
 MAX_SCANNED = 4_000
-"""How many records one page may examine. A search for a rare state in a long list returns several short pages instead
-of blocking the event loop."""
+"""Scan budget per page, in records. A selective filter yields short pages instead of blocking the event loop."""
 MAX_SORTED = 10_000
-"""If at most this many tasks are in the wanted states, a page looks only at them. Otherwise they are so frequent that a
-search through all tasks soon finds enough."""
+"""Use the state index if at most this many tasks match. With more, a table scan fills the page quickly enough."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExecutingRow:
-    """An occupied slot and its task: a row of the *Executing* table."""
+    """A row of the *Executing* table: an occupied slot and its task."""
 
     node: str
     slot: int
@@ -62,8 +60,7 @@ class TaskPage:
     """A page of tasks, sorted by id.
 
     Attributes:
-        next_after: the next page starts after this task id; None if this is the last page. A page can be short or even
-            empty although more pages follow.
+        next_after: the cursor for the next page; None on the last. Earlier pages may also be short or empty.
     """
 
     tasks: tuple[Task, ...]
@@ -75,7 +72,7 @@ class JobPage:
     """A page of jobs, sorted by id.
 
     Attributes:
-        next_after: the next page starts after this job id; None if this is the last page.
+        next_after: the cursor for the next page; None on the last.
     """
 
     jobs: tuple[Job, ...]
@@ -84,7 +81,7 @@ class JobPage:
 
 @dataclass(frozen=True, slots=True)
 class BlobRow:
-    """A blob with its names, and the number of tasks and names that refer to it."""
+    """A blob with its names and reference count."""
 
     record: BlobRecord
     names: tuple[str, ...]
@@ -93,14 +90,14 @@ class BlobRow:
 
 @dataclass(frozen=True, slots=True)
 class BlobPage:
-    """A page of blobs. ``next_after`` is the argument for the next page; empty if this is the last one."""
+    """A page of blobs. ``next_after`` is the cursor for the next page, and is empty on the last."""
 
     blobs: tuple[BlobRow, ...]
     next_after: str
 
 
 def executing(state: State) -> tuple[ExecutingRow, ...]:
-    """Return the occupied slots, sorted by node name and slot. A task with several slots has a row for each."""
+    """Return the *Executing* table, sorted by node name and slot. A multi-slot task has one row per slot."""
     rows = []
     for name in sorted(state.nodes):
         for slot, task_id in enumerate(state.nodes[name].executing):
@@ -111,12 +108,12 @@ def executing(state: State) -> tuple[ExecutingRow, ...]:
 
 
 def free_nodes(state: State) -> list[Node]:
-    """Return the nodes that accept tasks and have a free slot, sorted by name: the *Free Nodes* table."""
+    """Return the *Free Nodes* table: ready nodes with a free slot, sorted by name."""
     return [node for _, node in sorted(state.nodes.items()) if node.is_available]
 
 
 def counts(state: State) -> TaskCounts:
-    """Return the number of tasks in each state, also of those without records. Reserved tasks count as pending."""
+    """Count tasks by state, including unmaterialized ones. Prefetched tasks count as pending."""
     count = state.indexes.count
     never_created = sum(job.uncreated for job_id in state.arrays if (job := state.jobs[job_id]).stopping)
     return TaskCounts(
@@ -129,7 +126,7 @@ def counts(state: State) -> TaskCounts:
 
 
 def blob_row(state: State, record: BlobRecord) -> BlobRow:
-    """Return a blob with its names."""
+    """Look up a blob's names and reference count."""
     digest = record.ref.digest
     names = tuple(
         name.name for name in state.blob_names.values() if name.digest == digest and not name.removed
@@ -146,14 +143,14 @@ def blob_page(
     name_prefix: str = "",
     holders: Collection[tuple[str, ...]] | None = None,
 ) -> BlobPage:
-    """Return blobs in a fixed order.
+    """Return a page of blobs in a stable order.
 
     Args:
-        after: ``next_after`` of the previous page; empty for the first one.
-        limit: a page ends when it has at least this many blobs.
-        unused: only blobs that no task and no name refers to.
-        name_prefix: only blobs with a name that begins with this.
-        holders: only blobs that have one of these lists of holders.
+        after: the previous page's ``next_after``; empty for the first page.
+        limit: a soft limit, since pages consist of whole buckets.
+        unused: only unreferenced blobs.
+        name_prefix: only blobs that have a name with this prefix.
+        holders: only blobs with one of these replica sets.
     """
     digests = None
     if name_prefix:
@@ -189,20 +186,18 @@ def task_page(
     search: Search | None = None,
     newest_first: bool = False,
 ) -> TaskPage:
-    """Return the next page of tasks, in the order of their ids.
+    """Return a page of tasks in id order. An empty filter matches all tasks.
 
     Args:
-        after: ``next_after`` of the previous page; 0 for the first page.
-        limit: maximum number of tasks.
-        states: only tasks in these states; empty means all.
-        job_id: only the tasks of this job and those that it reuses, each replaced by its newest retry.
-        as_submitted: only the job's own tasks, whether they were replaced or not.
-        name, owner: only tasks with this name, and of this owner; empty means all.
-        task_ids: only these tasks; empty means all.
-        without_runs: leave out the tasks that schedules have created.
-        since_date_ms: only tasks that were submitted at this date or later, in Unix milliseconds.
-        search: only tasks that it finds.
-        newest_first: in descending order.
+        after: the previous page's ``next_after``; 0 for the first page.
+        limit: the maximum page size.
+        states, name, owner, task_ids: exact-match filters.
+        job_id: only this job's own and reused tasks, substituting each task's latest retry.
+        as_submitted: list only the job's own tasks, without substituting retries.
+        without_runs: omit scheduled runs.
+        since_date_ms: the earliest submission time, in Unix milliseconds.
+        search: a text filter.
+        newest_first: use descending order.
     """
     ids = range(1, state.next_task_id)
     reused: set[int] = set()
@@ -223,7 +218,7 @@ def task_page(
         if len(tasks) == limit or scanned >= MAX_SCANNED:
             return TaskPage(tuple(tasks), candidate.id + (1 if newest_first else -1))
         if not isinstance(candidate, Task):
-            scanned += 0.25  # only a few of its fields were decoded
+            scanned += 0.25  # summaries are cheaper to decode
             continue
         scanned += 1
         if (
@@ -254,7 +249,7 @@ def job_page(
     owner: str = "",
     newest_first: bool = False,
 ) -> JobPage:
-    """Return the next page of jobs, in the order of their ids. The arguments are as for ``task_page``.
+    """Return a page of jobs in id order. See ``task_page`` for the common arguments.
 
     Args:
         unfinished_only: only jobs with pending or running tasks.
@@ -278,14 +273,14 @@ def job_page(
 
 
 def _remaining_ids(ids: range, after: int, newest_first: bool) -> range:
-    """Return the ids that come after the id ``after`` in the order of the pages; all ids if ``after`` is 0."""
+    """Return the ids past the cursor ``after`` in page order; all of them if it is 0."""
     if newest_first:
         return range(ids.start, min(ids.stop, after or ids.stop))
     return range(max(ids.start, after + 1), ids.stop)
 
 
 def next_pending(state: State, limit: int) -> tuple[Task, ...]:
-    """Return the first pending tasks: first those in the queue, in its order, then delayed and paused ones."""
+    """Return up to ``limit`` pending tasks: runnable ones in queue order, then delayed ones, then paused ones."""
     heads: list[int] = []
     for keys in state.indexes.queue.values():
         heads += islice(keys, limit)
@@ -297,18 +292,18 @@ def next_pending(state: State, limit: int) -> tuple[Task, ...]:
 
 
 def recently_finished(state: State, limit: int) -> tuple[Task, ...]:
-    """Return the tasks that ended last, the latest first."""
+    """Return the most recently finished tasks, newest first."""
     return tuple(state.tasks[key_task_id(key)] for key in islice(state.indexes.newest_finished(), limit))
 
 
 def recently_failed(state: State, limit: int) -> tuple[Task, ...]:
-    """Return the tasks that failed last, the latest first."""
+    """Return the most recently failed tasks, newest first."""
     latest = reversed(state.indexes.finished[TaskState.FAILED])
     return tuple(state.tasks[key_task_id(key)] for key in islice(latest, limit))
 
 
 def assignment(task: Task, access_token: str = "") -> Assignment:
-    """Return what the executor needs to run the current attempt of a running or reserved task."""
+    """Build the assignment for a running or prefetched task's current attempt."""
     attempt = task.attempts[-1]
     spec, env = task.spec, dict(task.spec.env)
     if spec.schedule_id:
@@ -348,10 +343,9 @@ def assignment(task: Task, access_token: str = "") -> Assignment:
 def assignments(
     state: State, name: str, make: Callable[[Task], Assignment] = assignment
 ) -> tuple[Assignment, ...]:
-    """Return all attempts that a node should run, sorted by slot.
+    """Return a node's assignments, sorted by slot; empty for an unknown node.
 
-    Each running task is followed by those that are reserved on its slot. The result is empty if the node does not
-    exist.
+    Each running task is followed by those prefetched to its slot.
     """
     node = state.nodes.get(name)
     if node is None:
@@ -363,10 +357,10 @@ def assignments(
 def _candidates(
     state: State, ids: range, task_ids: Collection[int], states: Collection[TaskState], newest_first: bool
 ) -> Iterator[Task | TaskSummary]:
-    """Return at least those tasks with these ids that are in one of these states, in the order of the page.
+    """Pick the cheapest way to enumerate a superset of the tasks in ``ids`` and ``states``, in page order.
 
-    The caller must check the states, because tasks in other states may be included. If ``task_ids`` is not empty,
-    return no other tasks than these. A summary stands for a task in another state.
+    The caller must still filter by state. A non-empty ``task_ids`` restricts the result. A ``TaskSummary`` stands in
+    for a task that was scanned but is in another state.
     """
     if task_ids:
         matches = [task_id for task_id in task_ids if task_id in ids and task_id in state.tasks]

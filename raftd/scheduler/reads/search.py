@@ -1,4 +1,4 @@
-"""The filters of a list of tasks that compare texts, and what they cost."""
+"""Text search for task listings, with cost accounting."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from raftd.scheduler.state.placeholders import task_title
 MAX_PATTERN_CHARS = 1_000
 
 _TITLE_COST = 8
-"""Making and searching the title of a task takes about as long as examining this many records."""
+"""The approximate cost of rendering and searching a task title, in scanned records."""
 
 
 class Search:
-    """Finds tasks by their names, and by the texts that lists show. An empty filter selects all.
+    """Matches tasks by name and by displayed text. An empty filter matches everything.
 
     Args:
-        name_pattern: the whole name. ``*`` stands for any text, and ``?`` for one character.
-        text: a part of the title, the values or the reason, in any case. ``*`` stands for any text.
-        shown: returns what the caller may see of a task. Otherwise it could guess hidden texts letter by letter.
+        name_pattern: a glob for the whole name, supporting ``*`` and ``?``.
+        text: a case-insensitive substring of the title, values or reason, with ``*`` as a wildcard.
+        redact: strips what the caller may not see. Otherwise search would be an oracle for guessing hidden text.
     """
 
     def __init__(self, name_pattern: str, text: str, redact: Callable[[Task], Task]) -> None:
         self._pattern_chars = len(name_pattern)
-        # fnmatch never backtracks to an earlier star. Sets of characters are left out: they can take long to compile.
+        # fnmatch never backtracks to an earlier star. Character classes are disabled: they can be slow to compile.
         self._name = re.compile(fnmatch.translate(name_pattern.replace("[", "[[]") or "*"))
         self._parts = [part for part in text.casefold().split("*") if part]
         self._redact = redact
 
     def examine(self, task: Task) -> tuple[bool, int]:
-        """Return whether a task matches, and how long that took, in units of examined records.
+        """Return whether a task matches, and the cost of the check in scanned records.
 
-        The cost decides where a page ends. So it must not depend on hidden texts either.
+        The cost determines page boundaries, so it must not depend on redacted text either.
         """
         cost = self._pattern_chars * len(task.spec.name) // 200
         if not self._name.match(task.spec.name):

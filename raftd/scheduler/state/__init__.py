@@ -1,4 +1,5 @@
-"""The replicated state: its records, the commands and replies, and the tables and indexes that hold the records.
+"""The replicated state: records, commands, replies, tables and indexes.
 
-Clients import ``model``, ``file_names``, ``resources`` and ``values``, too. Open ``model`` first, then ``replicated``.
+Start with ``model``, then read ``replicated``. Clients also import ``model``, ``file_names``, ``resources`` and
+``placeholders``.
 """

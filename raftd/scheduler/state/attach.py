@@ -1,20 +1,18 @@
-"""The Attach protocol between an executor and the leader: its messages, and the leases of nodes.
+"""Messages and leases of the Attach protocol between an executor and the leader (docs/internals/attach.md).
 
-The messages are records without behaviour. ``raftd.node`` builds those of the leader from the replicated state, the
-executor acts on them, and ``raftd.codec.attach_messages`` converts them to the messages of the same names in
-``protos/scheduler.proto``. docs/internals/attach.md describes the protocol.
+Messages are plain records. ``raftd.codec.attach_messages`` converts them to the protobuf messages of the same names in
+``protos/scheduler.proto``.
 
-A lease says until when a node may run its attempts. The executor and the leader each compute its end on their own
-monotonic clock, in milliseconds; readings of two machines are never compared.
+A lease bounds how long a node may run its attempts. The executor and the leader each compute the expiry on their own
+monotonic clock, in milliseconds; timestamps from different machines are never compared.
 
-- Safety: the executor's lease ends before the leader's does. The executor counts from the time at which it *sent* the
-  last heartbeat. The leader counts from the time at which it *received* that heartbeat, which is never earlier. It adds
-  the possible drift between the two clocks, a margin, and every stall of its own loop, because a heartbeat may have
-  waited unread during the stall.
-- Liveness: a new leader gives every node a full lease from the time at which it applied its first entry.
+- Safety: a lease expires on the executor before it expires on the leader. The executor measures from when it *sent* its
+  last heartbeat, the leader from when it *received* it, which is never earlier. The leader also adds the maximum clock
+  drift, a safety margin, and its own event loop stalls, during which a heartbeat may have gone unread.
+- Liveness: a new leader grants every node a full lease, starting when it applies its first entry.
 
-An attempt that has run for long also has a lease of its own, which is longer than that of its node. It begins and ends
-by the same rules (docs/internals/decisions/scheduling.md).
+A long-running attempt also has its own lease, which outlasts the node lease and follows the same rules
+(docs/internals/decisions/scheduling.md).
 """
 
 from __future__ import annotations
@@ -36,29 +34,27 @@ from raftd.scheduler.state.model import (
 )
 
 MAX_ATTEMPT_LEASE_MS = 600_000
-"""The longest lease of an attempt, unless the lease of its node is longer. A task waits this long at most, before it
-starts elsewhere because its node is lost."""
+"""Cap on an attempt lease, unless the node lease is longer. Bounds the failover delay when a node is lost."""
 
 MAX_WAITING = 64
-"""How many slots of a node can be occupied by attempts that wait for other tasks. Each needs memory for its process."""
+"""Maximum slots per node held by attempts that are blocked on other tasks. Each one keeps a process in memory."""
 
 
 class Message(Record):
-    """Base class of the messages and their parts."""
+    """Base class for Attach messages, including nested ones."""
 
 
 class Hello(Message):
-    """The first message of an executor: its identity, its capacity and the attempts that it is running.
+    """An executor's handshake: its identity, capacity and running attempts.
 
     Attributes:
-        store_id, name: not sent in this message. The leader takes them from the call, whose sender it has checked.
-        start: a random number that the process has drawn at its start, to tell two processes of one store apart; 0 if
-            unknown.
-        version: the version of raftd.
-        format: the newest format that it can read (``raftd.base.formats``).
-        secret: the leader makes the access tokens of this executor's attempts from it, and never stores it.
+        store_id, name: not sent on the wire. The leader takes them from the RPC's authenticated principal.
+        start: a random per-process nonce that distinguishes two processes using the same store; 0 if unknown.
+        version: the raftd version.
+        format: the newest format the executor can read (``raftd.base.formats``).
+        secret: used to derive access tokens for this executor's attempts. The leader never persists it.
         temporary: see ``Node``.
-        left_ms: how long the worker still runs before it ends by itself; 0 if it has no time limit.
+        left_ms: time remaining until the worker's time limit; 0 if it has none.
     """
 
     store_id: int
@@ -80,11 +76,11 @@ class Hello(Message):
 
 
 STORING = "storing a result"
-"""The progress message while a node stores a blob of an attempt. The fraction is then the part that was sent."""
+"""Progress message shown while a node uploads an attempt's blob. The fraction then tracks the upload."""
 
 
 class AttemptProgress(Message):
-    """The progress of an attempt: ``fraction`` from 0 to 1, or negative if unknown."""
+    """A progress report. ``fraction`` ranges from 0 to 1, and is negative if unknown."""
 
     token: FencingToken
     fraction: float
@@ -92,10 +88,10 @@ class AttemptProgress(Message):
 
 
 class Heartbeat(Message):
-    """A request to renew the lease. The executor counts the renewed lease from the time at which it sent this message.
+    """A lease renewal request. The executor measures the renewed lease from the send time.
 
     Attributes:
-        out_of_memory: whether the kernel has just killed processes on this machine because it ran out of memory.
+        out_of_memory: whether the kernel's OOM killer has just run on this machine.
     """
 
     sequence: int
@@ -104,20 +100,20 @@ class Heartbeat(Message):
 
 
 class Waiting(Message):
-    """All attempts of the executor that wait for other tasks, so that other attempts can run in their place."""
+    """All of the executor's attempts that are blocked on other tasks. The leader may backfill their slots."""
 
     attempts: tuple[FencingToken, ...]
 
 
 class AttemptEnded(Message):
-    """The end of an attempt on its slot.
+    """Reports a finished attempt.
 
-    The executor repeats this on every connection until the leader answers that the end is ``recorded``.
+    The executor resends it on every new connection until the leader acknowledges it in ``AttachDown.recorded``.
 
     Attributes:
-        blob_holders: the nodes that have the result. Empty if the log lists them already, as it does for a result that
-            the executor has stored.
-        started_at_ms, ended_at_ms: on the executor's monotonic clock; 0 if the attempt was not started.
+        blob_holders: the nodes that store the result. Empty if they are already in the log, as they are for results
+            that the executor uploaded.
+        started_at_ms, ended_at_ms: on the executor's monotonic clock; 0 if the attempt never started.
     """
 
     task_id: TaskId
@@ -134,15 +130,14 @@ class AttemptEnded(Message):
 
 
 class AttachUp(Message):
-    """A message from the executor to the leader. Any part may be absent.
+    """Envelope from the executor to the leader. All fields are optional.
 
     Attributes:
-        leaving: the executor is shutting down and accepts no new attempts. This holds for the rest of the stream.
-        clock_ms: the time on the executor's monotonic clock when it sent the message; 0 if ``ended`` is empty.
-        waiting: the attempts that wait for other tasks. Sent in the first message after the Welcome, and after each
-            change.
-        stopped: the worker gives up its lease. It is leaving, and all of its ends are recorded. The leader answers
-            with ``IncarnationLost`` when the log says so.
+        leaving: the executor is shutting down and accepts no new attempts for the rest of the stream.
+        clock_ms: the send time on the executor's monotonic clock; 0 if ``ended`` is empty.
+        waiting: attempts blocked on other tasks. Sent in the first message after Welcome, and on every change.
+        stopped: the worker is leaving, all its results are acknowledged, and it releases its lease. The leader responds
+            with ``IncarnationLost`` once the release is in the log.
     """
 
     hello: Hello | None = None
@@ -155,20 +150,20 @@ class AttachUp(Message):
 
 
 class Assignment(Message):
-    """Everything that an executor needs to run one attempt.
+    """Everything an executor needs to run one attempt.
 
-    In ``args``, ``outputs``, ``stdout`` and ``stderr``, the array index has replaced ``{}``.
+    Placeholders in ``args``, ``outputs``, ``stdout`` and ``stderr`` are already expanded.
 
     Attributes:
-        payload_ref: the payload, if it is a blob. The leader replaces it by the bytes before it sends the assignment.
-        is_last: whether the task has no retry left, so that it does not run again if this attempt fails.
-        access_token: with it, the task can use the cluster until this attempt ends.
-        gpus: the names of the GPUs that the attempt may use; empty if the task has asked for none.
-        memory_bytes: the attempt fails if it uses more; 0 if the task has asked for no memory.
-        grace_ms: the time between SIGTERM and SIGKILL; 0 means that of the node.
-        node_memory_bytes: the memory that the node offers, if the task has asked for memory. Operators can change it.
-        crashes: as in ``Task``.
-        shares_gpu: whether it has only a part of its GPU.
+        payload_ref: set if the payload is a blob. The leader inlines it before sending the assignment.
+        is_last: whether the task is out of retries, making a failure final.
+        access_token: authenticates the task to the cluster for the duration of this attempt.
+        gpus: names of the allocated GPUs; empty if none were requested.
+        memory_bytes: the memory limit, above which the attempt fails; 0 if no memory was requested.
+        grace_ms: the grace period between SIGTERM and SIGKILL; 0 for the node's default.
+        node_memory_bytes: the node's memory capacity, which operators can change. Set if the task requested memory.
+        crashes: see ``Task``.
+        shares_gpu: whether the attempt has a fractional GPU.
     """
 
     task_id: TaskId
@@ -203,10 +198,10 @@ class Assignment(Message):
 
 
 class Welcome(Message):
-    """The leader's answer to the Hello of an executor that it accepts.
+    """The leader's response to an accepted Hello.
 
     Attributes:
-        desired: all attempts that the executor should be running. It stops all others.
+        desired: every attempt the executor should be running. It stops any others.
     """
 
     lease_ms: int
@@ -216,17 +211,17 @@ class Welcome(Message):
 
 
 class AttemptLease(Message):
-    """The lease of one attempt: how long it may run without the leader."""
+    """How long an attempt may run without contact with the leader."""
 
     token: FencingToken
     lease_ms: int
 
 
 class Renewal(Message):
-    """The leader has renewed the lease. The new lease began when the executor sent heartbeat number ``sequence``.
+    """Confirms a lease renewal, effective from when the executor sent heartbeat ``sequence``.
 
     Attributes:
-        attempts: the attempts whose own lease is longer than that of the node. These leases began at the same time.
+        attempts: attempt leases that outlast the node lease. They start at the same time.
     """
 
     sequence: int
@@ -236,7 +231,7 @@ class Renewal(Message):
 class Stop(Message):
     """A request to stop an attempt: SIGTERM, then SIGKILL after the grace period.
 
-    If the reason is ``WITHDRAWN``, the executor drops the attempt only if it has not started.
+    The reason ``WITHDRAWN`` retracts a prefetched attempt, and has no effect once the attempt has started.
     """
 
     token: FencingToken
@@ -244,10 +239,7 @@ class Stop(Message):
 
 
 class AttachDown(Message):
-    """A message from the leader to the executor. Any part may be absent.
-
-    The executor acts on the parts in the order of the fields.
-    """
+    """Envelope from the leader to the executor. All fields are optional, and are processed in declaration order."""
 
     welcome: Welcome | None = None
     renewal: Renewal | None = None
@@ -257,17 +249,17 @@ class AttachDown(Message):
 
 
 NodeKey = tuple[str, int]
-"""Name and incarnation of a node."""
+"""A node's name and incarnation."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeasePolicy:
-    """The lengths of leases.
+    """Lease durations and safety margins.
 
     Attributes:
-        lease_ms: the lease of an executor (``Settings.lease_ms``).
-        drift_permille: how far two clocks may drift apart, in thousandths of the elapsed time.
-        margin_ms: how late the executor's supervisor may be when it kills attempts.
+        lease_ms: the node lease duration (``Settings.lease_ms``).
+        drift_permille: maximum relative clock drift, in thousandths of the elapsed time.
+        margin_ms: allowance for the executor's supervisor being late in killing attempts.
     """
 
     lease_ms: int = 6_000
@@ -276,48 +268,45 @@ class LeasePolicy:
 
     @property
     def heartbeat_ms(self) -> int:
-        """The time between two heartbeats. Two in a row may get lost without loss of the lease."""
+        """The heartbeat interval. A lease survives two consecutive lost heartbeats."""
         return self.lease_ms // 3
 
     def attempt_lease_ms(self, run_ms: int) -> int:
-        """Return the lease of an attempt that has run for this long: a tenth of that time, within limits.
+        """Return an attempt's lease duration: a tenth of its run time so far, clamped.
 
-        A new leader assumes that the lease is at least as long as every earlier one. So it must never shrink while the
-        attempt runs.
+        This must be monotonic in ``run_ms``: a new leader assumes that no earlier lease was longer.
         """
         return max(self.lease_ms, min(run_ms // 10, MAX_ATTEMPT_LEASE_MS))
 
     @property
     def leader_lease_ms(self) -> int:
-        """The leader considers a node unreachable if it has received no heartbeat for this long."""
+        """The heartbeat timeout after which the leader considers a node unreachable."""
         return self.with_margin_ms(self.lease_ms)
 
     def with_margin_ms(self, lease_ms: int) -> int:
-        """Return after which time on the leader's clock a lease of this length has certainly ended on its node."""
+        """Return how long the leader must wait until a lease of this duration is sure to have expired on the node."""
         return -(-lease_ms * (1000 + self.drift_permille) // 1000) + self.margin_ms
 
 
 class LeaseTable:
-    """The leader's deadlines for all nodes, from its first applied entry until it steps down.
+    """Lease deadlines, tracked by the leader from its first applied entry until it steps down.
 
-    The book also has the deadlines of the attempts whose own leases are longer. When the lease of their node has
-    expired, the leader marks the node as unreachable (``mark_unreachable``). From then on, the deadline of the node is
-    the earliest one of its attempts.
+    The table covers node leases and the attempt leases that outlast them. Once a node is marked unreachable, its
+    deadline becomes that of its earliest attempt lease.
 
-    If the leader's event loop was blocked (a *stall*), all leases are extended by the duration of the stall. This does
-    not change every entry of ``_deadlines``, only ``_stalls_ms``, the sum of all stalls. An entry is the deadline minus
-    the sum at that time. Example: the sum is 200, and a node gets the deadline 1000. The entry is 800. After a stall of
-    50 ms the sum is 250, so the deadline is 800 + 250 = 1050.
+    An event loop stall extends every lease by its duration. To make that O(1), deadlines are stored relative to
+    ``_stalls_ms``, the cumulative stall time. For example, with 200 ms of stalls so far, the deadline 1000 is stored as
+    800. After another 50 ms stall it evaluates to 800 + 250 = 1050.
 
-    ``_earliest_ms`` is the earliest deadline: before it, ``expired`` does not look at the nodes.
+    ``_earliest_ms`` caches the earliest deadline, so that ``expired`` can skip its scan until then.
     """
 
     def __init__(self, policy: LeasePolicy, nodes: Iterable[NodeKey], now_ms: int) -> None:
-        """Start a full lease for each node that is up.
+        """Grant each node a full lease.
 
         Args:
-            nodes: the nodes that are up in the state.
-            now_ms: when the leader applied the first entry of its term, on its monotonic clock.
+            nodes: the nodes that are up according to the replicated state.
+            now_ms: the monotonic time at which the leader applied the first entry of its term.
         """
         self._policy = policy
         self._stalls_ms = 0
@@ -329,25 +318,25 @@ class LeaseTable:
             self.grant(node, now_ms)
 
     def grant(self, node: NodeKey, now_ms: int) -> None:
-        """Start the lease of a node that has registered.
+        """Grant a lease to a newly registered node.
 
-        Do nothing after ``revoke``, because the leader has already proposed to mark this node as lost.
+        A no-op after ``revoke``: the leader has already proposed marking the node as lost.
         """
         if node not in self._revoked:
-            self._deadlines.pop(node, None)  # if it was unreachable, this is the deadline of an attempt
+            self._deadlines.pop(node, None)  # for an unreachable node, this was an attempt's deadline
             self._extend(node, now_ms)
 
     def renew(self, node: NodeKey, received_ms: int, attempts: Iterable[AttemptLease] = ()) -> bool:
-        """Extend the lease of a node, and those of its attempts.
+        """Extend a node's lease and its attempt leases.
 
-        Call this only after a quorum has confirmed that this leader still led when the heartbeat arrived.
+        Call this only after a quorum has confirmed leadership as of the heartbeat's arrival.
 
         Args:
-            attempts: the attempts on the node whose own lease is longer than that of the node.
+            attempts: the attempt leases that outlast the node lease.
 
         Returns:
-            Whether to confirm the renewal to the executor. False after ``revoke``, because the tasks of the node may
-            already run elsewhere.
+            Whether to confirm the renewal to the executor. False after ``revoke``, because the node's tasks may already
+                be running elsewhere.
         """
         if node in self._revoked or node not in self._deadlines:
             return False
@@ -360,62 +349,55 @@ class LeaseTable:
         return True
 
     def record_stall(self, stall_ms: int) -> None:
-        """Extend all leases by the time for which the leader's event loop was blocked.
-
-        Heartbeats may have waited unread during this time.
-        """
+        """Extend all leases by the duration of an event loop stall, during which heartbeats may have gone unread."""
         self._stalls_ms += max(0, stall_ms)
 
     def revoke(self, node: NodeKey, kept: Collection[FencingToken] = ()) -> None:
-        """Do not renew the lease of this incarnation, because the leader has proposed to end its attempts.
+        """Stop renewing an incarnation's lease, because the leader has proposed ``NodeLost``.
 
         Args:
-            kept: the attempts that go on, because they have a lease.
+            kept: attempts that keep running on their own leases.
         """
         self._revoked.add(node)
         leases = self._attempts.get(node, {})
         self._attempts[node] = {token: leases[token] for token in kept}
 
     def mark_unreachable(self, node: NodeKey) -> None:
-        """Let the lease of a node end when the first of its attempts has no lease any more.
+        """Set a node's deadline to the earliest expiry among its attempt leases.
 
-        Call this when the attempts without a lease have ended in the state. From then on, the node can register again,
-        and its lease can be renewed.
+        Call this once ``NodeLost`` has been applied. The node may then register again and renew its lease.
         """
         self._revoked.discard(node)
         self._deadlines[node] = min(self._attempts[node].values(), default=self._deadlines[node])
         self._earliest_ms = min(self._earliest_ms, self._deadlines[node] + self._stalls_ms)
 
     def remove(self, node: NodeKey) -> None:
-        """Remove everything about an incarnation that is marked as lost or has been replaced by a later one.
-
-        Another node can then have the same name and incarnation.
-        """
+        """Drop a lost or superseded incarnation, so that another node can reuse its key."""
         self._revoked.discard(node)
         self._deadlines.pop(node, None)
         self._attempts.pop(node, None)
 
     def deadline_ms(self, node: NodeKey) -> int | None:
-        """Return when the leader considers the node lost, or None if the node has no lease."""
+        """Return when a node's lease expires, or None if it has no lease."""
         relative_ms = self._deadlines.get(node)
         return None if relative_ms is None else relative_ms + self._stalls_ms
 
     def attempt_deadline_ms(self, node: NodeKey, token: FencingToken) -> int | None:
-        """Return when the task of an attempt can start elsewhere, or None if the node has no lease."""
+        """Return when an attempt's task may be reassigned, or None if the node has no lease."""
         relative_ms = self._attempts.get(node, {}).get(token)
         return self.deadline_ms(node) if relative_ms is None else relative_ms + self._stalls_ms
 
     def leased(self, node: NodeKey, now_ms: int) -> frozenset[FencingToken]:
-        """Return the attempts on a node whose own lease has not expired."""
+        """Return a node's attempts whose own leases are still valid."""
         cutoff_ms = now_ms - self._stalls_ms
         leases = self._attempts.get(node, {})
         return frozenset(token for token, relative_ms in leases.items() if relative_ms >= cutoff_ms)
 
     def expired(self, now_ms: int) -> tuple[NodeKey, ...]:
-        """Return the nodes whose leases have expired, sorted by name.
+        """Return the nodes with expired leases, sorted by name.
 
-        The leader then proposes to end their attempts (``revoke``), except those that have a lease (``leased``). The
-        nodes stay in the result until the proposal is applied (``mark_unreachable`` or ``remove``).
+        The leader then calls ``revoke`` and proposes ``NodeLost``, sparing the ``leased`` attempts. A node is reported
+        until that proposal is applied (``mark_unreachable`` or ``remove``).
         """
         if now_ms <= self._earliest_ms:
             return ()
@@ -428,6 +410,6 @@ class LeaseTable:
 
     def _extend(self, node: NodeKey, from_ms: int) -> None:
         relative_ms = from_ms + self._policy.leader_lease_ms - self._stalls_ms
-        # If heartbeats arrive out of order, an older one must not shorten the lease that the executor counts on.
+        # A reordered heartbeat must not shorten a lease that the executor relies on.
         self._deadlines[node] = max(relative_ms, self._deadlines.get(node, relative_ms))
         self._earliest_ms = min(self._earliest_ms, relative_ms + self._stalls_ms)

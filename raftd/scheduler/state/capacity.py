@@ -1,7 +1,8 @@
-"""Which tasks a node could ever run, and how much of its memory and GPUs is free.
+"""Node feasibility checks, and memory and GPU accounting.
 
-A node offers memory and GPUs through its labels (``resources``). What is free is not stored: it is what the labels say,
-less what the running attempts have. The state machine, the planner and the explanations all compute it here.
+Nodes advertise memory and GPUs through labels (``resources``). Free capacity is derived rather than stored: the
+advertised total minus the running attempts' allocations. The state machine, the planner and ``explain`` share this
+code.
 """
 
 from __future__ import annotations
@@ -26,13 +27,12 @@ from raftd.scheduler.state.resources import (
 
 
 class FreeCapacity:
-    """The memory and the GPUs of a node that are free. In a new object, nothing is taken.
+    """A node's unallocated memory and GPUs, initially its total capacity.
 
-    The free amounts can be negative, for example if an operator lowers a label while tasks run.
+    Amounts can go negative, for example when an operator lowers a label while tasks are running.
 
     Attributes:
-        memory_mib: the free memory.
-        gpus: the free thousandths of each GPU, by name, in the order of the label.
+        gpus: free milli-GPUs by GPU name, in label order.
     """
 
     __slots__ = ("gpus", "memory_mib")
@@ -43,11 +43,11 @@ class FreeCapacity:
 
     @property
     def milli_gpus(self) -> int:
-        """The free thousandths of all GPUs together."""
+        """Free milli-GPUs, summed over all GPUs."""
         return sum([max(free, 0) for free in self.gpus.values()])
 
     def pick(self, needs: Needs, position: int = 0) -> tuple[str, ...] | None:
-        """Return the GPUs for a task, as ``best_gpus`` does; None if its memory or its GPUs are not free."""
+        """Return ``best_gpus`` for a request, or None if there is not enough free memory or GPU capacity."""
         if needs.memory_mib > max(self.memory_mib, 0):
             return None
         if not needs.milli_gpus:
@@ -56,13 +56,13 @@ class FreeCapacity:
         return gpus if self.free_share(gpus, needs) == needs.milli_gpus else None
 
     def best_gpus(self, needs: Needs, position: int = 0) -> tuple[str, ...]:
-        """Return as many GPUs as a task needs, whether or not they are free.
+        """Choose GPUs for a request by best fit, whether or not they are free.
 
-        The fullest GPUs that have room come first, so that whole ones stay free. Then come those that lack the least.
+        The fullest GPUs that fit come first, which keeps whole GPUs free, followed by those with the smallest deficit.
 
         Args:
-            position: how many such tasks fit into the slots before its own. This decides among equally full GPUs. So a
-                slot usually gets the same GPUs again, and the interpreter that it keeps for them can stay.
+            position: how many such tasks fit in the preceding slots. Breaks ties so that a slot tends to be allocated
+                the same GPUs again and can reuse its warm interpreter.
         """
         share, names = _per_gpu_share(needs), list(self.gpus)
         first = position * needs.milli_gpus // WHOLE_GPU % max(len(names), 1)
@@ -73,11 +73,11 @@ class FreeCapacity:
         return tuple(order[: _gpu_count(needs)])
 
     def free_share(self, gpus: Iterable[str], needs: Needs) -> int:
-        """Return how many of the thousandths that a task needs are free on these GPUs."""
+        """Return how many of the requested milli-GPUs are available on ``gpus``."""
         return sum([min(max(self.gpus[name], 0), _per_gpu_share(needs)) for name in gpus])
 
     def take(self, needs: Needs, gpus: Iterable[str] | None = None) -> None:
-        """Subtract the needs of a task that has these GPUs; None means ``best_gpus``."""
+        """Allocate a request on ``gpus``, which default to ``best_gpus``."""
         self.memory_mib -= needs.memory_mib
         for name in self.best_gpus(needs) if gpus is None else gpus:
             if name in self.gpus:  # it may have been removed from the label
@@ -85,7 +85,7 @@ class FreeCapacity:
 
 
 def _per_gpu_share(needs: Needs) -> int:
-    """Return the thousandths that a task needs of each of its GPUs."""
+    """Return the milli-GPUs requested on each GPU."""
     return min(needs.milli_gpus, WHOLE_GPU)
 
 
@@ -94,7 +94,7 @@ def _gpu_count(needs: Needs) -> int:
 
 
 def free_capacity(state: State, node: Node, task_ids: Iterable[int | None] | None = None) -> FreeCapacity:
-    """Return what is free on a node while these tasks have attempts there; None means the tasks that run there."""
+    """Return a node's capacity minus the allocations of ``task_ids``, which default to its running tasks."""
     capacity = FreeCapacity(node)
     for task_id in dict.fromkeys(node.executing if task_ids is None else task_ids):
         if task_id is not None and (task := state.tasks[task_id]).spec.needs is not None:
@@ -103,18 +103,18 @@ def free_capacity(state: State, node: Node, task_ids: Iterable[int | None] | Non
 
 
 def filter_waiting(state: State, task_ids: Iterable[int]) -> list[int]:
-    """Return those of these running tasks that wait for other tasks. They keep their memory, GPUs and limits."""
+    """Select the running tasks that are blocked on other tasks. They still hold their memory, GPUs and limits."""
     return [tid for tid in task_ids if tid in state.nodes[state.tasks[tid].attempts[-1].node].waiting]
 
 
 def total_capacity(node: Node) -> tuple[int, tuple[str, ...]]:
-    """Return the memory of a node in MiB, and the names of its GPUs."""
+    """Return a node's advertised memory in MiB and its GPU names."""
     return _parse_capacity(node.labels + node.operator_labels)
 
 
 @lru_cache(maxsize=4_096)
 def _parse_capacity(labels: tuple[tuple[str, str], ...]) -> tuple[int, tuple[str, ...]]:
-    # A worker can register with any value for these labels. One that cannot be read offers nothing.
+    # Workers can register with arbitrary label values. Treat a malformed value as zero capacity.
     values, memory_mib = dict(labels), 0
     gpus: tuple[str, ...] = ()
     with suppress(InvalidRequest):
@@ -125,14 +125,14 @@ def _parse_capacity(labels: tuple[tuple[str, str], ...]) -> tuple[int, tuple[str
 
 
 def python_version(node: Node) -> str:
-    """Return the version of Python of a node. It is empty for a worker that a pool has yet to start."""
+    """Return a node's Python version; empty for a worker that a pool has yet to start."""
     return dict(node.labels + node.operator_labels).get(PYTHON_LABEL, "")
 
 
 def python_mismatch(state: State, version: str, is_suitable: Callable[[Node], bool]) -> str:
-    """Return the versions of the suitable nodes, as in ``3.11 (n1, n2)``; empty if one of them has this version.
+    """List the suitable nodes' Python versions, as in ``3.11 (n1, n2)``; empty if any of them has ``version``.
 
-    If no node is suitable, all nodes count.
+    Falls back to all nodes if none is suitable.
     """
     suitable: dict[str, list[str]] = {}
     others: dict[str, list[str]] = {}
@@ -152,12 +152,12 @@ def python_mismatch(state: State, version: str, is_suitable: Callable[[Node], bo
 
 
 def can_run(node: Node, task_class: TaskClass, now_ms: int) -> bool:
-    """Return whether a node could start a task of this class at this cluster time if it ran nothing else."""
+    """Return whether a node, if idle, could start a task of this class at cluster time ``now_ms``."""
     return not any(unfit_reasons(node, task_class, now_ms))
 
 
 def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[str]:
-    """Yield the reasons why a node could not run a task of this class even if it ran nothing else."""
+    """Yield each reason why a node could not run a task of this class even when idle."""
     if node.health is not Health.UP:
         yield f"it is {node.health_status}"
     elif task_class.time_ms and 0 < node.ends_at_ms < now_ms + task_class.time_ms:

@@ -1,10 +1,11 @@
-"""The commands of the log: everything that can change the replicated state.
+"""Log commands, which drive all changes to the replicated state.
 
-A command says what was observed (this node is lost) or what is wanted (create this task). ``apply`` checks it against
-the state again. Many commands can share one log entry, a ``Batch``; they are applied in order, each on its own.
+A command records an observation (this node is lost) or an intent (create this task), and is revalidated against the
+state when applied. A log entry holds a ``Batch`` of commands, which are applied in order and succeed or fail
+independently.
 
-Each command has a number (``tag``) that identifies it in the log: never reuse one. docs/internals/formats.md says how
-to change a command.
+A command's ``tag`` identifies it in the log and must never be reused. Read docs/internals/formats.md before changing a
+command.
 """
 
 from __future__ import annotations
@@ -33,18 +34,17 @@ from raftd.scheduler.state.model import (
 
 
 class Header(Record):
-    """The time and the random number that the leader adds to every entry.
+    """The timestamp and random seed that the leader adds to every entry.
 
-    The state machine uses no other clock or random number, so that all nodes compute the same state.
+    They are the state machine's only sources of time and randomness, which keeps it deterministic.
 
     Attributes:
-        cluster_time_ms: how long the cluster has been running, from an arbitrary start. It never goes back on one
-            leader. If a new leader's time is lower than that of the state, ``apply`` keeps the time of the state.
-        random_u64: spreads retries in time.
-        format: the format of the entry (``raftd.base.formats``). A node that does not know it stops instead of
-            guessing.
-        release: the version of raftd that wrote the entry (``raftd.base.formats.release_number``).
-        date_ms: the leader's wall clock as Unix milliseconds, to show dates to users only; 0 if unknown.
+        cluster_time_ms: cluster uptime from an arbitrary origin, monotonic under one leader. If a new leader's time
+            lags behind the state's, the state's time is kept.
+        random_u64: the seed for retry jitter.
+        format: the entry's format (``raftd.base.formats``). A node halts on an unknown format rather than guess.
+        release: the raftd version that wrote the entry (``raftd.base.formats.release_number``).
+        date_ms: the leader's wall clock in Unix milliseconds, for display only; 0 if unknown.
     """
 
     cluster_time_ms: int
@@ -55,12 +55,12 @@ class Header(Record):
 
 
 class RegisterNode(Record, tag=1):
-    """Register an executor. After a restart of its node, the incarnation is higher, and all earlier attempts end.
+    """Register an executor. A higher incarnation, as after a restart, terminates all of the node's earlier attempts.
 
     Attributes:
-        out_of_memory: whether the node's machine has just run out of memory.
-        heard_ms: when the leader last heard the earlier incarnation, whose attempts end at that time; 0 if it does not
-            know.
+        out_of_memory: whether the machine has just run out of memory.
+        heard_ms: the leader's last contact with the previous incarnation, used as the end time of its attempts; 0 if
+            unknown.
         invitation, temporary, ends_at_ms: see ``Node``.
     """
 
@@ -80,7 +80,7 @@ class RegisterNode(Record, tag=1):
 
 
 class Variant(Record):
-    """A further submission in a ``Submit``: the fields in which it differs from the first one (``merging``)."""
+    """A submission coalesced into a ``Submit``, reduced to the fields that may differ (``submit_batching``)."""
 
     request_id: str
     digest: bytes
@@ -91,16 +91,16 @@ class Variant(Record):
 
 
 class Submit(Record, tag=2):
-    """Create one task, or an array of tasks as one job. The whole request is accepted or refused.
+    """Atomically create a task or a job array.
 
     Attributes:
-        digest: digest of the request's content (``request_ids.request_digest``).
-        created_ms: the earliest cluster time at which the client can have created the request id; 0 if the client did
-            not say how old the id is.
-        payload_holders: the nodes that have stored the payload, if it is a blob.
-        schedule: for a spec with ``cron``, what the leader has found: its first dates and its invitation.
-        variants: further submissions. Each is accepted or refused by itself, and the reply is a ``Merged``.
-        replaces: the new schedule ends the one with the same owner and name, if there is one.
+        digest: the request's content hash (``request_ids.request_digest``).
+        created_ms: lower bound on the cluster time at which the client created the request id; 0 if the client did not
+            report its age.
+        payload_holders: the nodes that store the payload, if it is a blob.
+        schedule: for a ``cron`` spec, the initial dates and the invitation, as determined by the leader.
+        variants: coalesced submissions. Each is accepted or rejected independently, and the reply is a ``Merged``.
+        replaces: the new schedule replaces any existing one with the same owner and name.
     """
 
     request_id: str
@@ -116,23 +116,23 @@ class Submit(Record, tag=2):
 
     @property
     def requests(self) -> tuple[Submit | Variant, ...]:
-        """For each submission, the record with its request id."""
+        """All submissions in this command, each with its own request id."""
         return (self, *self.variants)
 
 
 class GraphEdge(Record):
-    """A dependency on another task of the same graph. ``position`` is the place of that task in the graph, from 0."""
+    """A dependency within a task graph. ``position`` is the upstream task's zero-based index in the graph."""
 
     position: int
     condition: Condition = Condition.OK
 
 
 class GraphTask(Record):
-    """One task of a graph.
+    """A task in a task graph.
 
     Attributes:
-        after: dependencies on tasks of the same graph.
-        after_others: dependencies on other tasks and jobs.
+        after: dependencies within the graph.
+        after_others: dependencies on tasks and jobs outside it.
     """
 
     spec: TaskSpec
@@ -141,12 +141,10 @@ class GraphTask(Record):
 
 
 class SubmitGraph(Record, tag=9):
-    """Create one job whose tasks depend on each other.
-
-    The whole graph is accepted or refused; it must not have a cycle.
+    """Atomically create a job from a task graph, which must be acyclic.
 
     Attributes:
-        payload_holders: the nodes that have stored those payloads that are blobs.
+        payload_holders: the nodes that store the payload blobs.
     """
 
     request_id: str
@@ -159,12 +157,11 @@ class SubmitGraph(Record, tag=9):
 
 
 class Occupy(Record, tag=3):
-    """Start an attempt of a pending task on a slot. ``apply`` assigns its number and fencing token.
+    """Start an attempt of a pending task on a slot. The state machine assigns its number and fencing token.
 
     Attributes:
-        extra_slots: further slots for a task that needs several, in ascending order.
-        reserve: if the slot is occupied, let the attempt wait there for its turn (reserve it). Without this, the
-            command is refused if the slot is occupied.
+        extra_slots: additional slots for a multi-slot task, in ascending order.
+        reserve: if the slot is busy, prefetch the task to it instead of rejecting the command.
         seal: see ``Attempt``.
     """
 
@@ -178,12 +175,12 @@ class Occupy(Record, tag=3):
 
 
 class OccupyNew(Record, tag=10):
-    """Start an attempt of a task that a submission in the same batch creates, and that has no id yet.
+    """Like ``Occupy``, for a task that is submitted in the same batch and has no id yet.
 
     Attributes:
-        position: position of the Submit in the batch, from 0. If that Submit was refused or was a repetition, this
-            command is refused.
-        offset: position of the task among those of the submission, or of its submission among merged ones, from 0.
+        position: the Submit's zero-based index in the batch. If it was rejected or a duplicate, this command is
+            rejected.
+        offset: the task's zero-based index within the submission, or among the coalesced submissions.
     """
 
     position: int
@@ -196,14 +193,14 @@ class OccupyNew(Record, tag=10):
 
 
 class Retry(Record, tag=11):
-    """Submit an ended task again, or the ended tasks of a job as a new job. For a schedule, create a run.
+    """Resubmit a finished task, resubmit a job's finished tasks as a new job, or trigger a scheduled run.
 
     Attributes:
-        task_id: the task; 0 for a job.
+        task_id: 0 when retrying a job.
         request_id, digest, created_ms: as in ``Submit``; the digest is ``request_ids.retry_digest``.
-        job_id: the job; None for a task.
-        failed_only: only tasks of the job that have not succeeded.
-        memory_mib: the memory that the new tasks need; 0 means as before. Dependents that come back keep theirs.
+        job_id: None when retrying a task.
+        failed_only: skip the job's successful tasks.
+        memory_mib: overrides the new tasks' memory request unless 0. Requeued dependents keep their own.
     """
 
     task_id: int
@@ -222,14 +219,14 @@ class Expire(Record, tag=12):
 
 
 class Fire(Record, tag=28):
-    """Create a run of a schedule. Dates are Unix milliseconds.
+    """Trigger a scheduled run. Dates are Unix milliseconds.
 
     Attributes:
-        seen_date_ms: the last date that the leader saw. The command is refused if the schedule has another one.
-        date_ms, next_date_ms: the latest time that has passed, which is the date of the run, and the time after it.
-        merged: how many earlier times have passed without a run.
-        is_reset: create no run, and let the last date go back to ``date_ms``, because it is far ahead of it.
-        error: create no run, and let the schedule fail with this reason.
+        seen_date_ms: compare-and-swap guard; the command is rejected unless this is still the schedule's last date.
+        date_ms, next_date_ms: the latest due date, which becomes the run's date, and the following one.
+        merged: the number of earlier due dates that were missed.
+        is_reset: instead of creating a run, rewind a last date that is far in the future to ``date_ms``.
+        error: instead of creating a run, fail the schedule with this reason.
     """
 
     task_id: int
@@ -242,11 +239,11 @@ class Fire(Record, tag=28):
 
 
 class Purge(Record, tag=13):
-    """Delete the records of ended tasks: either of the given tasks and jobs, or of all that ended before a time.
+    """Delete finished tasks, selected either by id or by finish time.
 
     Attributes:
-        job_ids: jobs whose tasks have all ended.
-        states: with ``ended_before_ms``, delete only tasks in these states; empty means all.
+        job_ids: jobs whose tasks have all finished.
+        states: restricts ``ended_before_ms`` to these states; empty for all.
     """
 
     task_ids: tuple[int, ...] = ()
@@ -256,11 +253,10 @@ class Purge(Record, tag=13):
 
 
 class SetEligibility(Record, tag=14):
-    """Set whether a node accepts new attempts.
+    """Cordon, drain or uncordon a node.
 
     Attributes:
-        deadline_ms: for a drain, the cluster time at which running tasks are stopped and return to the queue; 0 means
-            never.
+        deadline_ms: for a drain, the cluster time at which running tasks are stopped and requeued; 0 for no deadline.
         by: see ``Cancel``.
     """
 
@@ -271,7 +267,7 @@ class SetEligibility(Record, tag=14):
 
 
 class SetLabels(Record, tag=15):
-    """Set and remove operator labels of a node. Labels from the node's own configuration do not change."""
+    """Set or remove a node's operator labels. Labels from its own configuration are unaffected."""
 
     name: str
     set: tuple[tuple[str, str], ...] = ()
@@ -280,17 +276,17 @@ class SetLabels(Record, tag=15):
 
 
 class SetSettings(Record, tag=16):
-    """Change replicated settings, as (name, value). Either all changes are made or none."""
+    """Atomically update replicated settings, given as (name, value) pairs."""
 
     changes: tuple[tuple[str, int], ...]
     by: str = ""
 
 
 class ForgetNode(Record, tag=17):
-    """Delete the record of a lost worker that will not come back.
+    """Delete a permanently lost worker.
 
     Attributes:
-        force: lock out its store for good, even if the worker is up. The record then stays until its lease ends.
+        force: permanently lock out its store, even if the worker is up. The record remains until its lease expires.
     """
 
     name: str
@@ -299,7 +295,7 @@ class ForgetNode(Record, tag=17):
 
 
 class Vacate(Record, tag=4):
-    """End an attempt. Refused unless it is the current attempt of the task and the token matches."""
+    """Record an attempt's outcome and free its slots. Rejected unless the attempt is current and its token matches."""
 
     task_id: int
     attempt: int
@@ -315,10 +311,10 @@ class Vacate(Record, tag=4):
 
 
 class Cancel(Record, tag=5):
-    """Cancel either one task or all tasks of a job.
+    """Cancel a task or a whole job.
 
     Attributes:
-        by: who has sent the request: a person, a user or a task; empty if the cluster itself did.
+        by: the requesting user or task; empty if the cluster initiated the command.
     """
 
     task_id: int | None = None
@@ -328,7 +324,7 @@ class Cancel(Record, tag=5):
 
 
 class SetPriority(Record, tag=18):
-    """Change the priority of either one task or all tasks of a job, if they have not ended."""
+    """Reprioritize an unfinished task, or all unfinished tasks in a job."""
 
     priority: int
     task_id: int | None = None
@@ -336,7 +332,7 @@ class SetPriority(Record, tag=18):
 
 
 class SetPaused(Record, tag=39):
-    """Pause or resume either one task or all tasks of a job, if they have not ended. ``by`` is as in ``Cancel``."""
+    """Pause or resume an unfinished task, or all unfinished tasks in a job. For ``by``, see ``Cancel``."""
 
     paused: bool
     task_id: int | None = None
@@ -345,7 +341,7 @@ class SetPaused(Record, tag=39):
 
 
 class MarkStopping(Record, tag=6):
-    """Ask an attempt to stop. Its slot stays occupied until ``Vacate`` ends the attempt, or the node is lost."""
+    """Request that an attempt stop. Its slot stays occupied until ``Vacate``, or until the node is lost."""
 
     task_id: int
     attempt: int
@@ -354,14 +350,14 @@ class MarkStopping(Record, tag=6):
 
 
 class NodeLost(Record, tag=7):
-    """End the attempts of a node because its lease has expired. Their tasks return to the queue.
+    """Requeue the tasks of a node whose lease has expired.
 
     Attributes:
-        kept: attempts that go on, because they have a lease of their own. If there are none, this incarnation of the
-            node is lost. Otherwise, it is unreachable and can register again.
-        heard_ms: when the leader last heard the node; 0 if it does not know. The attempts end at that time.
-        stopped: the worker has given up its lease, because it ends in good order. It has not started the attempts
-            that it still has: they were placed while it was leaving.
+        kept: attempts that keep running on their own leases. If there are any, the node becomes unreachable and may
+            register again; otherwise this incarnation is lost.
+        heard_ms: the leader's last contact with the node, used as the attempts' end time; 0 if unknown.
+        stopped: the worker released its lease in a graceful shutdown. Any remaining attempts were assigned while it was
+            leaving and never started.
     """
 
     name: str
@@ -372,19 +368,19 @@ class NodeLost(Record, tag=7):
 
 
 class DeclareDead(Record, tag=23):
-    """End all attempts of an unreachable node at once, because an operator says that nothing runs there any more."""
+    """Abandon an unreachable node's attempts immediately, on an operator's assurance that none is still running."""
 
     name: str
     by: str = ""
 
 
 class RecordBlob(Record, tag=8):
-    """Record that these nodes have stored a blob durably.
+    """Record that ``holders`` have durably stored a blob.
 
     Attributes:
-        task_id: keep the blob until the current attempt of this task has ended (``Task.stored``); 0 for none. The
-            attempt says this before it stores the blob, without holders.
-        is_copy: the leader has made further copies. If the blob was deleted in the meantime, it stays deleted.
+        task_id: pin the blob until this task's current attempt finishes (``Task.stored``); 0 for none. An attempt pins
+            a blob, with empty ``holders``, before uploading it.
+        is_copy: the leader added these replicas. They do not resurrect a blob that has been deleted since.
     """
 
     ref: BlobRef
@@ -394,25 +390,25 @@ class RecordBlob(Record, tag=8):
 
 
 class DropCopies(Record, tag=36):
-    """Take a member off the holders of blobs: it has lost its copies, and no other member could send it new ones."""
+    """Remove a member from these blobs' holders: it lost its replicas, and no other member could restore them."""
 
     name: str
     digests: tuple[str, ...]
 
 
 class SetDeparting(Record, tag=37):
-    """Set ``MemberRecord.departing``. Do nothing if there is no such member."""
+    """Set ``MemberRecord.departing``. A no-op for an unknown member."""
 
     name: str
     departing: bool
 
 
 class CountLackingOutput(Record, tag=38):
-    """Record the result of a hand-over in ``State.lacking_output``. Do nothing if the member is not departing.
+    """Record an output handoff in ``State.lacking_output``. A no-op unless the member is being decommissioned.
 
     Attributes:
-        count: how many outputs the member could not hand over.
-        count_before: the value when the hand-over began. Attempts that have ended since then stay counted.
+        count: the number of outputs that could not be handed off.
+        count_before: the counter at the start of the handoff, so that attempts finished since then remain counted.
     """
 
     name: str
@@ -421,11 +417,10 @@ class CountLackingOutput(Record, tag=38):
 
 
 class ForgetBlobs(Record, tag=19):
-    """Delete blobs, except those to which a task or a name refers.
+    """Delete blobs, skipping any that a task or name still references.
 
     Attributes:
-        digests: the blobs.
-        at_once: delete them even if ``Settings.blob_retention_ms`` has not passed since they were used.
+        at_once: ignore ``Settings.blob_retention_ms``.
     """
 
     digests: tuple[str, ...]
@@ -433,20 +428,20 @@ class ForgetBlobs(Record, tag=19):
 
 
 class NameBlob(Record, tag=20):
-    """Give a blob a name. A blob that has a name is not deleted."""
+    """Name a blob, which protects it from garbage collection."""
 
     name: str
     digest: str
 
 
 class RemoveBlobName(Record, tag=21):
-    """Remove the name of a blob. The blob can then be deleted, unless a task or another name refers to it."""
+    """Remove a blob name. The blob becomes collectable unless a task or another name references it."""
 
     name: str
 
 
 class SetWaiting(Record, tag=22):
-    """Set which attempts of a node wait for other tasks. For each of them, the node can run one more attempt."""
+    """Set which of a node's attempts are blocked on other tasks. The node may run one extra attempt for each."""
 
     name: str
     incarnation: int
@@ -454,10 +449,10 @@ class SetWaiting(Record, tag=22):
 
 
 class Invite(Record, tag=24):
-    """Accept a new token. ``Invitation`` describes the fields.
+    """Create an ``Invitation``.
 
     Attributes:
-        duration_ms: how long the token is accepted; 0 for no limit.
+        duration_ms: the token's lifetime; 0 for unlimited.
     """
 
     name: str
@@ -468,12 +463,10 @@ class Invite(Record, tag=24):
 
 
 class Uninvite(Record, tag=25):
-    """Withdraw an invitation: its token is not accepted any more, and its workers leave after their running tasks.
-
-    The tokens of that person's attempts are refused, too.
+    """Revoke an invitation, including the tokens of its user's attempts. Its workers leave once their tasks finish.
 
     Attributes:
-        now: lock out its workers at once.
+        now: lock out its workers immediately.
     """
 
     name: str
@@ -482,27 +475,27 @@ class Uninvite(Record, tag=25):
 
 
 class UseFormat(Record, tag=26):
-    """Use a newer format from this entry on, because all nodes can read it.
+    """Switch to a newer format once all nodes support it.
 
-    The entry itself has this format already. So a node with an older version stops here and says why.
+    This entry already uses the new format, so an outdated node halts here with an explanation.
     """
 
     format: int
 
 
 class CompareStates(Record, tag=27):
-    """Let all nodes compare their states after this entry (``raftd.node.consistency_check``). It changes nothing."""
+    """Trigger a consistency check after this entry (``raftd.node.consistency_check``). Does not modify the state."""
 
 
 class RecordBackup(Record, tag=35):
-    """Report in the events that a node begins to send a backup. It changes nothing."""
+    """Emit an event when a node starts streaming a backup. Does not modify the state."""
 
     node: str
     by: str = ""
 
 
 class ChangeKeys(Record, tag=30):
-    """Take one step of a renewal of the signing key, unless the keys differ from ``before``.
+    """Advance signing key rotation by one step: a compare-and-swap from ``before`` to ``after``.
 
     Attributes:
         by: see ``Cancel``.
@@ -514,7 +507,7 @@ class ChangeKeys(Record, tag=30):
 
 
 class MembershipChangeKind(IntEnum):
-    """What a membership change does with a store."""
+    """The operation in a ``MembershipChange``."""
 
     ADD_VOTER = 1
     ADD_LEARNER = 2
@@ -522,14 +515,14 @@ class MembershipChangeKind(IntEnum):
 
 
 class MembershipChange(Record):
-    """A change to one store of the membership. It has its own type of log entry, so it is not a command.
+    """A configuration change for one store. It has its own log entry type and is not a ``Command``.
 
-    All changes of one entry take effect together.
+    All changes in an entry take effect atomically.
 
     Attributes:
-        name, address: the name and address of the store, if it is added.
-        promote: whether a learner becomes a voter when it has caught up.
-        replaces: id of the member that is removed when this store becomes a voter; 0 for none.
+        name, address: set when the store is added.
+        promote: whether to promote the learner once it has caught up.
+        replaces: the id of the member to remove when this store becomes a voter; 0 for none.
         by: see ``Cancel``.
     """
 
@@ -581,7 +574,7 @@ Command: TypeAlias = (
 
 
 class Batch(Record):
-    """The content of one log entry: the header and the commands."""
+    """The payload of a log entry."""
 
     header: Header
     commands: tuple[Command, ...]

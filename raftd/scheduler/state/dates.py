@@ -1,14 +1,12 @@
-"""Conversion from cluster time to dates, for users only.
+"""Conversion from cluster time to wall-clock time, for display.
 
-Only schedules depend on dates, because a wall clock may be wrong by hours and may jump.
+Wall clocks can jump or be hours off, so nothing but schedules depends on them.
 
-Cluster time counts only while the cluster runs. So the difference between cluster time and date grows each time that
-the whole cluster is down. Each time that this difference changes, the state stores a *reading*: which date the leader's
-wall clock shows at which cluster time.
+Cluster time stops while the whole cluster is down, so its offset from wall-clock time grows with each outage. Whenever
+the offset changes, the state stores a *reading* of the leader's wall clock.
 
-Readings of wrong clocks are removed afterwards. If one reading has another difference than the reading before it, and
-the next one has the earlier difference again, then the reading in between was wrong. If a clock shows a date before
-2025, it was never set, and its reading counts only until another clock has been read.
+Bad readings are discarded in hindsight. If the offset jumps and then returns to its previous value, the reading in
+between was an outlier. A date before 2025 comes from an unset clock, and is used only until a set clock is read.
 """
 
 from __future__ import annotations
@@ -18,27 +16,19 @@ from datetime import UTC, datetime
 from raftd.scheduler.state.model import Record
 
 MAX_READINGS = 100
-"""The state stores at most this many readings of wall clocks (``Reading``). If another one is added, the oldest is
-dropped. Cluster times before all stored readings are converted to dates with the oldest of them."""
+"""Beyond this many readings, the oldest is evicted. Times before the oldest remaining reading use its offset."""
 
 JITTER_MS = 100
-"""A new reading of the leader's wall clock is stored only if the clock has moved against the cluster time by at least
-this much.
-
-Smaller differences arise because the leader does not read the wall clock and the cluster time at the same moment.
-"""
+"""Smaller offset changes are ignored. They are noise: the leader cannot sample both clocks at the same instant."""
 
 JUMP_MS = 300_000
-"""The maximum difference between the ``offset_ms`` of a clock before it jumped and after it was corrected.
+"""Tolerance for deciding that the offset has returned to its value before a clock jump.
 
-If the difference is smaller, the reading that was made between the jump and the correction is removed.
-
-The two offsets need not be equal: if the whole cluster is down for a minute, cluster time stands still, and the offset
-grows by a minute.
+The match need not be exact, because a cluster outage in between increases the offset by its duration.
 """
 
 EARLIEST_DATE_MS = 1_735_689_600_000
-"""2025-01-01, when raftd did not exist yet. So a clock that shows an earlier date was never set."""
+"""2025-01-01, which predates raftd. An earlier date implies an unset clock."""
 
 
 _LATEST_DATE_S = 253_402_300_799  # the end of the year 9999
@@ -52,28 +42,28 @@ def format_utc(date_ms: int) -> str:
 
 
 class Reading(Record):
-    """At the cluster time ``time_ms``, a wall clock showed the date ``time_ms + offset_ms`` (Unix milliseconds)."""
+    """A clock sample: at cluster time ``time_ms``, the wall clock read ``time_ms + offset_ms`` (Unix milliseconds)."""
 
     time_ms: int
     offset_ms: int
 
     @property
     def date_ms(self) -> int:
-        """The date that the wall clock showed."""
+        """The sampled wall-clock time."""
         return self.time_ms + self.offset_ms
 
 
 class Dates(Record):
-    """Converts cluster time to dates.
+    """A piecewise mapping from cluster time to wall-clock time.
 
     Attributes:
-        readings: which date a wall clock showed at which cluster time; sorted by cluster time.
+        readings: sorted by cluster time.
     """
 
     readings: tuple[Reading, ...] = ()
 
     def date_ms(self, time_ms: int) -> int:
-        """Return the date of a cluster time as Unix milliseconds. 0 means "not yet" and stays 0."""
+        """Convert a cluster time to Unix milliseconds. The sentinel 0 ("not yet") maps to 0."""
         if not time_ms or not self.readings:
             return time_ms
         reading = self.readings[-1]
@@ -82,7 +72,7 @@ class Dates(Record):
         return max(1, time_ms + reading.offset_ms)
 
     def with_reading(self, time_ms: int, date_ms: int) -> Dates:
-        """Return a copy with a new reading: the wall clock showed ``date_ms`` at the cluster time ``time_ms``."""
+        """Return the mapping after observing wall-clock time ``date_ms`` at cluster time ``time_ms``."""
         new = Reading(time_ms, date_ms - time_ms)
         if self.readings and abs(self.readings[-1].offset_ms - new.offset_ms) < JITTER_MS:
             return self

@@ -1,14 +1,15 @@
-"""The order in which finished tasks reach the age limit (``Settings.tasks_kept_ms``).
+"""Expiry order for age-based retention of finished tasks (``Settings.tasks_kept_ms``).
 
-Tasks expire in *groups*: all tasks of a job, or one task without a job. A group is identified by its first task id.
-A job *pins* the other groups that hold its retries and its reused tasks, and the job that it retries. The age of a
-group counts from its own end or from the end of the last job that pins it, whichever is later. Pins are not transitive.
+Tasks expire in *groups*: a whole job, or one standalone task. A group is identified by its first task id.
 
-A retry requeues the dependents that the failure cancelled (``Task.revivable``), so their group does not expire before
-their dependencies. Only dependencies on earlier groups count, which rules out cycles.
+A job *pins* the groups that hold its retries and reused tasks, as well as the job it retries. A group starts ageing
+once it and all jobs that pin it have finished. Pins are not transitive.
 
-The end of a job moves one key per group, however many tasks the groups have. Like all indexes, this one is not
-stored: its order depends only on the records.
+A retry requeues the dependents that the failure cancelled (``Task.revivable``), so their group must outlive their
+dependencies. Only dependencies on earlier groups count, which rules out cycles.
+
+Finishing a job moves one key per group, regardless of group size. Like all indexes, this one is derived from the
+records and never persisted.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ from raftd.scheduler.state.tables import Table, TaskTable
 
 
 class ExpiryIndex:
-    """Groups of tasks, sorted by the time from which their age counts.
+    """Task groups, sorted by when they started ageing.
 
     Attributes:
-        queue: one ``task_key(time, group)`` per job and per finished task without a job. Call ``refresh`` first.
+        queue: one ``task_key(time, group)`` per job and per finished standalone task. Call ``refresh`` before reading.
     """
 
     def __init__(self, jobs: Table[Job], tasks: TaskTable, indexes: Indexes) -> None:
@@ -36,7 +37,7 @@ class ExpiryIndex:
         self._indexes = indexes
         self._job_starts: list[tuple[int, int]] = []  # (first task id, job id), sorted
         self._sources: dict[int, set[int]] = {}  # job id -> groups that it reuses or retries
-        self._edges: dict[int, set[int]] = {}  # group -> keys of the dependencies that keep it
+        self._edges: dict[int, set[int]] = {}  # group -> keys of the dependencies that retain it
         self._pins: dict[int, Counter[int]] = {}  # job id -> reference count per pinned group
         self._pinned_by: dict[int, set[int]] = {}  # group -> job ids
         self._postponed: dict[int, int] = {}  # group -> its key, if a pin or an edge has moved it
@@ -62,13 +63,13 @@ class ExpiryIndex:
         self._release_dependents(task.id, False)
 
     def amend_task(self, old: Task, new: Task) -> None:
-        """Update a task whose state has not changed. It may count in another job now."""
+        """Reindex a task whose state is unchanged, but whose ``counts_in`` may differ."""
         if new.state.terminal:
             self._unindex(old)
             self.add_task(new)
 
     def put_job(self, old: Job | None, job: Job) -> None:
-        """Add or update a job. Jobs must be added in the order of their ids."""
+        """Add or update a job. Jobs must be added in id order."""
         if old is None:
             insort(self._job_starts, (job.first_task_id, job.id))
             self._enqueue(job.first_task_id, _end_ms(job))
@@ -82,7 +83,7 @@ class ExpiryIndex:
             self._pin_sources(job, {original.first_task_id})
 
     def remove_job(self, job: Job) -> None:
-        """Remove a job whose tasks were all removed."""
+        """Remove a job. Its tasks must be removed first."""
         del self._job_starts[bisect_right(self._job_starts, (job.first_task_id, job.id)) - 1]
         self._dequeue(job.first_task_id, _end_ms(job))
         self._stale.update(self._pins.get(job.id, ()))
@@ -91,7 +92,7 @@ class ExpiryIndex:
         self._release_dependents(job.id, True)
 
     def refresh(self) -> None:
-        """Move the groups whose pins have changed. This is deferred because one entry can change them many times."""
+        """Reposition groups whose pins have changed. Deferred, because one entry can change them many times."""
         while self._stale:
             group = self._stale.pop()
             if (job := self.find_job(group)) is not None:
@@ -173,5 +174,5 @@ class ExpiryIndex:
 
 
 def _end_ms(job: Job) -> int:
-    """Return when a job and its retries finished, or the end of time if they have not."""
+    """Return when a job and its retries finished, or ``MAX_TIME_MS`` if they have not."""
     return MAX_TIME_MS if job.is_unfinished else job.finished_at_ms

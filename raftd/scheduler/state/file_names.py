@@ -1,4 +1,4 @@
-"""Names with a special meaning in ``TaskSpec.files`` and ``TaskSpec.env``, and names of files that are not UTF-8."""
+"""Reserved names in ``TaskSpec.files`` and ``TaskSpec.env``, and escaping of non-UTF-8 file names."""
 
 from __future__ import annotations
 
@@ -6,51 +6,44 @@ import re
 from collections.abc import Iterable
 
 INLINE_BYTES = 256 * 1024
-"""A pickled call or standard input up to this size is stored in the task's record. A larger one is a blob."""
+"""Maximum size of a pickled call or stdin that is inlined in the task record. Larger ones become blobs."""
 
 STDOUT_RESULT_BYTES = 4_096
-"""The result of a program is the end of its stdout, up to this size."""
+"""A program's result is the tail of its stdout, up to this size."""
 
 STDIN = "-"
-"""If the standard input of a task is too large for the task's record, it is one of the task's files, with this name."""
+"""The input file that holds a task's stdin when it is too large to inline."""
 
 PROJECT = "project:/"
-"""The input file with this name is an archive of the directory of a user's Python project.
-
-The task runs with the packages that the lock file of the project names.
-"""
+"""The input file that holds an archived Python project. The task runs with the packages in its lock file."""
 
 MAP_INPUT = "blob:map-"
-"""The tasks of a named ``map`` of the SDK have a file whose name begins with this."""
+"""Input file prefix for the tasks of a named SDK ``map``."""
 
 SURROUNDINGS = "blob:surroundings"
-"""The name of the blob with the environment of the submitter (``raftd.tasks.surroundings``). The blob is encrypted.
+"""The encrypted blob that holds the submitter's runtime environment (``raftd.tasks.surroundings``).
 
-This blob is kept as long as the record of the task. So a failed task can be submitted again with its environment.
+It lives as long as the task record, so that a failed task can be retried in the same environment.
 """
 
 SURROUNDINGS_VARIABLE = "RAFTD_SURROUNDINGS"
-"""The variable in ``TaskSpec.env`` that a node needs to read the environment of the submitter.
-
-It contains the key of the blob ``SURROUNDINGS``. If several tasks share the blob, a colon and the position of this task
-follow.
-"""
+"""Holds the key that decrypts ``SURROUNDINGS``, followed by ``:POSITION`` if several tasks share the blob."""
 
 SHELL_VARIABLE = "RAFTD_SHELL"
-"""The variable in ``TaskSpec.env`` with the shell of the user, for a task whose arguments end with ``sh -c LINE``.
+"""Holds the user's shell, for tasks whose arguments end with ``sh -c LINE``.
 
-The node decides whether this shell replaces ``sh``, because only the node knows which programs it has.
+The node decides whether to substitute it for ``sh``, because only the node knows what is installed.
 """
 
 RELOADS_VARIABLE = "RAFTD_RELOADS"
-"""The variable in ``TaskSpec.env`` that changes when the submitter reloads a module. Later values sort higher."""
+"""Changes whenever the submitter reloads a module. Later values sort higher."""
 
 NOT_IN_BACKUP = "not-in-backup"
-"""The value of ``SURROUNDINGS_VARIABLE`` in a task whose environment was left out of a backup."""
+"""The value of ``SURROUNDINGS_VARIABLE`` if the runtime environment was omitted from a backup."""
 
 _INDEX_SEPARATOR = "//"
 
-# These patterns are compiled at their first use, because every command of raftctl imports this module.
+# Compiled lazily, because every raftctl command imports this module.
 _SURROGATE = "[\udc80-\udcff]"
 _ESCAPED = "\0([\x80-\xff])"
 
@@ -62,22 +55,22 @@ def split_surroundings(value: str) -> tuple[str, str]:
 
 
 def name_for_index(index: int, name: str) -> str:
-    """Return the name of a file that only one task of an array gets: ``7//a.csv`` for index 7 and ``a.csv``."""
+    """Scope a file name to one array task: ``7//a.csv`` for index 7 and ``a.csv``."""
     return f"{index}{_INDEX_SEPARATOR}{name}"
 
 
 def without_index(name: str) -> str:
-    """Remove the index that ``name_for_index`` adds: return ``in.csv`` for ``3//in.csv``, and also for ``in.csv``."""
+    """Strip the prefix added by ``name_for_index``, if any: ``3//in.csv`` becomes ``in.csv``."""
     index, separator, suffix = name.partition(_INDEX_SEPARATOR)
     return suffix if separator and index.isdecimal() else name
 
 
 def files_for(files: Iterable[tuple[str, str]], array_index: int | None) -> dict[str, str]:
-    """Return the files of a task by name. A task of an array gets the files for all tasks, and those for its index.
+    """Return a task's file digests by name: the shared files, plus those scoped to its array index.
 
     Args:
-        files: names and digests, as in ``TaskSpec.files``.
-        array_index: the index of the task; None if it is not part of an array.
+        files: (name, digest) pairs, as in ``TaskSpec.files``.
+        array_index: None if the task is not in an array.
     """
     digests = dict(files)
     if any(_INDEX_SEPARATOR in name for name in digests):
@@ -91,15 +84,14 @@ def files_for(files: Iterable[tuple[str, str]], array_index: int | None) -> dict
 
 
 def to_utf8(name: str) -> str:
-    """Return the name of a file as text that messages and the log can contain. ``from_utf8`` is the inverse.
+    """Escape a file name so that it is valid UTF-8 in messages and in the log.
 
-    The name of a file can contain bytes that are not UTF-8. ``os.fsdecode`` returns a surrogate for each of them, which
-    cannot be encoded. This function replaces it by a zero byte and the character with the number of the byte. So the
-    text is never equal to that of another file, because no name contains a zero byte.
+    ``os.fsdecode`` maps undecodable bytes to lone surrogates, which cannot be encoded. Each is replaced with a NUL
+    followed by the byte's Latin-1 character. File names never contain NUL, so escaped names cannot collide.
     """
     return re.sub(_SURROGATE, lambda match: f"\0{chr(ord(match[0]) - 0xDC00)}", name)
 
 
 def from_utf8(text: str) -> str:
-    """Return the name of a file as ``os.fsdecode`` returns it."""
+    """Invert ``to_utf8``, returning the name as ``os.fsdecode`` would."""
     return re.sub(_ESCAPED, lambda match: chr(ord(match[1]) + 0xDC00), text)

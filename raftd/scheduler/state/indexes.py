@@ -1,10 +1,10 @@
-"""Indexes over tasks and nodes, so that no query has to walk over all tasks: the queue, deadlines, free nodes.
+"""Secondary indexes over tasks and nodes, such as the queue, deadlines and free nodes. They avoid full table scans.
 
-Snapshots do not contain indexes. They are rebuilt from the records, and the result is the same on every node because
-it depends on the records only, not on the order of the changes.
+Indexes are rebuilt from the records rather than snapshotted. They must depend only on the records, not on the order of
+updates, so that they are identical on every node.
 
-The key of a task in an index is one integer: the sort value in the high bits, the task id in the low 64 bits. So tasks
-with equal sort values are in the order of submission. A task that returns to the queue has the same key as before.
+A task's key packs the sort value into the high bits of an integer and the task id into the low 64. Ties therefore break
+in submission order, and a requeued task regains its previous position.
 """
 
 from __future__ import annotations
@@ -41,13 +41,14 @@ _TERMINAL = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
 
 
 class TaskClass(Record):
-    """Everything that decides where and when a task can start. Each class has a queue of its own.
+    """A scheduling class: the constraints on where and when a task can start. Each class has its own queue.
 
     Attributes:
-        time_ms: how long an attempt may take with its grace, rounded up; 0 if it has no run timeout.
-        python: of calls, the version of Python that has pickled them.
-        program: of calls, ``TaskSpec.program``. If one program avoids a node, the calls of others must still get there.
-        avoided: names of nodes that must not get the tasks. Only the planner sets it (``MissingModules.restrict``).
+        time_ms: run timeout plus grace period, rounded up; 0 without a run timeout.
+        python: for Python calls, the version that pickled them.
+        program: for Python calls, ``TaskSpec.program``, so that excluding a node for one program does not affect
+            others.
+        avoided: names of excluded nodes. Set only by the planner (``planning.missing_modules``).
     """
 
     kind: str
@@ -62,7 +63,7 @@ class TaskClass(Record):
 
 
 def classify(spec: TaskSpec) -> TaskClass:
-    """Return the class of the tasks with this spec."""
+    """Return a spec's scheduling class."""
     time_ms = spec.run_timeout_ms and _quantize(spec.run_timeout_ms + spec.grace_ms)
     if spec.kind == "python" and spec.args:
         return TaskClass(
@@ -72,21 +73,21 @@ def classify(spec: TaskSpec) -> TaskClass:
 
 
 def _quantize(time_ms: int) -> int:
-    """Round by at most a second or a tenth, so that tasks with many different timeouts have only few classes."""
+    """Round up by at most a second or 10%, so that many distinct timeouts map to few classes."""
     step_ms = next((step_ms for step_ms in _TIME_STEPS_MS if 10 * step_ms <= time_ms), 1_000)
     return -(-time_ms // step_ms) * step_ms
 
 
 def task_key(order: int, task_id: int) -> int:
-    """Return the key of a task in an index that is sorted by ``order``."""
+    """Pack a sort value and a task id into an index key."""
     return (order << _ID_BITS) | task_id
 
 
 def queue_key(task: Task, ageing_ms: int) -> int:
-    """Return the position of a task in the queue: higher priority first, then in the order of submission.
+    """Return a task's queue key: highest priority first, then submission order.
 
-    With ageing, one step of priority is worth ``ageing_ms`` of waiting. All tasks age at the same speed, so the order
-    of two tasks never changes, and the position is a fixed number.
+    With ageing, one priority level is worth ``ageing_ms`` of waiting. All tasks age at the same rate, so their relative
+    order never changes and the key is constant.
     """
     if not ageing_ms:
         return task_key(-task.spec.priority, task.id)
@@ -97,33 +98,32 @@ def queue_key(task: Task, ageing_ms: int) -> int:
 
 
 def dependency_key(target: int, job: bool, dependent: int) -> int:
-    """Return the key in ``Indexes.dependents`` for a task that depends on the task or job ``target``."""
+    """Return the ``Indexes.dependents`` key for an edge from ``dependent`` to the task or job ``target``."""
     return task_key(target << 1 | job, dependent)
 
 
 def key_task_id(key: int) -> int:
-    """Return the task id in a key."""
+    """Extract the task id from an index key."""
     return key & _ID_MASK
 
 
 def key_order(key: int) -> int:
-    """Return the ``order`` that was passed to ``task_key`` for this key."""
+    """Extract the sort value from an index key."""
     return key >> _ID_BITS
 
 
 def node_load(executing: int, slots: int) -> int:
-    """Return the load of a node as an integer that can be compared between nodes with different numbers of slots."""
+    """Return slot utilization in fixed point, comparable across nodes of different sizes."""
     return executing * _LOAD_UNIT // slots
 
 
 @dataclass(slots=True)
 class Limit:
-    """The tasks that have not ended and have a limit with the same name (``Needs.limits``).
+    """A named concurrency limit (``Needs.limits``) and the unfinished tasks subject to it.
 
     Attributes:
-        most: how many of them may run at the same time. It is the same in all of them.
-        task_ids: the ids of all of them.
-        running: the ids of those that run, or that were already prefetched when a retry gave them the limit.
+        maximum: how many of the tasks may run concurrently. They all specify the same value.
+        running: ids of the running tasks, and of those already prefetched when a retry imposed the limit.
     """
 
     maximum: int
@@ -132,42 +132,39 @@ class Limit:
 
 
 class Indexes:
-    """Sorted indexes and counts of tasks and nodes.
+    """Sorted indexes and aggregates over tasks and nodes. Mappings by owner and reference counts omit empty entries.
 
     Attributes:
-        queue: pending tasks that may start now, for each task class. If no node can run a class, the planner does not
-            look at its tasks.
-        classes: the classes in ``queue``, for each owner who has any.
-        delayed: pending tasks whose ``not_before_ms`` is in the future, sorted by that time.
-        dependents: pending tasks with unmet dependencies: one key for each dependency (``dependency_key``). These tasks
-            are not in ``queue``, ``delayed`` or ``queue_deadlines``.
-        revivable: the same keys for cancelled tasks that a retry can bring back.
-        queue_deadlines: the tasks of ``queue`` and ``delayed`` that have a queue timeout, sorted by the end of the
-            timeout.
-        run_deadlines: running tasks with a run timeout that have not been asked to stop, sorted by the end of the
-            timeout.
-        ended: ended tasks for each terminal state, sorted by the time of their end.
-        finished_by_owner: the same keys for each owner who has any.
-        finished_sizes: the size of the records of these tasks.
-        schedules: the schedules that have not ended, sorted by their next date.
-        unfinished_jobs: ids of the jobs with tasks, retries or reused tasks that have not ended.
-        counted_standalone: the unfinished tasks without a job, by each job in their ``Task.counts_in``.
-        counted_in_jobs: the same for the tasks that have a job.
-        paused: the unfinished paused tasks, by each job in which they count. The pending ones also have a key for the
-            job 0. They are not in ``queue``, ``delayed`` or ``queue_deadlines``.
-        free: nodes that can get another task, for each set of task kinds that they offer, sorted by (load, name).
-        labelled: names of the nodes that have a label, for each (name, value) of a label.
-        reserving: names of the nodes with reserved tasks.
-        unready: nodes that are up but cordoned or draining, and still have tasks, sorted by (drain deadline, name).
-        forgettable: temporary workers that were lost, sorted by (``Node.forget_at_ms``, name).
-        clients: for each client, its tasks that have not ended and must be cancelled when the client is gone.
-        blob_refcounts: for each blob (``blob_key``), how many tasks, jobs and names refer to it, if there are any.
-        blobs_by_holders: the keys of all blobs, by their holders. There are only a few different sets of holders.
-        inputs: the total size of the inputs of all tasks that have not ended.
-        occupied: the slots and the thousandths of GPUs of the running tasks, for each owner who has any.
-        limits: the named limits of the tasks that have not ended.
-        limits_by_owner: the names of these limits, each with its number of tasks, for each owner who has any.
-        schedules_by_owner: the ids of the schedules that have not ended, for each owner who has any.
+        queue: runnable tasks by class. The planner skips classes that no node can run.
+        classes: the classes in ``queue``, by owner.
+        delayed: pending tasks with a future ``not_before_ms``, sorted by it.
+        dependents: one ``dependency_key`` per unmet dependency of a pending task. Such tasks are not in ``queue``,
+            ``delayed`` or ``queue_deadlines``.
+        revivable: like ``dependents``, for cancelled tasks that a retry can requeue.
+        queue_deadlines: queued and delayed tasks with a queue timeout, sorted by deadline.
+        run_deadlines: running tasks with a run timeout that are not already stopping, sorted by deadline.
+        finished: finished tasks by terminal state, sorted by finish time.
+        finished_by_owner: the same keys, by owner.
+        finished_sizes: the size of their records.
+        schedules: active schedules, sorted by next due date.
+        unfinished_jobs: ids of jobs with unfinished tasks, retries or reused tasks.
+        counted_standalone: unfinished standalone tasks, keyed by each job in their ``Task.counts_in``.
+        counted_in_jobs: likewise, for tasks that belong to a job.
+        paused: unfinished paused tasks, keyed by each job they count towards, and also by job 0 while pending. They are
+            not in ``queue``, ``delayed`` or ``queue_deadlines``.
+        free: available nodes, grouped by supported task kinds and sorted by (load, name).
+        labelled: node names by (label, value).
+        prefetching: names of nodes with prefetched tasks.
+        unready: cordoned or draining nodes that are up and still have tasks, sorted by (drain deadline, name).
+        evictable: lost temporary workers, sorted by (``Node.forget_at_ms``, name).
+        clients: unfinished tasks to cancel when their client times out, by client.
+        blob_refcounts: the number of references from tasks, jobs and names, by ``blob_key``.
+        blobs_by_holders: blob keys by replica set. There are few distinct replica sets.
+        inputs: total input size of unfinished tasks.
+        occupied: slots and milli-GPUs allocated to running tasks, by owner.
+        limits: concurrency limits of unfinished tasks, by name.
+        limits_by_owner: task counts by owner and limit name.
+        schedules_by_owner: active schedule ids by owner.
     """
 
     __slots__ = (
@@ -238,43 +235,43 @@ class Indexes:
         self._counts = [0] * (max(TaskState) + 1)
 
     def count(self, state: TaskState) -> int:
-        """Return how many tasks are in this state."""
+        """Return the number of tasks in a state."""
         return self._counts[state]
 
     @property
     def pending_count(self) -> int:
-        """The number of tasks that users see as pending, which includes reserved ones."""
+        """The number of pending tasks, including prefetched ones."""
         return self._counts[TaskState.PENDING] + self._counts[TaskState.RESERVED]
 
     @property
     def finished_count(self) -> int:
-        """The number of ended tasks that have records."""
+        """The number of retained finished tasks."""
         return sum(map(len, self.finished.values()))
 
     @property
     def oldest_finished(self) -> int | None:
-        """The key of the task that ended first, or None."""
+        """The key of the earliest finished task, or None."""
         return min([keys.first for keys in self.finished.values() if keys.first is not None], default=None)
 
     def newest_finished(self) -> Iterator[int]:
-        """Yield the keys of the ended tasks, the latest first."""
+        """Yield the keys of finished tasks, newest first."""
         return merge(*map(reversed, self.finished.values()), reverse=True)
 
     def queue_key(self, task: Task) -> int:
-        """Return the key that the task has in the queue, or would have if it were there."""
+        """Return a task's queue key, whether or not it is queued."""
         return queue_key(task, self._ageing_ms)
 
     def rebuild_queue(self, ageing_ms: int, tasks: TaskTable) -> None:
-        """Sort the queue again after ``ageing_ms`` has changed."""
+        """Re-sort the queue after a change to ``ageing_ms``."""
         self._ageing_ms = ageing_ms
         for cls, keys in self.queue.items():
             self.queue[cls] = OrderedKeys([queue_key(tasks[key_task_id(key)], ageing_ms) for key in keys])
 
     def add_task(self, task: Task, count: int = 1) -> None:
-        """Add the record of a task. ``State`` counts its inputs and its blobs.
+        """Index a task. ``State`` accounts for its inputs and blobs separately.
 
         Args:
-            count: for a pending task, the number of similar ones from its id on. Their keys are consecutive.
+            count: bulk-insert this many similar pending tasks with consecutive ids, and therefore consecutive keys.
         """
         state = task.state
         if task.spec.client and not state.terminal:
@@ -303,7 +300,7 @@ class Indexes:
             self.schedules_by_owner.setdefault(task.spec.owner, set()).add(task.id)
 
     def remove_task(self, task: Task) -> None:
-        """Remove the record of a task."""
+        """Unindex a task."""
         state = task.state
         if task.spec.client and not state.terminal:
             _remove_from(self.clients, task.spec.client, task.id)
@@ -331,7 +328,7 @@ class Indexes:
             _remove_from(self.schedules_by_owner, task.spec.owner, task.id)
 
     def _job_entries(self, task: Task) -> Iterator[tuple[OrderedKeys[int], int]]:
-        """Yield the indexes that list a task under a job, each with the id of this job."""
+        """Yield (index, job id) for each per-job index entry of a task."""
         if task.state.terminal:
             return
         for job_id in task.counts_in:
@@ -365,7 +362,7 @@ class Indexes:
                 self.revivable.remove(dependency_key(dep.target, dep.job, task.id))
 
     def count_job(self, job: Job, by: Literal[1, -1]) -> None:
-        """Add the size of a job, or remove it."""
+        """Add or subtract a job's size."""
         if job.finished_at_ms:
             self.finished_sizes.add(job.owner, by * job.size_bytes)
         else:
@@ -382,7 +379,7 @@ class Indexes:
             limit = self.limits.setdefault(name, Limit(maximum, OrderedKeys()))
             if by > 0:
                 limit.task_ids.add(task.id, by)
-                limit.maximum = maximum  # it changes if a schedule replaces the only task with this limit
+                limit.maximum = maximum  # changes when a schedule replaces the limit's only task
             else:
                 limit.task_ids.remove(task.id)
             if task.current is not None:
@@ -395,17 +392,17 @@ class Indexes:
             self.limits_by_owner[task.spec.owner] = counts
 
     def remove_holders(self, key: int, holders: tuple[str, ...]) -> None:
-        """Record that a blob does not have exactly these holders any more."""
+        """Remove a blob from its previous replica set."""
         self.blobs_by_holders[holders].remove(key)
         if not self.blobs_by_holders[holders]:
             del self.blobs_by_holders[holders]
 
     def use_blob(self, key: int, count: int = 1) -> None:
-        """Record that more tasks or names refer to a blob."""
+        """Increment a blob's reference count."""
         self.blob_refcounts[key] = self.blob_refcounts.get(key, 0) + count
 
     def release_blob(self, key: int) -> None:
-        """Record that a task or a name does not refer to a blob any more."""
+        """Decrement a blob's reference count."""
         remaining = self.blob_refcounts[key] - 1
         if remaining:
             self.blob_refcounts[key] = remaining
@@ -413,41 +410,39 @@ class Indexes:
             del self.blob_refcounts[key]
 
     def find_dependents(self, target: int, job: bool, *, revivable: bool = False) -> list[int]:
-        """Return the ids of the pending or the revivable tasks that depend on a task or a job, in ascending order."""
+        """Return the sorted ids of a task's or job's pending dependents, or of its ``revivable`` ones."""
         low, high = dependency_key(target, job, 0), dependency_key(target, job, _ID_MASK)
         return [
             key_task_id(key) for key in (self.revivable if revivable else self.dependents).between(low, high)
         ]
 
     def has_dependents(self, job: Job) -> bool:
-        """Return whether tasks outside of a job depend on it.
+        """Return whether a job has external dependents.
 
-        With ``max_running``, its own tasks depend on it, too. All others were submitted later, so their ids are higher.
+        Under ``max_running``, a job's own tasks also depend on it. External ones were submitted later and have higher
+        ids.
         """
         first = dependency_key(job.id, True, job.task_ids.stop)
         return bool(self.dependents.between(first, dependency_key(job.id, True, _ID_MASK), 1))
 
     def remove_dependency(self, task: Task, target: int, job: bool) -> None:
-        """Remove the dependency of a task on this target.
-
-        ``task`` is the new record, which does not contain the dependency any more.
-        """
+        """Unindex a task's dependency on ``target``. ``task`` is the updated record, without that dependency."""
         self.dependents.remove(dependency_key(target, job, task.id))
         if not task.after:
             self._add_ready(task)
 
     def due(self, now_ms: int) -> int | None:
-        """Return the id of a delayed task that may start at this time, or None."""
+        """Return the id of a delayed task that is due, or None."""
         key = self.delayed.first
         return None if key is None or key_order(key) > now_ms else key_task_id(key)
 
     def release(self, task: Task) -> None:
-        """Put a delayed task into the queue, because it may start now."""
+        """Move a due task from ``delayed`` to the queue."""
         self.delayed.remove(task_key(task.not_before_ms, task.id))
         self._enqueue(task)
 
     def add_node(self, node: Node) -> None:
-        """Add the record of a node."""
+        """Index a node."""
         if node.reserved:
             self.prefetching.add(node.name)
         if node.is_available:
@@ -461,7 +456,7 @@ class Indexes:
             self.evictable.add((node.forget_at_ms, node.name))
 
     def remove_node(self, node: Node) -> None:
-        """Remove the record of a node."""
+        """Unindex a node."""
         if node.reserved:
             self.prefetching.remove(node.name)
         if node.is_available:
@@ -475,7 +470,7 @@ class Indexes:
             self.evictable.remove((node.forget_at_ms, node.name))
 
     def relabel(self, old: Node | None, new: Node | None) -> None:
-        """Update the index of labels. Labels rarely change, so ``add_node`` does not do this."""
+        """Update the label index. Separate from ``add_node`` because labels rarely change."""
         if old is not None:
             for label in old.all_labels:
                 names = self.labelled[label]
@@ -526,26 +521,26 @@ class Indexes:
 def tasks_for_job(
     keys: OrderedKeys[int], job_id: int, first_task_id: int = 0, limit: int | None = None
 ) -> list[int]:
-    """Return the ids from ``first_task_id`` on that an index lists under a job."""
+    """Return a job's task ids from a per-job index, starting at ``first_task_id``."""
     return list(
         map(key_task_id, keys.between(task_key(job_id, first_task_id), task_key(job_id, _ID_MASK), limit))
     )
 
 
 def _remove_from(groups: dict[str, set[int]], name: str, task_id: int) -> None:
-    """Remove a task from a group, and the group if it is empty then."""
+    """Remove a task from a group, dropping the group once it is empty."""
     groups[name].remove(task_id)
     if not groups[name]:
         del groups[name]
 
 
 def blob_key(digest: str) -> int:
-    """Return the key of a blob in ``State.blobs`` and in ``Indexes.blob_refcounts``."""
+    """Return a blob's key in ``State.blobs`` and ``Indexes.blob_refcounts``."""
     return int(digest, 16)
 
 
 def result_blobs(task: Task) -> list[int]:
-    """Return the keys of the blobs that a task has returned: its result, if that is a blob, and its output files."""
+    """Return the blob keys of a task's output files and, unless it is inline, its result."""
     keys = [blob_key(ref.digest) for _, ref in task.output_files]
     if isinstance(task.result, BlobRef):
         keys.append(blob_key(task.result.digest))
@@ -553,10 +548,10 @@ def result_blobs(task: Task) -> list[int]:
 
 
 def referenced_blobs(task: Task) -> list[int]:
-    """Return the keys of the blobs that a task needs: result, output files and, until it has ended, input files.
+    """Return the keys of the blobs a task references: its inputs until it finishes, then its results.
 
-    A failed task can be submitted again, so it still needs its payload and its input files. A running task also needs
-    the blobs that its attempt has stored.
+    A failed task retains its payload and input files for a retry. A running task also pins the blobs its attempt has
+    uploaded.
     """
     spec, finished = task.spec, task.state.terminal
     keys = result_blobs(task) if finished else [blob_key(file.digest) for file in spec.received]
@@ -570,28 +565,24 @@ def referenced_blobs(task: Task) -> list[int]:
 
 
 def queue_deadline_ms(task: Task) -> int | None:
-    """Return the cluster time at which the queue timeout of a pending task passes.
+    """Return the cluster time at which a pending task's queue timeout expires.
 
-    None if the task has no queue timeout, is paused, or has already started once. A reserved attempt that ended before
-    its slot became free does not count as a start.
+    None if the task has no queue timeout, is paused, or has started before. A prefetched attempt that never ran does
+    not count as a start.
     """
     if not task.spec.queue_timeout_ms or task.spec.paused:
         return None
     if any(attempt.occupied_at_ms or attempt.started_at_ms for attempt in task.attempts):
         return None
     if task.attempts and task.attempts[0].number > 1:
-        # The task's record contains only its last attempts. An earlier one may have started, so the queue timeout does
-        # not apply.
+        # The attempt history is truncated, and an evicted attempt may have started.
         return None
     may_start_at_ms = max(task.submitted_at_ms, task.not_before_ms)
     return min(may_start_at_ms + task.spec.queue_timeout_ms, MAX_TIME_MS)
 
 
 def run_deadline_ms(task: Task) -> int | None:
-    """Return the cluster time at which the run timeout of a running task passes.
-
-    None if the task has no run timeout or has already been asked to stop.
-    """
+    """Return the cluster time at which a running task times out; None if it has no timeout or is already stopping."""
     attempt = task.attempts[-1]
     if not task.spec.run_timeout_ms or attempt.stopping is not None:
         return None
@@ -616,7 +607,7 @@ def _unready_key(node: Node) -> tuple[int, str]:
 
 
 class Comparable(Protocol):
-    """A type whose values can be compared with ``<``."""
+    """A type that supports ``<``."""
 
     def __lt__(self, other: Any, /) -> bool: ...
 
@@ -626,11 +617,11 @@ K = TypeVar("K", bound=Comparable)
 _BLOCK = 512
 
 
-class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
-    """A set of keys in ascending order, stored as a list of short sorted lists.
+class OrderedKeys(Generic[K]):  # noqa:PLW1641  # mutable, hence unhashable
+    """A sorted set, stored as a list of short sorted blocks.
 
-    The cost of an operation hardly grows with the number of keys. A removed key leaves no trace, so an index that is
-    rebuilt from a snapshot is equal to the original.
+    Operations take nearly constant time. Removal leaves no tombstones, so an index rebuilt from a snapshot equals the
+    original.
 
     Invariants: no block is empty or longer than ``2 * _BLOCK``; ``_maxes[i]`` is the last key of block i.
     """
@@ -662,7 +653,7 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
             yield from reversed(block)
 
     def between(self, low: K, high: K, limit: int | None = None) -> list[K]:
-        """Return the keys from ``low`` to ``high``, both included, in ascending order; at most the first ``limit``."""
+        """Return up to ``limit`` keys from the closed interval [``low``, ``high``], in ascending order."""
         keys: list[K] = []
         for i in range(bisect_left(self._maxes, low), len(self._blocks)):
             block = self._blocks[i]
@@ -673,7 +664,7 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
         return keys[:limit]
 
     def count_below(self, key: K) -> int:
-        """Return how many keys are smaller than this one."""
+        """Return the number of keys less than ``key``."""
         i = bisect_left(self._maxes, key)
         below = sum(map(len, self._blocks[:i]))
         return below if i == len(self._blocks) else below + bisect_left(self._blocks[i], key)
@@ -684,10 +675,10 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
         return self._blocks[0][0] if self._blocks else None
 
     def add(self, key: K, count: int = 1) -> None:
-        """Add a key, or this many consecutive integers from ``key`` on. None of them may be in the set."""
+        """Insert a key, or ``count`` consecutive integers starting at ``key``. They must not already be present."""
         self._count += count
         if count == 1 and self._blocks and (block := self._blocks[-1])[0] < key and len(block) < 2 * _BLOCK:
-            insort(block, key)  # most keys are times or ids, and so among the highest so far
+            insort(block, key)  # fast path: most keys are timestamps or ids, which land near the end
             self._maxes[-1] = block[-1]
             return
         if not self._blocks:

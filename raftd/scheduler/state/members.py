@@ -1,4 +1,4 @@
-"""The records of the members: the nodes that take part in consensus."""
+"""Cluster membership records."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from enum import IntEnum
 from raftd.scheduler.state.model import NodeRole, Record
 
 FIRST_EPOCH = 1
-"""The epoch of a new, empty cluster. One that was made from a backup has a higher epoch."""
+"""The epoch of a newly bootstrapped cluster. Restoring from a backup increases it."""
 
 
 class Member(Record):
-    """A node that is a member from the start of the cluster."""
+    """An initial cluster member."""
 
     name: str
     store_id: int
@@ -20,7 +20,7 @@ class Member(Record):
 
 
 class Genesis(Record):
-    """The first log entry of every cluster, which each founding member writes at its first start."""
+    """The bootstrap entry. Each initial member writes it at log index 1 on first start."""
 
     cluster_id: int
     epoch: int
@@ -28,21 +28,21 @@ class Genesis(Record):
 
 
 class Standing(IntEnum):
-    """Whether a member votes in the current configuration."""
+    """A member's voting status in the current configuration."""
 
     VOTER = 1
-    LEARNER = 2  # receives the log and does not vote
-    LEAVING = 3  # votes only in the old configuration of a membership change, and is then removed
+    LEARNER = 2  # replicates the log without voting
+    LEAVING = 3  # votes only in the outgoing half of a joint configuration, and is then removed
 
 
 class MemberRecord(Record):
-    """A store that takes part in consensus.
+    """A voter or learner.
 
     Attributes:
-        promote: whether this learner becomes a voter when it has caught up.
-        replaces: id of the member that is removed when this store becomes a voter; 0 for none.
-        by: who has added it, or who removes it if it is leaving (``commands.Cancel``).
-        departing: whether the leader prepares its removal (``raftd.leader.decommission``).
+        promote: whether to promote this learner once it has caught up.
+        replaces: the id of the member to remove when this store becomes a voter; 0 for none.
+        by: who added the member or, if it is leaving, who removed it (``commands.Cancel``).
+        departing: whether it is being decommissioned (``raftd.leader.decommission``).
     """
 
     name: str
@@ -56,10 +56,10 @@ class MemberRecord(Record):
 
     @property
     def voter(self) -> bool:
-        """Whether the member votes in the current configuration, in either half of a joint one."""
+        """Whether the member votes, counting both halves of a joint configuration."""
         return self.standing is not Standing.LEARNER
 
     @property
     def role(self) -> NodeRole:
-        """The role of the member's node."""
+        """The corresponding node role."""
         return NodeRole.VOTER if self.voter else NodeRole.LEARNER

@@ -1,7 +1,7 @@
-"""The slots of a node while an entry is applied.
+"""Write buffering for slot updates.
 
-One entry can start and end hundreds of attempts on a node. So the commands for attempts change only lists
-(``NodeSlots``). The record of the node is replaced once, after the last command of the entry.
+One log entry can start and finish hundreds of attempts on a node. Commands therefore mutate a ``NodeSlots``, and the
+immutable node record is replaced once, after the entry's last command.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from raftd.scheduler.state.model import Node
 
 
 class NodeSlots:
-    """The slots of one node while an entry is applied.
+    """A mutable copy of a node's slots, used while applying an entry.
 
-    When the task that runs on a slot has ended, no task runs there until ``promote`` starts the next reserved one.
+    A vacated slot stays idle until ``promote`` starts its next prefetched task.
 
     Attributes:
-        node: the record of the node. Its slots are still those from before the entry.
-        executing: for each slot, the id of the running task, or None.
-        reserved: for each slot, the ids of the reserved tasks, the next one first.
-        waiting: ids of the tasks that wait for other tasks.
-        ended_at_ms: for each slot, when its last attempt ended.
-        changed: whether the record of the node must be replaced.
+        node: the node record, with its slots as they were before the entry.
+        executing: per slot, the id of the running task, or None.
+        reserved: per slot, the queue of prefetched task ids.
+        waiting: ids of the tasks blocked on other tasks.
+        ended_at_ms: per slot, when the last attempt finished.
+        changed: whether the node record needs to be rewritten.
     """
 
     __slots__ = ("changed", "ended_at_ms", "executing", "node", "reserved", "waiting")
@@ -38,14 +38,14 @@ class NodeSlots:
         self.changed = False
 
     def is_occupied(self, slot: int) -> bool:
-        """Return whether a task runs on the slot or waits for it."""
+        """Return whether a slot has a running or prefetched task."""
         return self.executing[slot] is not None or bool(self.reserved[slot])
 
     def has_capacity(self, count: int) -> bool:
-        """Return whether tasks may occupy this many more slots.
+        """Return whether ``count`` more slots may be occupied.
 
-        A task that waits for other tasks keeps its slots. The node adds slots for tasks that run in the meantime
-        (``Node.added_slots``). The tasks that do not wait may occupy at most ``Node.slots`` slots.
+        Blocked tasks keep their slots, and the node adds slots to compensate (``Node.added_slots``). Unblocked tasks
+        may occupy at most ``Node.slots``.
         """
         if not self.node.added_slots:
             return True
@@ -56,23 +56,23 @@ class NodeSlots:
         return sum(busy) + count <= self.node.slots
 
     def set_waiting(self, task_ids: Iterable[int]) -> None:
-        """Set which tasks wait for other tasks."""
+        """Replace the set of blocked tasks."""
         self.changed = True
         self.waiting = tuple(task_ids)
 
     def run(self, slots: Sequence[int], task_id: int) -> None:
-        """Let a task run on these slots, which must be free."""
+        """Assign a task to ``slots``, which must be free."""
         self.changed = True
         for slot in slots:
             self.executing[slot] = task_id
 
     def reserve(self, slot: int, task_id: int) -> None:
-        """Add a task to the end of the queue of an occupied slot. The task is then called reserved."""
+        """Append a task to a busy slot's prefetch queue."""
         self.changed = True
         self.reserved[slot].append(task_id)
 
     def remove(self, slots: Sequence[int], task_id: int) -> None:
-        """Remove a task that is running on these slots, or reserved on the first of them."""
+        """Remove a task that is running on ``slots`` or prefetched to the first of them."""
         self.changed = True
         if self.executing[slots[0]] == task_id:
             for slot in slots:
@@ -81,7 +81,7 @@ class NodeSlots:
             self.reserved[slots[0]].remove(task_id)
 
     def retain_only(self, kept: Collection[int], now_ms: int) -> None:
-        """Remove all tasks except these, which must be running. The slots of the others become free now."""
+        """Remove all tasks except the running tasks in ``kept``, freeing their slots as of ``now_ms``."""
         self.changed = True
         for slot, task_id in enumerate(self.executing):
             self.reserved[slot].clear()
@@ -92,11 +92,10 @@ class NodeSlots:
     def record_run(
         self, slots: Sequence[int], started_at_ms: int, ended_at_ms: int, now_ms: int
     ) -> tuple[int, int]:
-        """Record when an attempt has run on these slots. Return both times, corrected if they are impossible.
+        """Record an attempt's start and end times, and return them adjusted for causality.
 
-        The leader computes them from a message of the executor. A message can be late, or can go to another leader than
-        the message before it. Then the times of two attempts seem to overlap, although the second one started after the
-        first had ended. So move the second one to after the first.
+        The leader derives the times from executor messages, which can be delayed or reach different leaders.
+        Consecutive attempts on a slot may then appear to overlap, in which case the later one is shifted forward.
         """
         started_at_ms = min(started_at_ms, now_ms)
         overlap_ms = max(0, max([self.ended_at_ms[slot] for slot in slots]) - started_at_ms)
@@ -107,7 +106,7 @@ class NodeSlots:
         return started_at_ms, ended_at_ms
 
     def promote(self) -> list[int]:
-        """Let the next reserved task of each free slot run; return the ids of these tasks."""
+        """Start the next prefetched task on each free slot, and return the started task ids."""
         promoted = []
         for slot, queue in enumerate(self.reserved):
             if queue and self.executing[slot] is None:
@@ -116,7 +115,7 @@ class NodeSlots:
         return promoted
 
     def to_record(self, index: int) -> Node:
-        """Return the new record of the node."""
+        """Return the updated node record."""
         added_slots = self._resize() if self.waiting or self.node.added_slots else 0
         reserved = tuple(map(tuple, self.reserved)) if any(self.reserved) else ()
         return replace(
@@ -130,11 +129,7 @@ class NodeSlots:
         )
 
     def _resize(self) -> int:
-        """Add a slot for each running task that waits for other tasks. Remove added slots that are not needed.
-
-        Returns:
-            The number of added slots.
-        """
+        """Grow or shrink the slot lists to compensate for blocked tasks. Return the new ``Node.added_slots``."""
         assigned = {*self.executing, *(task_id for queue in self.reserved for task_id in queue)}
         self.waiting = tuple(task_id for task_id in self.waiting if task_id in assigned)
         needed = self.node.slots + sum(task_id in self.waiting for task_id in self.executing)
@@ -144,6 +139,6 @@ class NodeSlots:
         while len(self.executing) < needed:
             self.executing.append(None)
             self.reserved.append([])
-        # Keep the times of removed slots: if one is added again, its next attempt must begin after the last one.
+        # Keep removed slots' timestamps, so that attempts on a re-added slot cannot overlap earlier ones.
         self.ended_at_ms += [0] * (needed - len(self.ended_at_ms))
         return len(self.executing) - self.node.slots

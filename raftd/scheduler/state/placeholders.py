@@ -1,4 +1,4 @@
-"""The texts of a task that contain its array index or its values: arguments, names of files, and its title."""
+"""Placeholder expansion in the arguments, file names and titles of array tasks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MODIFIERS: dict[str, Callable[[str], str]] = {
     "//": _dirname,
     "/.": lambda path: _strip_extension(path.rpartition("/")[2]),
 }
-"""What can follow the name in a placeholder, and the part of the value that it stands for, as in GNU parallel.
+"""Path modifiers that may follow a placeholder's name, as in GNU parallel.
 
 For ``in/a.txt``, ``{.}`` is ``in/a``, ``{/}`` is ``a.txt``, ``{//}`` is ``in``, and ``{/.}`` is ``a``.
 """
@@ -35,10 +35,10 @@ For ``in/a.txt``, ``{.}`` is ``in/a``, ``{/}`` is ``a.txt``, ``{//}`` is ``in``,
 
 @lru_cache(64)
 def placeholders(names: tuple[str, ...]) -> Mapping[str, tuple[str, str]]:
-    """Return the placeholders for values with these names, each with its name and its key in ``MODIFIERS``.
+    """Map each valid placeholder to its (parameter name, modifier).
 
     Args:
-        names: the names of the parameters of an array. Without a parameter that has no name, ``{}`` is the index.
+        names: the array's parameter names. Without an unnamed parameter, ``{}`` is the array index.
     """
     return {f"{{{name}{mod}}}": (name, mod) for name in names or ("",) for mod in MODIFIERS} | {
         "{}": ("", "")
@@ -46,13 +46,13 @@ def placeholders(names: tuple[str, ...]) -> Mapping[str, tuple[str, str]]:
 
 
 def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
-    """Replace ``{lr}`` by the value with the name ``lr``, and ``{}`` by the value without a name.
+    """Expand placeholders: ``{lr}`` to the parameter ``lr``, and ``{}`` to the unnamed parameter or else the index.
 
-    If there is no value without a name, ``{}`` is replaced by the array index. ``{.}``, ``{lr.}`` and the other
-    ``MODIFIERS`` are replaced, too. All other text stays as it is, also ``${lr}`` and braces in the values.
+    ``MODIFIERS`` apply, as in ``{.}`` and ``{lr.}``. Everything else is left intact, including ``${lr}`` and braces
+    inside values.
 
     Args:
-        index: the array index; None if the task is not part of an array. Then nothing is replaced.
+        index: the array index. None, for a task outside an array, disables expansion.
     """
     if index is None or "{" not in text:
         return text
@@ -67,35 +67,35 @@ def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
 
 
 def has_placeholder(text: str, array: ArraySpec) -> bool:
-    """Return whether a text differs between the tasks of an array."""
+    """Return whether ``text`` contains any of the array's placeholders."""
     return any(placeholder in text for placeholder in placeholders(array.names))
 
 
 @lru_cache(64)
 def placeholder_regex(texts: tuple[str, ...]) -> re.Pattern[str]:
-    """Return the pattern that finds these placeholders. It leaves ``${lr}`` to the shell."""
+    """Compile a regex that matches these placeholders, but not shell variables such as ``${lr}``."""
     return re.compile(r"(?!(?<=\$)\{\w)(?:" + "|".join(map(re.escape, texts)) + ")")
 
 
 def fill_all(texts: tuple[str, ...], task: Task) -> tuple[str, ...]:
-    """Return texts of the task's spec with its array index or its values."""
+    """Expand placeholders in several strings from a task's spec."""
     if task.array_index is None:
         return texts
     return tuple([fill(text, task.array_index, task.values) for text in texts])
 
 
 def fill_one(text: str, task: Task) -> str:
-    """Do the same as ``fill_all`` for one text."""
+    """Expand placeholders in one string from a task's spec."""
     return fill(text, task.array_index, task.values)
 
 
 def task_args(task: Task) -> tuple[str, ...]:
-    """Return the arguments of a task, with its array index or its values."""
+    """Return a task's arguments with placeholders expanded."""
     return fill_all(task.spec.args, task)
 
 
 def format_values(values: Sequence[Value]) -> str:
-    """Return what distinguishes a task from the others of its array: ``lr=0.1 depth=3``, or the first cell of a row."""
+    """Format parameter values as a label, such as ``lr=0.1 depth=3``. A zipped row is shown as its first cell."""
     parts = []
     for position, value in enumerate(values, 1):
         if not value.zipped:
@@ -105,11 +105,11 @@ def format_values(values: Sequence[Value]) -> str:
 
 
 def task_title(task: Task) -> str:
-    """Return how a task is shown to people: its name, or its program and arguments, in at most ``MAX_TITLE_CHARS``.
+    """Return a task's display title: its name or command line, truncated to ``MAX_TITLE_CHARS``.
 
-    If this text would be the same for all tasks of an array, the index or the values follow: ``encode[7]``,
-    ``convert a.png``, ``train lr=0.1 depth=3``. The command for a row of a table is often cut off in lists, so the
-    first cell comes before it: ``liver: bwa mem ref.fa l7.fq``.
+    If all tasks in an array would share a title, the index or values are appended: ``encode[7]``, ``convert a.png``,
+    ``train lr=0.1 depth=3``. Listings often truncate the command for a CSV row, so its first cell is prepended instead:
+    ``liver: bwa mem ref.fa l7.fq``.
     """
     spec = task.spec
     parts = _title_parts(spec)
@@ -126,7 +126,7 @@ def task_title(task: Task) -> str:
 
 
 def array_title(spec: TaskSpec) -> str:
-    """Return the title of an array: the name of its tasks, or their program and arguments with ``{}``."""
+    """Return an array's display title: the task name or command line, with placeholders unexpanded."""
     return _truncate(" ".join(_title_parts(spec)))
 
 
@@ -137,7 +137,5 @@ def _title_parts(spec: TaskSpec) -> tuple[str, ...]:
 
 
 def _truncate(title: str) -> str:
-    title = (
-        from_utf8(title).encode(errors="backslashreplace").decode()
-    )  # shows a byte that is not UTF-8 as \udce9
+    title = from_utf8(title).encode(errors="backslashreplace").decode()  # non-UTF-8 bytes show as \udce9
     return title if len(title) <= MAX_TITLE_CHARS else title[: MAX_TITLE_CHARS - 3] + "..."

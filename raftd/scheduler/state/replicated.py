@@ -1,7 +1,7 @@
-"""The replicated state, its methods for changes, and the context in which one entry is applied.
+"""The replicated state, and the context for applying one log entry to it.
 
-``State`` stores records and keeps the indexes up to date. The rules of the scheduler are in the modules that
-``machine`` calls; only these may change the state.
+``State`` stores the records and maintains their indexes. It implements no scheduling policy, and only
+``raftd.scheduler.rules`` may mutate it.
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ from raftd.scheduler.state.replies import (
 from raftd.scheduler.state.tables import PackedTask, RequestTable, Table, TaskTable, similar_runs
 
 BLOB_BUCKETS = 251
-"""The number of chunks in the table of blobs. It is a prime number, which spreads the keys evenly."""
+"""Hash buckets in the blob table; a prime, to spread keys evenly."""
 
 
 class Counters(Record):
-    """Counters that only grow.
+    """Monotonic counters.
 
     Attributes:
-        token: the field ``counter`` of the last ``FencingToken``.
-        next_request: number of the next request record.
-        oldest_request: number of the oldest request record that has not expired.
+        token: the ``counter`` of the last fencing token issued.
+        next_request: the sequence number of the next request record.
+        oldest_request: the sequence number of the oldest unexpired request record.
     """
 
     token: int = 0
@@ -72,7 +72,7 @@ class Counters(Record):
 
 
 class Head(Record):
-    """The parts of the state that are not in a table. ``State`` describes them."""
+    """The snapshot of all ``State`` attributes other than the tables."""
 
     genesis: Genesis
     applied_index: int
@@ -92,9 +92,9 @@ class Head(Record):
 
 @dataclass(frozen=True, slots=True)
 class FrozenState:
-    """An immutable view of the state at one moment, for a snapshot.
+    """A point-in-time view of the state, for snapshots.
 
-    The chunks of the tables are shared with the live state: do not change them.
+    Table chunks are shared with the live state and must not be modified.
     """
 
     head: Head
@@ -108,23 +108,23 @@ class FrozenState:
 
 
 class State:
-    """The whole replicated state.
+    """The scheduler's replicated state.
 
     Attributes:
-        cluster_time_ms: the latest time of any applied entry. It never goes back.
-        dates: converts cluster time to dates for users.
-        kinds: all task kinds that any node has ever offered, in the order of their appearance.
-        members: the stores that take part in consensus, in the order in which they were added.
-        removed_stores: ids of stores that were removed. They can never be members or executors again.
-        lacking_output: by the name of each departing or removed member that has handed over its output, how many
-            outputs it could not hand over, plus those of the attempts that have ended on it since then.
-        nodes: nodes by name, in the order of their registration.
-        invitations: the tokens of persons and workers, oldest first. Some may have expired or been withdrawn.
-        keys: the keys that sign certificates.
-        withdrawn_owners: the persons who may not submit any more, and so neither may their tasks.
-        blob_names: names of blobs, oldest first. Removed names stay here, so that they never refer to other bytes.
-        arrays: the large arrays by job id, oldest first.
-        format: the format that the cluster uses (``raftd.base.formats``). It never goes back.
+        cluster_time_ms: the highest timestamp of any applied entry.
+        dates: converts cluster time to wall-clock time for display.
+        kinds: every task kind ever advertised by a node, in order of first appearance.
+        members: voters and learners, in the order they were added.
+        removed_stores: ids of removed stores, which may never rejoin as members or executors.
+        lacking_output: per departing or removed member that has completed a handoff, the number of outputs left behind,
+            including those of attempts that have finished there since.
+        nodes: nodes by name, in registration order.
+        invitations: oldest first, possibly including expired and revoked ones.
+        keys: the certificate signing keys.
+        withdrawn_owners: revoked users. Neither they nor their tasks may submit.
+        blob_names: oldest first, including tombstones that prevent rebinding a removed name.
+        arrays: large arrays by job id, oldest first.
+        format: the cluster's active format (``raftd.base.formats``). It never decreases.
     """
 
     __slots__ = (
@@ -184,17 +184,17 @@ class State:
 
     @property
     def cluster_id(self) -> int:
-        """The id of the cluster; 0 before the genesis entry is applied."""
+        """The cluster id; 0 until the bootstrap entry is applied."""
         return self.genesis.cluster_id
 
     @property
     def epoch(self) -> int:
-        """The epoch of the cluster, which is the first part of every fencing token."""
+        """The cluster epoch, the first component of every fencing token."""
         return self.genesis.epoch
 
     @property
     def pending_count(self) -> int:
-        """The number of tasks that users see as pending, also those of large arrays that have no records yet."""
+        """The number of pending tasks, including prefetched and unmaterialized ones."""
         count = self.indexes.pending_count
         for job_id in self.arrays:
             job = self.jobs[job_id]
@@ -203,26 +203,26 @@ class State:
 
     @property
     def awaits_uncordon(self) -> bool:
-        """Whether the cluster was made from a backup, and no node takes tasks yet. The old cluster may still run."""
+        """Whether a restored cluster has no ready node yet. The original cluster may still be running."""
         return bool(self.settings.cordon_new_nodes) and not any(node.is_ready for node in self.nodes.values())
 
     def schedules(self) -> Iterator[tuple[Task, Schedule]]:
-        """Yield the schedules that have not ended, in the order of their next dates. They may be changed meanwhile."""
+        """Yield the active schedules by next due date. The caller may update them while iterating."""
         for task in [self.tasks[key_task_id(key)] for key in self.indexes.schedules]:
             assert task.schedule is not None
             yield task, task.schedule
 
     def schedules_by_owner(self, owner: str) -> list[tuple[Task, Schedule]]:
-        """Return the schedules of one owner that have not ended, the oldest first."""
+        """Return an owner's active schedules, oldest first."""
         tasks = [self.tasks[task_id] for task_id in sorted(self.indexes.schedules_by_owner.get(owner, ()))]
         return [(task, task.schedule) for task in tasks if task.schedule is not None]
 
     def valid_invitations(self, now_ms: int) -> dict[str, Invitation]:
-        """Return the invitations that have neither expired nor been withdrawn, by id."""
+        """Return the invitations that are neither expired nor revoked, by id."""
         return {invitation.id: invitation for invitation in self.invitations if invitation.is_valid(now_ms)}
 
     def advance_clock(self, time_ms: int) -> None:
-        """Advance the cluster time, never backwards, and put the delayed tasks that may start now into the queue."""
+        """Advance cluster time monotonically, and enqueue delayed tasks that have become due."""
         if time_ms <= self.cluster_time_ms:
             return
         indexes = self.indexes
@@ -231,14 +231,11 @@ class State:
         self.cluster_time_ms = indexes.now_ms = time_ms
 
     def add_clock_reading(self, time_ms: int, date_ms: int) -> None:
-        """Store which date the leader's wall clock showed at a cluster time, to convert cluster times to dates.
-
-        Call ``advance_clock`` afterwards.
-        """
+        """Record the leader's wall-clock time at a cluster time. Call this before ``advance_clock``."""
         self.dates = self.dates.with_reading(max(time_ms, self.cluster_time_ms), date_ms)
 
     def add_task(self, task: Task) -> None:
-        """Add a new task."""
+        """Insert a new task."""
         self.tasks.put(task.id, task)
         self.indexes.add_task(task)
         for key in referenced_blobs(task):
@@ -249,13 +246,13 @@ class State:
             self.indexes.inputs.count(task, +1)
 
     def add_similar(self, tasks: Sequence[Task], packed: Sequence[PackedTask] = ()) -> None:
-        """Add pending tasks, and update each index only once.
+        """Bulk-insert pending tasks, updating each index only once.
 
-        Their ids must be consecutive, and higher than all others. They may differ only in their request ids, arguments
-        and inline payloads, and in their indexes and values in an array.
+        Their ids must be consecutive and above all existing ids. They may differ only in request id, arguments, inline
+        payload, array index and parameter values.
 
         Args:
-            packed: the same tasks as ``tables.pack`` encodes them, if the caller has that.
+            packed: their ``tables.pack`` encodings, if already available.
         """
         self.tasks.add_pending(tasks, packed, self.indexes.count(TaskState.PENDING))
         self.indexes.add_task(tasks[0], len(tasks))
@@ -264,7 +261,7 @@ class State:
         self.indexes.inputs.add_similar(tasks)
 
     def replace_task(self, old: Task, new: Task) -> None:
-        """Replace the record of a task."""
+        """Replace a task record, updating indexes, size accounting and blob references."""
         self.indexes.remove_task(old)
         self.tasks.put(new.id, new)
         self.indexes.add_task(new)
@@ -274,9 +271,9 @@ class State:
         elif new.spec is not old.spec or new.values != old.values:
             self.indexes.inputs.count(old, -1)
             self.indexes.inputs.count(new, +1)
-        # Other changes, such as the start of an attempt, do not change which blobs a task needs. Counting them again
-        # would slow down every call and program, because their environments are blobs. Here and above, `is` only saves
-        # time: counting an equal spec again changes nothing.
+        # Other updates, such as starting an attempt, leave blob references unchanged. Recounting would slow down every
+        # call and program, since their runtime environments are blobs. Here and above, `is` only saves time: recounting
+        # an equal spec is a no-op.
         if new.state.terminal or new.spec is not old.spec or new.stored != old.stored:
             before, after = referenced_blobs(old), referenced_blobs(new)
             if before != after:
@@ -285,23 +282,23 @@ class State:
                 self._release_blobs(before)
 
     def amend_task(self, old: Task, new: Task) -> None:
-        """Replace the record of a task by one with the same state and blobs, and the same spec if it is unfinished."""
+        """Replace a task record without changing its state, its blobs or, if it is unfinished, its spec."""
         self.indexes.remove_task(old)
         self.tasks.put(new.id, new)
         self.indexes.add_task(new)
         self.expiry.amend_task(old, new)
 
     def effective_task(self, task_id: int) -> Task | None:
-        """Return a task, or the newest retry that has replaced it. None if one of these records was deleted."""
+        """Follow a task's retry chain to its end. Return None if any record in the chain was deleted."""
         task = self.tasks.get(task_id)
         while task is not None and task.replaced_by is not None:
             task = self.tasks.get(task.replaced_by)
         return task
 
     def unfinished_retries(self, job: Job, *, standalone_only: bool = False) -> list[int]:
-        """Return the retries in a job that have not ended, or only those that have no job of their own.
+        """Return the ids of a job's unfinished retries, optionally only those without a job of their own.
 
-        The tasks that the job reuses have lower ids, and are left out: they belong to an earlier job.
+        Reused tasks belong to an earlier job, and are excluded by their lower ids.
         """
         others = (
             [] if standalone_only else tasks_for_job(self.indexes.counted_in_jobs, job.id, job.first_task_id)
@@ -309,26 +306,26 @@ class State:
         return others + tasks_for_job(self.indexes.counted_standalone, job.id, job.first_task_id)
 
     def remove_dependency(self, new: Task, target: int, job: bool) -> None:
-        """Replace the record of a pending task by ``new``, which no longer depends on the task or job ``target``."""
+        """Replace a pending task with ``new``, which no longer depends on the task or job ``target``."""
         self.tasks.put(new.id, new)
         self.indexes.remove_dependency(new, target, job)
 
     def add_stored(self, task: Task, digest: str) -> None:
-        """Keep a blob until the current attempt of a task has ended. Idempotent."""
+        """Pin a blob until the task's current attempt finishes. Idempotent."""
         if digest not in task.stored:
-            # ``replace_task`` would count all of the task's blobs again, and an attempt can store thousands.
+            # ``replace_task`` would recount all of the task's blobs, and an attempt can store thousands.
             self.tasks.put(task.id, replace(task, stored=(*task.stored, digest)))
             self.indexes.use_blob(blob_key(digest))
 
     def delete_task(self, task: Task) -> None:
-        """Delete the record of an ended task."""
+        """Delete a finished task."""
         self.indexes.remove_task(task)
         self.expiry.remove_task(task)
         self.tasks.remove(task.id)
         self._release_blobs(referenced_blobs(task))
 
     def put_job(self, job: Job) -> None:
-        """Add a job, or replace its record."""
+        """Insert or replace a job."""
         old = self.jobs.get(job.id)
         if old is None or old.finished_at_ms != job.finished_at_ms or old.size_bytes != job.size_bytes:
             if old is not None:
@@ -343,7 +340,7 @@ class State:
             self.indexes.unfinished_jobs.remove(job.id)
 
     def delete_job(self, job: Job) -> None:
-        """Delete the record of a job, and its large array."""
+        """Delete a job, along with its ``LargeArray``."""
         self._release_blobs(self._template_blobs(job))
         self.arrays.pop(job.id, None)
         self._release_blobs([blob_key(file.digest) for file in job.returned])
@@ -354,37 +351,37 @@ class State:
             self.indexes.unfinished_jobs.remove(job.id)
 
     def add_large_array(self, array: LargeArray) -> None:
-        """Add a large array. Its job must have a record."""
+        """Insert a large array. Its job must already exist."""
         self.arrays[array.job_id] = array
         for key in self._template_blobs(self.jobs[array.job_id]):
             self.indexes.use_blob(key)
 
     def count_created(self, job: Job, count: int) -> None:
-        """Record that this many more tasks of a large array have got their records."""
+        """Record that ``count`` more tasks of a large array have been materialized."""
         self.put_job(replace(job, uncreated=job.uncreated - count))
         if count == job.uncreated:
             self._release_blobs(self._template_blobs(job))
 
     def _template_blobs(self, job: Job) -> list[int]:
-        # All tasks with a record can succeed before the next ones are created in the same entry. Files survive this
-        # moment without a user, but a payload would be deleted at once.
+        # Within one entry, all materialized tasks can succeed before the next ones are created. Input files survive
+        # being briefly unreferenced, but a payload would be deleted immediately.
         ref = self.arrays[job.id].spec.payload_ref if job.uncreated else None
         return [] if ref is None else [blob_key(ref.digest)]
 
     def retain_returned(self, job: Job, files: Sequence[ReceivedFile]) -> None:
-        """Keep files that a task of an unfinished job has returned, although the record of the task is deleted."""
+        """Pin an evicted task's output files on behalf of its unfinished job."""
         for file in files:
             self.indexes.use_blob(blob_key(file.digest))
         size_bytes = job.size_bytes + encoded_bytes(*files)
         self.put_job(replace(job, returned=(*job.returned, *files), size_bytes=size_bytes))
 
     def release_returned(self, job: Job) -> None:
-        """Do not keep the files in ``Job.returned`` any more."""
+        """Unpin the files in ``Job.returned``."""
         self.put_job(replace(job, returned=(), size_bytes=job.size_bytes - encoded_bytes(*job.returned)))
         self._release_blobs([blob_key(file.digest) for file in job.returned])
 
     def put_node(self, node: Node) -> None:
-        """Add a node, or replace its record."""
+        """Insert or replace a node."""
         old = self.nodes.get(node.name)
         if old is not None:
             self.indexes.remove_node(old)
@@ -400,38 +397,38 @@ class State:
             self.indexes.rebuild_queue(settings.ageing_ms, self.tasks)
 
     def member(self, store_id: int) -> MemberRecord | None:
-        """Return the member with this store, or None."""
+        """Look up a member by store id."""
         return next((member for member in self.members if member.store_id == store_id), None)
 
     def node_by_store(self, store_id: int) -> Node | None:
-        """Return the node with this store, or None."""
+        """Look up a node by store id."""
         return next((node for node in self.nodes.values() if node.store_id == store_id), None)
 
     def is_removed(self, node: Node) -> bool:
-        """Return whether a node is a removed member or a worker that is locked out. Its record ends with its lease."""
+        """Return whether a node is a removed member or a locked-out worker, to be deleted when its lease expires."""
         return node.is_locked_out or node.store_id in self.removed_stores
 
     def admits(self, invitation: str, node: Node | None, now_ms: int) -> bool:
-        """Return whether a worker may use the invitation with this id. ``node`` is the record of its store, if any.
+        """Return whether a worker may use an invitation id. ``node`` is the worker's record, if it has one.
 
-        A valid invitation admits any store. All others admit only the stores that have registered with them.
+        A valid invitation admits any store. An expired or revoked one admits only stores already registered with it.
         """
         if node is not None and node.invitation == invitation:
             return not node.is_locked_out
         return any(other.id == invitation and other.is_valid(now_ms) for other in self.invitations)
 
     def delete_node(self, node: Node) -> None:
-        """Delete the record of a node, which must not have any tasks."""
+        """Delete a node, which must have no tasks."""
         self.indexes.remove_node(node)
         self.indexes.relabel(node, None)
         del self.nodes[node.name]
 
     def blob(self, digest: str) -> BlobRecord | None:
-        """Return the record of a blob, or None."""
+        """Look up a blob by digest."""
         return self.blobs.get(blob_key(digest))
 
     def put_blob(self, record: BlobRecord) -> None:
-        """Add the record of a blob, or replace it."""
+        """Insert or replace a blob record."""
         key = blob_key(record.ref.digest)
         if (old := self.blobs.get(key)) is not None:
             self.indexes.remove_holders(key, old.holders)
@@ -439,12 +436,12 @@ class State:
         self.indexes.blobs_by_holders.setdefault(record.holders, set()).add(key)
 
     def delete_blob(self, key: int) -> None:
-        """Delete the record of a blob."""
+        """Delete a blob record."""
         self.indexes.remove_holders(key, self.blobs[key].holders)
         self.blobs.remove(key)
 
     def put_blob_name(self, record: BlobName) -> None:
-        """Add a name for a blob, or replace its record."""
+        """Insert or replace a blob name."""
         old = self.blob_names.get(record.name)
         self.blob_names[record.name] = record
         if not record.removed:
@@ -453,7 +450,7 @@ class State:
             self._release_blobs([blob_key(old.digest)])
 
     def _release_blobs(self, keys: list[int]) -> None:
-        """Count one user fewer for each blob. If that was the last, set ``used_at_ms``, or forget a payload at once."""
+        """Drop one reference per blob. The last release deletes a payload, or starts another blob's retention."""
         for key in keys:
             self.indexes.release_blob(key)
             if key in self.indexes.blob_refcounts or (record := self.blobs.get(key)) is None:
@@ -464,7 +461,7 @@ class State:
                 self.blobs.put(key, replace(record, used_at_ms=self.cluster_time_ms))
 
     def freeze(self) -> FrozenState:
-        """Return an immutable view of the state. The cost is one reference for each node and each chunk of a table."""
+        """Return a copy-on-write view of the state, at the cost of one reference per node and table chunk."""
         head = Head(
             genesis=self.genesis,
             applied_index=self.applied_index,
@@ -500,7 +497,7 @@ class State:
 
     @classmethod
     def thaw(cls, frozen: FrozenState) -> State:
-        """Return a state that is equal to the frozen one, with new indexes."""
+        """Restore a state from a frozen view, rebuilding its indexes."""
         head = frozen.head
         state = cls(head.settings)
         state.genesis = head.genesis
@@ -548,20 +545,17 @@ V = TypeVar("V", bound=Hashable)
 
 
 class ApplyContext:
-    """The context in which the commands of one log entry are applied.
+    """Inputs, buffered writes and results for the log entry being applied.
 
     Attributes:
-        index: index of the entry.
-        now_ms: cluster time of the entry.
-        random_u64: random number of the entry.
-        created_count: how many tasks were created so far.
-        effects: what the commands have changed so far. The module ``raftd.scheduler.state.replies`` defines the types.
-        ended: tasks and jobs that have just ended. Their dependents are updated later
-            (``dependencies.update_dependents``).
-        finished_retries: those of these tasks that count in other jobs (``Task.counts_in``).
-        slots: the slots of the nodes that commands have read or changed (``attempts.flush_slots``).
-        replies: the replies to the previous commands of the entry.
-        by: who has sent the current command, for its effects; empty if the cluster itself did.
+        index, now_ms, random_u64: the entry's log index, cluster time and random seed.
+        created_count: the number of tasks created so far.
+        effects: the effects emitted so far (``state.replies``).
+        finished: newly finished tasks and jobs, queued for ``dependencies.update_dependents``.
+        finished_retries: newly finished tasks that count towards other jobs (``Task.counts_in``).
+        slots: buffered slots of the nodes accessed so far, written back by ``occupy_vacate.flush_slots``.
+        replies: replies to the entry's earlier commands.
+        by: the current command's requester, recorded in its effects; empty if the cluster initiated it.
     """
 
     __slots__ = (
@@ -597,23 +591,23 @@ class ApplyContext:
 
     @property
     def has_changes(self) -> bool:
-        """Whether there are changes of slots, jobs or dependents that are not in the state yet."""
+        """Whether any slot, job or dependency updates have yet to be flushed."""
         return bool(self.slots or self._job_deltas or self.finished or self.finished_retries)
 
     def node_slots(self, node: Node) -> NodeSlots:
-        """Return the slots of a node, to change them."""
+        """Return a node's mutable slots."""
         slots = self.slots.get(node.name)
         if slots is None:
             slots = self.slots[node.name] = NodeSlots(node)
         return slots
 
     def intern(self, value: V) -> V:
-        """Return ``value``, or an equal object from an earlier command of this entry, to store it only once."""
+        """Deduplicate equal values within this entry, so that records share one object."""
         interned: V = self._interned.setdefault(value, value)
         return interned
 
     def task_changed(self, change: TaskChange, task: Task, node: str = "", message: str = "") -> None:
-        """Report that a task has changed, with a ``TaskChanged`` effect."""
+        """Emit a ``TaskChanged`` effect and, if the task has finished, queue its follow-up work."""
         self.effects.append(TaskChanged(self.index, self.now_ms, change, task, node, message, self.by))
         if task.state.terminal:
             if self.state.indexes.dependents:
@@ -624,34 +618,34 @@ class ApplyContext:
                 self._record_run_outcome(task)
 
     def _record_run_outcome(self, run: Task) -> None:
-        # The schedule that has created the run may have been replaced by another one.
+        # Search by run id, because the schedule that created the run may have been replaced.
         for task, schedule in self.state.schedules_by_owner(run.spec.owner):
             if schedule.last_run == run.id:
                 updated = replace(schedule, last_run_state=stored_strings.LAST_RUN_STATES[run.state])
                 self.state.amend_task(task, replace(task, schedule=updated, changed_index=self.index))
 
     def change_node(self, change: NodeChange, node: Node) -> None:
-        """Add or replace the record of a node, and report the change."""
+        """Insert or replace a node, and emit ``NodeChanged``."""
         node = replace(node, changed_index=self.index)
         self.state.put_node(node)
         self.node_changed(change, node)
 
     def node_changed(self, change: NodeChange, node: Node) -> None:
-        """Report that a node has changed, with a ``NodeChanged`` effect."""
+        """Emit a ``NodeChanged`` effect."""
         self.effects.append(NodeChanged(self.index, self.now_ms, change, node, self.by))
 
     def cluster_changed(self, change: ClusterChange, message: str) -> None:
-        """Report what an operator has done, with a ``ClusterChanged`` effect."""
+        """Emit a ``ClusterChanged`` effect for an operator action."""
         self.effects.append(ClusterChanged(self.index, self.now_ms, change, message, self.by))
 
     def job_changed(self, change: JobChange, job: Job) -> None:
-        """Report that a job has changed, with a ``JobChanged`` effect."""
+        """Emit a ``JobChanged`` effect."""
         self.effects.append(JobChanged(self.index, self.now_ms, change, job, self.by))
         if change is JobChange.FINISHED and (self.state.indexes.dependents or job.returned):
             self.finished.append(job)
 
     def count_in_job(self, job_id: int | None, old: TaskState, new: TaskState, count: int = 1) -> None:
-        """Count tasks of a job that have changed from one state to another. ``flush_jobs`` then updates the job."""
+        """Buffer a job counter update for ``count`` tasks moving from state ``old`` to ``new``."""
         if job_id is None:
             return
         deltas = self._job_deltas.get(job_id)
@@ -661,9 +655,9 @@ class ApplyContext:
         deltas[_COUNTER_INDEX[new]] += count
 
     def flush_jobs(self) -> list[Job]:
-        """Update the records of all jobs whose tasks have changed state (``count_in_job``), and return the new records.
+        """Apply the updates buffered by ``count_in_job``, and return the updated jobs.
 
-        If all tasks of a job have ended, the job is finished.
+        A job finishes when it has no pending or running tasks left.
         """
         changed, self._job_deltas = self._job_deltas, {}
         jobs = []
@@ -693,15 +687,15 @@ class ApplyContext:
 
 _COUNTER_INDEX = {
     TaskState.PENDING: 0,
-    TaskState.RESERVED: 0,  # users see a reserved task as pending
+    TaskState.RESERVED: 0,  # prefetched tasks count as pending
     TaskState.RUNNING: 1,
     TaskState.SUCCEEDED: 2,
     TaskState.FAILED: 3,
     TaskState.CANCELLED: 4,
 }
-"""For each state, the position of its count in the record of a job."""
+"""Each state's position among a job's counters."""
 
 
 def prefetched_on(node: Node, slot: int) -> tuple[int, ...]:
-    """Return the ids of the tasks that are reserved on a slot, the next one first."""
+    """Return a slot's prefetched task ids, in execution order."""
     return node.reserved[slot] if node.reserved else ()

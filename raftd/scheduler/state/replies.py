@@ -1,8 +1,7 @@
-"""What applying a log entry returns: a reply to each command, and the effects, which say what has changed.
+"""The results of applying a log entry: one reply per command, and effects that describe the changes.
 
-An expected refusal is a reply too, never an exception. Effects are for watchers and for the leader. Each one contains
-the records as they are after the change. Only the leader acts on ``Assigned``, ``StopRequested`` and ``SlotFreed``.
-When a node replays its log, nothing acts on effects.
+Rejections are ordinary replies, never exceptions. Effects carry the updated records to watchers and the leader. Only
+the leader acts on ``Assigned``, ``StopRequested`` and ``SlotFreed``. Effects are ignored during log replay.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from raftd.scheduler.state.model import Attempt, BlobRef, FencingToken, Job, Nod
 
 
 class Rejection(Struct, frozen=True, gc=False):
-    """The command was refused and has changed nothing.
+    """The command was rejected and had no effect.
 
     Attributes:
-        code: the code of the matching class in ``raftd.errors``.
-        message: what was refused and why, in one line.
-        try_: what the user can do next, in one line; may be empty.
-        retryable: whether the same command may be accepted later.
+        code: an error code from ``raftd.errors``.
+        message: one line stating what was rejected and why.
+        try_: an optional one-line hint for the user.
+        retryable: whether the same command might succeed later.
     """
 
     code: str
@@ -33,20 +32,20 @@ class Rejection(Struct, frozen=True, gc=False):
 
 
 def task_not_found(task_id: int) -> Rejection:
-    """Return the refusal of a command that names a task without a record."""
+    """Return the rejection for an unknown task."""
     return Rejection("task_not_found", f"no task t{task_id}")
 
 
 def job_not_found(job_id: int) -> Rejection:
-    """Return the refusal of a command that names a job without a record."""
+    """Return the rejection for an unknown job."""
     return Rejection("job_not_found", f"no job j{job_id}")
 
 
 class Registered(Struct, frozen=True, gc=False):
-    """The reply to RegisterNode.
+    """Reply to RegisterNode.
 
     Attributes:
-        repeated: this incarnation was registered before, and its attempts continue.
+        repeated: this incarnation was already registered, and its attempts keep running.
     """
 
     name: str
@@ -55,12 +54,12 @@ class Registered(Struct, frozen=True, gc=False):
 
 
 class Accepted(Struct, frozen=True, gc=False):
-    """The reply to a submission or a retry: the tasks that it has created.
+    """Reply to a submission or retry, identifying the created tasks.
 
     Attributes:
-        duplicate: the request was accepted before; this is the same answer again.
-        revived_count: how many cancelled tasks a retry has brought back. Their ids follow ``task_ids``.
-        note: why it has not brought back others. A repeated answer does not contain this.
+        duplicate: the request was already accepted, and this repeats the original reply.
+        revived_count: the number of cancelled dependents that a retry requeued. Their ids follow ``task_ids``.
+        note: why other dependents were not requeued. Omitted from duplicate replies.
     """
 
     first_task_id: int
@@ -72,18 +71,18 @@ class Accepted(Struct, frozen=True, gc=False):
 
     @property
     def task_ids(self) -> range:
-        """The task ids, in the order of the array indices or of the positions in the graph."""
+        """The task ids, in array index or graph position order."""
         return range(self.first_task_id, self.first_task_id + self.count)
 
 
 class Merged(Struct, frozen=True, gc=False):
-    """The reply to a Submit with variants: one reply for each of its submissions, in order."""
+    """Reply to a coalesced Submit, with one reply per submission, in order."""
 
     replies: tuple[Accepted | Rejection, ...]
 
 
 class Occupied(Struct, frozen=True, gc=False):
-    """The reply to Occupy: the attempt has started on its slot, or waits until the slot is free."""
+    """Reply to Occupy, identifying the running or prefetched attempt."""
 
     task_id: int
     attempt: int
@@ -91,18 +90,18 @@ class Occupied(Struct, frozen=True, gc=False):
 
 
 class Vacated(Struct, frozen=True, gc=False):
-    """The reply to Vacate: the command has ended the attempt, and the task is now in this state."""
+    """Reply to Vacate, with the task's resulting state."""
 
     task_id: int
     state: TaskState
 
 
 class Affected(Struct, frozen=True, gc=False):
-    """The reply to commands that change several records, such as Cancel, SetPriority and ForgetBlobs.
+    """Reply to bulk commands such as Cancel, SetPriority and ForgetBlobs.
 
     Attributes:
-        count: how many records have changed. For a Cancel: how many tasks were cancelled or asked to stop.
-        state: the new state of the task; None for a job.
+        count: the number of modified records. For Cancel, this includes tasks that are still stopping.
+        state: the task's resulting state; None for a job.
     """
 
     count: int
@@ -110,16 +109,16 @@ class Affected(Struct, frozen=True, gc=False):
 
 
 class Marked(Struct, frozen=True, gc=False):
-    """The reply to MarkStopping: the attempt has been asked to stop."""
+    """Reply to MarkStopping."""
 
     task_id: int
 
 
 class Lost(Struct, frozen=True, gc=False):
-    """The reply to NodeLost: the node is marked as lost or unreachable.
+    """Reply to NodeLost: the node is now lost or unreachable.
 
     Attributes:
-        attempts: how many of its running and reserved attempts have ended.
+        attempts: the number of running and prefetched attempts that were terminated.
     """
 
     name: str
@@ -127,10 +126,10 @@ class Lost(Struct, frozen=True, gc=False):
 
 
 class Recorded(Struct, frozen=True, gc=False):
-    """The reply to RecordBlob.
+    """Reply to RecordBlob.
 
     Attributes:
-        holders: names of all nodes that have the blob, sorted.
+        holders: sorted names of all nodes with a replica.
     """
 
     digest: str
@@ -138,24 +137,24 @@ class Recorded(Struct, frozen=True, gc=False):
 
 
 class Named(Struct, frozen=True, gc=False):
-    """The reply to NameBlob: the blob has this name."""
+    """Reply to NameBlob."""
 
     name: str
     ref: BlobRef
 
 
 class Expired(Struct, frozen=True, gc=False):
-    """The reply to Expire: the task has failed, because it did not start within its queue timeout."""
+    """Reply to Expire: the task failed on its queue timeout."""
 
     task_id: int
 
 
 class Purged(Struct, frozen=True, gc=False):
-    """The reply to Purge.
+    """Reply to Purge.
 
     Attributes:
-        count: how many records were deleted.
-        refused: the ids that were not deleted, such as t17, each with the reason.
+        count: the number of deleted records.
+        refused: (id, rejection) for each id, such as t17, that could not be deleted.
     """
 
     count: int
@@ -163,10 +162,10 @@ class Purged(Struct, frozen=True, gc=False):
 
 
 class NodeUpdated(Struct, frozen=True, gc=False):
-    """The reply to commands that change a node: SetEligibility, SetLabels, SetWaiting and DeclareDead.
+    """Reply to SetEligibility, SetLabels, SetWaiting and DeclareDead.
 
     Attributes:
-        running: how many tasks run on the node. For SetWaiting: how many of them wait for other tasks.
+        running: the number of tasks running on the node or, for SetWaiting, the number blocked on other tasks.
     """
 
     name: str
@@ -174,23 +173,23 @@ class NodeUpdated(Struct, frozen=True, gc=False):
 
 
 class NodeDeleted(Struct, frozen=True, gc=False):
-    """The reply to ForgetNode: the record of the node is deleted."""
+    """Reply to ForgetNode."""
 
     name: str
 
 
 class Uninvited(Struct, frozen=True, gc=False):
-    """The reply to Uninvite: the workers of the invitation, each with the number of tasks that run on it."""
+    """Reply to Uninvite, listing the invitation's workers and their running task counts."""
 
     workers: tuple[NodeUpdated, ...]
 
 
 class SettingsUpdated(Struct, frozen=True, gc=False):
-    """The reply to SetSettings: the settings are changed."""
+    """Reply to SetSettings."""
 
 
 class ComparisonDue(Struct, frozen=True, gc=False):
-    """The reply to CompareStates, and its effect: each node must compute the digest of its state after this entry."""
+    """Both the reply to CompareStates and its effect: every node must hash its state after this entry."""
 
     index: int
 
@@ -218,22 +217,22 @@ Reply: TypeAlias = (
 
 
 class TaskChange(StrEnum):
-    """What happened to a task. The Watch stream sends these values to clients."""
+    """Task event types, as sent to clients on the Watch stream."""
 
     SUBMITTED = "submitted"
     RELEASED = "released"
-    """All dependencies of the task have ended. There is no event while some of them remain."""
+    """The task's last dependency finished. Earlier ones produce no event."""
     FIRED = "fired"
-    """A schedule has created a run."""
+    """A schedule triggered a run."""
     RESET = "reset"
-    """A schedule goes on from now, because its last date was far ahead of the leader's clock."""
+    """A schedule was rewound to the present, because its last date was far ahead of the leader's clock."""
     SKIPPED = "skipped"
-    """A schedule has reached a date while it is paused, or one that has had its run before a reset."""
+    """A schedule came due while paused, or for a date that already ran before a rewind."""
     PAUSED = "paused"
     RESUMED = "resumed"
     RUNNING = "running"
     RETRYING = "retrying"
-    """The task is pending again after an attempt."""
+    """The task was requeued after an attempt."""
     STOPPING = "stopping"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -246,38 +245,38 @@ CHANGE_BY_STATE = {
     TaskState.FAILED: TaskChange.FAILED,
     TaskState.CANCELLED: TaskChange.CANCELLED,
 }
-"""What to report if a task or its attempt has ended, for each state that the task can then have."""
+"""The event to emit when a task or attempt finishes, by resulting task state."""
 
 
 class NodeChange(StrEnum):
-    """What happened to a node. The Watch stream sends these values to clients."""
+    """Node event types, as sent to clients on the Watch stream."""
 
     UP = "node_up"
-    """The node has registered with a new incarnation, or was unreachable and has come back."""
+    """The node registered a new incarnation, or became reachable again."""
     UPDATED = "node_updated"
     LOST = "node_lost"
     STOPPED = "node_stopped"
-    """A worker has ended in good order."""
+    """A worker shut down gracefully."""
     UNREACHABLE = "node_unreachable"
-    """The lease of the node has expired, but some of its attempts go on, because their own leases have not."""
+    """The node lease expired, but some attempts keep running on their own leases."""
     REMOVED = "node_removed"
-    """The node is not a member any more, a worker was locked out, or the record of a worker was deleted."""
+    """A member was removed, or a worker was locked out or deleted."""
 
 
 class JobChange(StrEnum):
-    """What happened to a job."""
+    """Job event types."""
 
     SUBMITTED = "submitted"
     STOPPING = "stopping"
-    """The job was cancelled or has reached its max_failures."""
+    """The job was cancelled or hit ``max_failures``."""
     PAUSED = "paused"
     RESUMED = "resumed"
     FINISHED = "finished"
-    """All of the job's own tasks have ended. It comes again when its retries and reused tasks have ended later."""
+    """The job's own tasks have all finished. Emitted again if its retries and reused tasks finish later."""
 
 
 class ClusterChange(StrEnum):
-    """What an operator has done to the whole cluster. The Watch stream sends these values to clients."""
+    """Event types for cluster-wide operator actions, as sent to clients on the Watch stream."""
 
     INVITED = "invited"
     UNINVITED = "uninvited"
@@ -287,11 +286,11 @@ class ClusterChange(StrEnum):
 
 
 class TaskChanged(Struct, frozen=True, gc=False):
-    """A task has changed.
+    """A task event.
 
     Attributes:
-        node: the node on which it happened; empty if it did not happen on a node.
-        by: who has caused it (``commands.Cancel``); empty if the cluster itself did.
+        node: the node involved, if any.
+        by: the requester (``commands.Cancel``); empty if the cluster initiated the change.
     """
 
     index: int
@@ -304,7 +303,7 @@ class TaskChanged(Struct, frozen=True, gc=False):
 
 
 class NodeChanged(Struct, frozen=True, gc=False):
-    """A node has changed."""
+    """A node event."""
 
     index: int
     time_ms: int
@@ -314,7 +313,7 @@ class NodeChanged(Struct, frozen=True, gc=False):
 
 
 class JobChanged(Struct, frozen=True, gc=False):
-    """A job has changed. A change of one of its tasks is reported as ``TaskChanged``, not here."""
+    """A job event. Changes to individual tasks are reported as ``TaskChanged`` instead."""
 
     index: int
     time_ms: int
@@ -324,7 +323,7 @@ class JobChanged(Struct, frozen=True, gc=False):
 
 
 class ClusterChanged(Struct, frozen=True, gc=False):
-    """An operator has done something to the whole cluster. All roles see ``message``."""
+    """A cluster-wide operator action. ``message`` is visible to every role."""
 
     index: int
     time_ms: int
@@ -334,7 +333,7 @@ class ClusterChanged(Struct, frozen=True, gc=False):
 
 
 class Assigned(Struct, frozen=True, gc=False):
-    """The node must start this attempt. If the slot is busy, the attempt waits there for its turn."""
+    """The node must start this attempt, or queue it if the slot is busy."""
 
     index: int
     node: str
@@ -355,7 +354,7 @@ class StopRequested(Struct, frozen=True, gc=False):
 
 
 class SlotFreed(Struct, frozen=True, gc=False):
-    """The end of an attempt is recorded in the state, so the attempt's node may forget it."""
+    """An attempt's outcome has been recorded, so its node may discard the attempt."""
 
     index: int
     node: str
@@ -366,21 +365,14 @@ class SlotFreed(Struct, frozen=True, gc=False):
 
 
 class WaitingChanged(Struct, frozen=True, gc=False):
-    """Tasks on this node have begun or stopped waiting for other tasks.
-
-    Another task can run in the place of a waiting one, so the number of free slots may have changed.
-    """
+    """Tasks on this node became blocked or unblocked, which may change its number of free slots."""
 
     index: int
     node: str
 
 
 class MembersChanged(Struct, frozen=True, gc=False):
-    """The membership has changed.
-
-    Attributes:
-        removed: members that were removed by this change.
-    """
+    """The membership changed to ``members``, dropping those in ``removed``."""
 
     index: int
     members: tuple[MemberRecord, ...]

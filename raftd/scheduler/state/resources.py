@@ -1,6 +1,6 @@
-"""Memory, GPUs and named limits as people write them: in the options of a task, and in the labels of a node.
+"""Parsing, formatting and validation of memory, GPUs and concurrency limits in task options and node labels.
 
-Clients, nodes and the state machine all use these functions, so they accept the same values.
+Clients, nodes and the state machine share these functions so that they accept the same values.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from raftd.errors import InvalidRequest
 from raftd.scheduler.state.model import WHOLE_GPU, Needs
 
 MEMORY_LABEL = "mem"
-"""The label with the memory that a node offers, such as ``64G``."""
+"""Advertises a node's memory, such as ``64G``."""
 
 GPUS_LABEL = "gpus"
-"""The label with the names of the GPUs that a node offers, such as ``0,1``."""
+"""Advertises a node's GPUs by name, such as ``0,1``."""
 
 PYTHON_LABEL = "python"
-"""The label with the version of Python in which a node runs functions, such as ``3.12``."""
+"""Advertises the Python version that runs calls on a node, such as ``3.12``."""
 
 WAITS_FOR_PYTHON = "waits for a node with Python"
-"""The explanation of a call has these words if the nodes have only other versions. The SDK then prints it."""
+"""Marks an explanation as a Python version mismatch. The SDK matches this phrase and prints the explanation."""
 
 MISSING_ON = "; the module is missing on "
-"""If a call fails with ``Measured.missing_module``, the leader appends this, the nodes and an advice to its reason."""
+"""Appended by the leader to a ``Measured.missing_module`` failure reason, followed by the nodes and a hint."""
 
 MIB = 1 << 20
 MAX_MEMORY_MIB = 1 << 30
@@ -34,17 +34,17 @@ MAX_GPUS = 64
 MAX_LIMITS = 8
 MAX_LIMIT = 1_000_000
 MAX_RUNNING = (1 << 32) - 1
-"""The largest ``max_running`` of an array. It can become a named limit, which is a uint32 on the wire."""
+"""Upper bound on an array's ``max_running``. It can become a named limit, which is a uint32 on the wire."""
 
 _UNITS_MIB = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
 _NAME = r"(?a)\w[\w.:/-]{0,63}"
 
 
 def parse_memory_mib(text: str) -> int:
-    """Return a size such as ``500M``, ``1.5G`` or ``8GiB`` in MiB, rounded up. As in Slurm, 1G is 1024M.
+    """Parse a size such as ``500M``, ``1.5G`` or ``8GiB`` into MiB, rounding up. As in Slurm, 1G is 1024M.
 
     Raises:
-        InvalidRequest: the text is not a size with a unit.
+        InvalidRequest: the size is malformed or has no unit.
     """
     match = re.fullmatch(r"(?ai)(\d{1,13}(?:\.\d{1,9})?) ?([KMGT])(?:i?B)?", text)
     if match is None:
@@ -53,28 +53,27 @@ def parse_memory_mib(text: str) -> int:
 
 
 def format_memory(mib: float) -> str:
-    """Return a size in the form of ``--mem``, such as ``500M`` or ``9.12G``. It is never more than the true size."""
+    """Format a size in ``--mem`` syntax, such as ``500M`` or ``9.12G``, rounding down."""
     unit = next((unit for unit in "TG" if mib >= _UNITS_MIB[unit]), "")
     return f"{mib * 100 // _UNITS_MIB[unit] / 100:g}{unit}" if unit else f"{int(mib)}M"
 
 
 def rounded_up(amount: int) -> int:
-    """Round a number up by at most an eighth.
+    """Round up by at most an eighth, to one of eight steps per power of two.
 
-    Tasks that need different amounts are in different classes, and each plan visits every class. After rounding, there
-    are only eight amounts between two powers of two.
+    This bounds the number of task classes: each distinct request forms a class, and every plan visits them all.
     """
     shift = max(0, amount.bit_length() - 4)
     return -(-amount >> shift) << shift
 
 
 def format_gpus(milli_gpus: int) -> str:
-    """Return a number of GPUs in the form of ``--gpus``: ``2``, ``0.5``."""
+    """Format milli-GPUs in ``--gpus`` syntax, such as ``2`` or ``0.5``."""
     return f"{milli_gpus / WHOLE_GPU:g}"
 
 
 def new_needs(mem: str, gpus: float, limits: Mapping[str, int]) -> Needs:
-    """Return the needs for the options ``--mem``, ``--gpus`` and ``--limit``.
+    """Build a resource request from ``--mem``, ``--gpus`` and ``--limit``.
 
     Raises:
         InvalidRequest: a value is invalid.
@@ -90,7 +89,7 @@ def new_needs(mem: str, gpus: float, limits: Mapping[str, int]) -> Needs:
 
 
 def check_needs(needs: Needs) -> None:
-    """Raise `InvalidRequest` if a value of these needs is invalid."""
+    """Raise `InvalidRequest` if a resource request is invalid."""
     if not 0 <= needs.memory_mib <= MAX_MEMORY_MIB:
         raise InvalidRequest(f"a task can need at most {format_memory(MAX_MEMORY_MIB)} of memory", "--mem 8G")
     whole, share = divmod(needs.milli_gpus, WHOLE_GPU)
@@ -108,7 +107,7 @@ def check_needs(needs: Needs) -> None:
 
 
 def check_max_running(max_running: int) -> None:
-    """Raise `InvalidRequest` if the concurrency limit of an array is out of range."""
+    """Raise `InvalidRequest` if an array's concurrency limit is out of range."""
     if not 0 <= max_running <= MAX_RUNNING:
         raise InvalidRequest(f"max_running must be 0 to {MAX_RUNNING}, not {max_running}", "0 for no limit")
 
@@ -121,10 +120,10 @@ def _invalid_gpus(text: str) -> InvalidRequest:
 
 
 def parse_gpus(text: str) -> tuple[str, ...]:
-    """Return the names in the label ``gpus``: numbers or UUIDs, as in ``CUDA_VISIBLE_DEVICES``. There may be none.
+    """Parse the ``gpus`` label: a possibly empty list of indexes or UUIDs, as in ``CUDA_VISIBLE_DEVICES``.
 
     Raises:
-        InvalidRequest: a name is invalid, or is there twice.
+        InvalidRequest: a name is invalid or duplicated.
     """
     names = tuple(text.split(",")) if text else ()
     if not all(map(GPU_NAME.fullmatch, names)) or len(set(names)) < len(names):
@@ -133,7 +132,7 @@ def parse_gpus(text: str) -> tuple[str, ...]:
 
 
 def check_labels(labels: Iterable[tuple[str, str]]) -> None:
-    """Raise `InvalidRequest` if the label ``mem``, ``gpus`` or ``python`` among these has an invalid value."""
+    """Raise `InvalidRequest` if a reserved label (``mem``, ``gpus`` or ``python``) has an invalid value."""
     for name, value in labels:
         if name == PYTHON_LABEL and not re.fullmatch(r"[0-9]{1,2}\.[0-9]{1,3}", value):
             raise InvalidRequest(

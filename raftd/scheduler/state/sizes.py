@@ -1,7 +1,7 @@
-"""How many bytes the tasks need: those that have not ended (``InputSizes``), and those that have (``FinishedSizes``).
+"""Size accounting for unfinished tasks (``InputSizes``) and finished tasks (``FinishedSizes``).
 
-Both count encodings (``model.encoded_bytes``), so a new field counts by itself. The sums depend only on the records,
-and not on the order of their changes: a node that has read a snapshot must refuse and delete the same tasks.
+Both measure encoded size (``model.encoded_bytes``), so new fields are counted automatically. Totals depend only on the
+records, not on the order of updates: a node restored from a snapshot must reject and evict the same tasks as its peers.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ _STRING_BYTES = 64
 
 
 def _overhead_bytes(spec: TaskSpec) -> int:
-    """Return what very many texts need besides their encoding: ``"ab"`` has 3 bytes there, and 60 in memory."""
+    """Estimate object overhead for specs with many strings: ``"ab"`` takes 3 bytes encoded, but 60 in memory."""
     count = len(spec.args) + 3 * len(spec.env)
     return _STRING_BYTES * (count - _EXEMPT_STRINGS) if count > _EXEMPT_STRINGS else 0
 
 
 class _SharedSpecs(dict[tuple[int | None, TaskSpec], int]):
-    """How many tasks of each array have each spec. Such a spec counts once, as long as any of these tasks counts.
+    """Reference counts by (job id, spec), so that a spec shared by array tasks is charged only once.
 
-    An array can have several specs, for example if one of its tasks has got another priority.
+    An array can have several specs, for example after one of its tasks is reprioritized.
     """
 
     def count(self, job_id: int | None, spec: TaskSpec, by: int) -> bool:
-        """Add or remove tasks of an array. Return whether they are the first ones with this spec, or the last ones."""
+        """Adjust a reference count. Return whether it changed from or to zero."""
         before = self.pop((job_id, spec), 0)
         if before + by:
             self[job_id, spec] = before + by
@@ -44,12 +44,12 @@ class _SharedSpecs(dict[tuple[int | None, TaskSpec], int]):
 
 
 class InputSizes:
-    """The total size of the specs and the values of all tasks that have not ended.
+    """The total size of unfinished tasks' specs and parameter values.
 
     Attributes:
-        memory_bytes: what every node keeps in memory. This includes the unfinished jobs (``Job.size_bytes``).
-        blob_bytes: the payloads that are blobs.
-        digests: for each blob that is an input, how often these tasks refer to it.
+        memory_bytes: bytes held in memory on every node, including unfinished jobs (``Job.size_bytes``).
+        blob_bytes: bytes in offloaded payloads.
+        digests: reference counts for input blobs.
     """
 
     __slots__ = ("_shared", "blob_bytes", "digests", "memory_bytes")
@@ -60,7 +60,7 @@ class InputSizes:
         self._shared = _SharedSpecs()
 
     def count(self, task: Task, by: Literal[1, -1]) -> None:
-        """Add the inputs of a new task, or remove those of a task that has ended."""
+        """Add a new task's inputs, or subtract a finished task's."""
         if task.values:
             self.memory_bytes += by * encoded_bytes(task.values)
         self._count_digests(task.spec, by)
@@ -68,7 +68,7 @@ class InputSizes:
             self._count_specs((task.spec,), by)
 
     def add_similar(self, tasks: Sequence[Task]) -> None:
-        """Add the inputs of the tasks of ``State.add_similar``."""
+        """Add inputs in bulk, for ``State.add_similar``."""
         first, specs = tasks[0], list(map(_get_spec, tasks))
         self.memory_bytes += encoded_bytes(*[task.values for task in tasks if task.values])
         self._count_digests(first.spec, len(tasks))
@@ -90,20 +90,20 @@ class InputSizes:
 
 
 def input_sizes(specs: Sequence[TaskSpec]) -> tuple[int, int]:
-    """Return how many bytes of specs are in memory, and how many are or will be in blobs."""
+    """Return the specs' size as (bytes in memory, bytes in blobs), assuming large payloads are offloaded."""
     memory_bytes, blob_bytes = encoded_bytes(*specs), 0
     for spec in specs:
         memory_bytes += _overhead_bytes(spec)
         if spec.payload_ref is not None:
             blob_bytes += spec.payload_ref.size_bytes
-        elif len(spec.payload) > INLINE_PAYLOAD_BYTES:  # the leader has not stored it yet
+        elif len(spec.payload) > INLINE_PAYLOAD_BYTES:  # not yet offloaded by the leader
             memory_bytes -= len(spec.payload)
             blob_bytes += len(spec.payload)
     return memory_bytes, blob_bytes
 
 
 def values_bytes(array: ArraySpec, count: int) -> int:
-    """Return about how large the values of this many tasks of a valid array can be, whichever tasks they are."""
+    """Estimate the worst-case size of the parameter values of any ``count`` tasks in a valid array."""
     total_bytes = 0
     for parameter in array.parameters:
         sizes = list(map(len, map(str.encode, parameter.values)))
@@ -115,10 +115,10 @@ def values_bytes(array: ArraySpec, count: int) -> int:
 
 
 class FinishedSizes:
-    """The total size of the records of all ended tasks and finished jobs.
+    """The total size of finished task and job records.
 
     Attributes:
-        by_owner: the part of ``size_bytes`` that each owner has.
+        by_owner: ``size_bytes`` broken down by owner.
     """
 
     __slots__ = ("_shared", "by_owner", "size_bytes")
@@ -129,7 +129,7 @@ class FinishedSizes:
         self._shared = _SharedSpecs()
 
     def count(self, task: Task, by: Literal[1, -1]) -> None:
-        """Add the record of an ended task, or remove it."""
+        """Add or subtract a finished task."""
         if task.job_id is None or task.array_index is None:
             size_bytes = encoded_bytes(task) + _overhead_bytes(task.spec)
         else:
@@ -139,13 +139,13 @@ class FinishedSizes:
         self.add(task.spec.owner, by * size_bytes)
 
     def add(self, owner: str, size_bytes: int) -> None:
-        """Add bytes of an owner, or remove them if the number is negative."""
+        """Charge bytes to an owner, or credit them if ``size_bytes`` is negative."""
         self.size_bytes += size_bytes
         if total := self.by_owner.pop(owner, 0) + size_bytes:
             self.by_owner[owner] = total
 
 
 def records_bytes(tasks: Sequence[Task]) -> int:
-    """Return the size of the records of tasks. Equal specs count once."""
+    """Return the total size of task records, counting equal specs once."""
     specs = set(map(_get_spec, tasks))
     return encoded_bytes(*specs, *map(_without_spec, tasks)) + sum(map(_overhead_bytes, specs))

@@ -1,11 +1,11 @@
-"""Tables of immutable records that can be frozen for a snapshot without copying them.
+"""Copy-on-write tables of immutable records.
 
-A snapshot needs the state of one moment, but copying a dictionary of 100,000 records would block the event loop for
-longer than a heartbeat may wait. So ``Table`` stores records in chunks. Freezing returns references to the chunks and
-marks them as shared; the first write to a shared chunk copies that chunk (copy on write).
+A snapshot needs a point-in-time view, but copying a dict of 100,000 records would block the event loop long enough to
+delay heartbeats. ``Table`` therefore stores records in chunks. Freezing only marks the chunks as shared, and each is
+copied on its first subsequent write.
 
-``TaskTable`` keeps most pending and ended tasks encoded, which takes half of the memory.
-``RequestTable`` keeps all its records encoded for the same reason.
+``TaskTable`` stores most pending and finished tasks encoded, which halves their memory footprint. ``RequestTable`` does
+the same for all its records.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ _CHUNK_BITS = 8
 
 
 class Table(Generic[R]):
-    """Records by a non-negative integer key.
+    """A chunked, copy-on-write map with non-negative integer keys.
 
     Args:
-        buckets: the number of chunks, for keys that are far apart, such as hashes. Use 0 for keys that are close
-            together, such as task ids. Then each chunk has the records of 256 consecutive keys, and all records are in
-            the order of their keys. Keys that are added in ascending order are the fastest.
+        buckets: the number of hash buckets, for sparse keys such as digests. Use 0 for dense keys such as task ids,
+            which makes the table *ordered*: each chunk covers 256 consecutive keys, and iteration follows key order.
+            Inserting in ascending order is fastest.
     """
 
     __slots__ = ("_buckets", "_chunk_number", "_chunks", "_count", "_shared")
 
     def __init__(self, buckets: int = 0) -> None:
         self._buckets = buckets
-        # Returns the number of a key's chunk. A method would double the time of a lookup.
+        # A bound int method, because a Python-level method would double the lookup time.
         self._chunk_number = buckets.__rmod__ if buckets else _CHUNK_BITS.__rrshift__
         self._chunks: dict[int, dict[int, R]] = {}
         # Never iterate over this set: its order may differ between nodes.
@@ -55,7 +55,7 @@ class Table(Generic[R]):
         return key in self._chunks.get(self._chunk_number(key), ())
 
     def get(self, key: int) -> R | None:
-        """Return the record with this key, or None if there is none."""
+        """Return the record for a key, or None."""
         chunk = self._chunks.get(self._chunk_number(key))
         return None if chunk is None else chunk.get(key)
 
@@ -63,7 +63,7 @@ class Table(Generic[R]):
         return self._chunks[self._chunk_number(key)][key]
 
     def put(self, key: int, record: R) -> None:
-        """Add a record, or replace it."""
+        """Insert or replace a record."""
         number = self._chunk_number(key)
         chunk = self._chunks.get(number)
         if chunk is None:
@@ -85,10 +85,10 @@ class Table(Generic[R]):
             chunk.update(ordered)
 
     def extend(self, first: int, records: Sequence[R]) -> None:
-        """Add records with consecutive keys that are higher than all others, to a table without ``buckets``."""
+        """Append records with consecutive keys from ``first``, which must exceed all keys. Ordered tables only."""
         key, stop = first, first + len(records)
         while key < stop:
-            self.put(key, records[key - first])  # this creates or copies the chunk
+            self.put(key, records[key - first])  # creates or unshares the chunk
             number = self._chunk_number(key)
             end = min((number + 1) << _CHUNK_BITS, stop)
             self._chunks[number].update(zip(range(key, end), records[key - first : end - first], strict=True))
@@ -96,11 +96,7 @@ class Table(Generic[R]):
             key = end
 
     def remove(self, key: int) -> None:
-        """Remove a record.
-
-        Raises:
-            KeyError: there is no record with this key.
-        """
+        """Remove a record, raising `KeyError` if it is absent."""
         number = self._chunk_number(key)
         chunk = self._chunks[number]
         if number in self._shared:
@@ -111,20 +107,17 @@ class Table(Generic[R]):
             del self._chunks[number]
 
     def values(self) -> Iterator[R]:
-        """Yield all records. Without ``buckets``, they are in the order of their keys."""
+        """Yield all records, in key order if the table is ordered."""
         for chunk in self._chunks.values():
             yield from chunk.values()
 
     def items(self) -> Iterator[tuple[int, R]]:
-        """Yield all keys with their records, in the same order as ``values``."""
+        """Yield (key, record) pairs in the same order as ``values``."""
         for chunk in self._chunks.values():
             yield from chunk.items()
 
     def items_from(self, first: int) -> Iterator[tuple[int, R]]:
-        """Yield the records with keys from ``first`` on, with their keys, in ascending order.
-
-        This works only if the table was created without ``buckets``.
-        """
+        """Yield (key, record) pairs in ascending order, starting at ``first``. Ordered tables only."""
         if not self._chunks:
             return
         start = first >> _CHUNK_BITS
@@ -138,10 +131,7 @@ class Table(Generic[R]):
                     yield key, record
 
     def items_down_from(self, last: int) -> Iterator[tuple[int, R]]:
-        """Yield the records with keys up to ``last``, with their keys, in descending order.
-
-        This works only if the table was created without ``buckets``.
-        """
+        """Yield (key, record) pairs in descending order, starting at ``last``. Ordered tables only."""
         for number in reversed(self._chunks):
             if number <= last >> _CHUNK_BITS:
                 for key, record in reversed(self._chunks[number].items()):
@@ -149,11 +139,11 @@ class Table(Generic[R]):
                         yield key, record
 
     def chunk(self, number: int) -> Mapping[int, R]:
-        """Return the records of one chunk, by key. With this, a caller can read a large table in parts."""
+        """Return one chunk, for scanning a large table incrementally."""
         return self._chunks.get(number, {})
 
     def freeze(self) -> tuple[dict[int, R], ...]:
-        """Return the current records as chunks that never change. The caller must not change them either."""
+        """Return the chunks as a point-in-time view. The caller must not modify them."""
         self._shared = set(self._chunks)
         return tuple(self._chunks.values())
 
@@ -164,15 +154,14 @@ class Table(Generic[R]):
 
 
 _INLINE_SPEC_BYTES = 2_048
-"""If an encoded task would need more bytes than this, its spec is stored separately. Then a change of the task does not
-encode the spec again."""
+"""Above this encoded task size, the spec is stored separately so that updates need not re-encode it."""
 
 _NO_SPEC = TaskSpec("")
 _decode_task = Decoder(Task).decode
 
 
 class TaskSummary(Struct, frozen=True, gc=False, array_like=True):
-    """The first fields of a task. Decoding them takes a tenth of the time that the whole task takes."""
+    """The leading fields of a ``Task``, which decode ten times faster than the full record."""
 
     id: int
     spec: Raw
@@ -185,10 +174,7 @@ _decode_summary = Decoder(TaskSummary).decode
 
 
 class SharedSpecTask(Struct, frozen=True, gc=False):
-    """A task that is encoded without its spec and request id.
-
-    Other tasks may have the same spec and request id. They all refer to the same two objects, which saves memory.
-    """
+    """An encoded task whose spec and request id are held by reference, to share them with other tasks."""
 
     spec: TaskSpec
     request_id: str
@@ -196,7 +182,7 @@ class SharedSpecTask(Struct, frozen=True, gc=False):
 
 
 PackedTask = bytes | SharedSpecTask
-"""A task as ``pack`` encodes it."""
+"""The result of ``pack``."""
 
 
 def pack(task: Task) -> PackedTask:
@@ -216,7 +202,7 @@ def unpack(packed: PackedTask) -> Task:
 
 
 def as_task(record: Task | PackedTask) -> Task:
-    """Return a record of the table as a task."""
+    """Decode a table record if necessary."""
     return record if isinstance(record, Task) else unpack(record)
 
 
@@ -230,11 +216,11 @@ _common_fields = attrgetter(
 
 
 def similar_runs(records: Iterable[Task | PackedTask]) -> Iterator[tuple[list[Task], list[PackedTask]]]:
-    """Decode tasks, and yield them in groups for ``State.add_similar``. A task that is not pending is alone.
+    """Decode tasks and group them into runs for ``State.add_similar``. Only pending tasks are grouped.
 
     Yields:
-        The tasks, and their encodings. These are left out if this version would encode the tasks in another way,
-        because nodes compare the bytes of their states.
+        The tasks and their encodings. The encodings are omitted if this version would encode the tasks differently,
+            because the consistency check compares bytes.
     """
     tasks: list[Task] = []
     packed: list[PackedTask] = []
@@ -262,13 +248,13 @@ def _is_similar(spec: TaskSpec, other: TaskSpec) -> bool:
 
 
 _PLAIN_PENDING = 4_000
-"""This many pending tasks are not encoded, because most of them will soon change again."""
+"""How many pending tasks are kept decoded, since most of them are about to be updated."""
 
 
 class TaskTable:
-    """Tasks by id. Ended tasks are stored encoded, and pending ones if there are many (``_PLAIN_PENDING``).
+    """Tasks by id. Finished tasks are stored encoded, as are pending tasks beyond ``_PLAIN_PENDING``.
 
-    Tasks of an array share one spec and one request id, so the encoding of each does not repeat these.
+    Array tasks share their spec and request id rather than repeating them in each encoding.
     """
 
     __slots__ = ("_pending", "_table")
@@ -276,7 +262,7 @@ class TaskTable:
     def __init__(self) -> None:
         self._table: Table[Task | PackedTask] = Table()
         self._pending: deque[int] = deque()
-        """Ids of the tasks that were stored last as pending, oldest first. Some may have other states now."""
+        """Ids most recently stored as pending, oldest first. Some may have changed state since."""
 
     def __len__(self) -> int:
         return len(self._table)
@@ -293,7 +279,7 @@ class TaskTable:
         return as_task(self._table[task_id])
 
     def put(self, task_id: int, task: Task) -> None:
-        """Add a task, or replace its record."""
+        """Insert or replace a task."""
         self._table.put(task_id, pack(task) if task.state.terminal else task)
         if task.state is TaskState.PENDING:
             self._pending.append(task_id)
@@ -301,10 +287,10 @@ class TaskTable:
                 self._pack(self._pending.popleft())
 
     def add_pending(self, tasks: Sequence[Task], packed: Sequence[PackedTask], pending_count: int) -> None:
-        """Add new pending tasks with consecutive ids, like ``put``. If many wait before them, encode them at once.
+        """Bulk-insert pending tasks with consecutive ids. Behind a long backlog, they are encoded immediately.
 
         Args:
-            packed: their encodings; empty if they are not known.
+            packed: their encodings; empty if unavailable.
         """
         if pending_count > _PLAIN_PENDING:
             self._table.extend(tasks[0].id, packed or list(map(pack, tasks)))
@@ -318,27 +304,23 @@ class TaskTable:
             self._table.put(task_id, pack(record))
 
     def remove(self, task_id: int) -> None:
-        """Remove a task.
-
-        Raises:
-            KeyError: there is none with this id.
-        """
+        """Remove a task, raising `KeyError` if it is absent."""
         self._table.remove(task_id)
 
     def values(self) -> Iterator[Task]:
-        """Yield every task, in the order of their ids."""
+        """Yield all tasks in id order."""
         return map(as_task, self._table.values())
 
     def values_from(self, first: int) -> Iterator[Task]:
-        """Yield the tasks from this id on, in ascending order."""
+        """Yield tasks in ascending id order, starting at ``first``."""
         return (as_task(record) for _, record in self._table.items_from(first))
 
     def values_down_from(self, last: int) -> Iterator[Task]:
-        """Yield the tasks up to this id, in descending order."""
+        """Yield tasks in descending id order, starting at ``last``."""
         return (as_task(record) for _, record in self._table.items_down_from(last))
 
     def summaries(self, task_ids: range) -> Iterator[Task | TaskSummary]:
-        """Yield the first fields of the tasks with these ids, in ascending order."""
+        """Yield the tasks in an id range in ascending order, decoding only their leading fields."""
         for task_id, record in self._table.items_from(task_ids.start):
             if task_id >= task_ids.stop:
                 return
@@ -348,36 +330,33 @@ class TaskTable:
                 yield _decode_summary(record if isinstance(record, bytes) else record.data)
 
     def unfinished(self, task_ids: range) -> list[int]:
-        """Return which of these tasks have not ended."""
+        """Return the ids of the unfinished tasks in a range."""
         return [task.id for task in self.summaries(task_ids) if not task.state.terminal]
 
     def freeze(self) -> tuple[dict[int, Task | PackedTask], ...]:
-        """Return the current tasks as chunks that never change. Read each record with ``as_task``."""
+        """Return the chunks as a point-in-time view. Decode their records with ``as_task``."""
         return self._table.freeze()
 
 
 _BUCKETS = 1_021
-"""The number of buckets of a ``RequestTable``. A prime number spreads the keys evenly."""
+"""Hash buckets in a ``RequestTable``; a prime, to spread keys evenly."""
 
 _SDK_REQUEST_ID = re.compile(r"[0-9a-f]{12}-[0-9a-f]{20}")
 
 _decode_request = Decoder(RequestRecord).decode
 
 
-@lru_cache(maxsize=1)  # a table is first searched for the id of a new request, and then gets its record
+@lru_cache(maxsize=1)  # a new request id is looked up and then immediately inserted
 def request_key(request_id: str) -> int:
-    """Return a request id as a number. For the ids that the SDK creates, a number needs half the memory of the text.
-
-    The ids of the SDK are 32 hex digits and a hyphen. ``key_to_request_id`` is the inverse.
-    """
+    """Encode a request id as an integer. This halves the memory for SDK ids (32 hex digits and a hyphen)."""
     if _SDK_REQUEST_ID.fullmatch(request_id):
         return int(request_id.replace("-", ""), 16) << 1 | 1
-    # Without the byte 1 in front, an id that begins with zero bytes would lose them.
+    # The sentinel byte preserves leading NULs.
     return int.from_bytes(b"\1" + request_id.encode(), "big") << 1
 
 
 def key_to_request_id(key: int) -> str:
-    """Return the request id with this key."""
+    """Invert ``request_key``."""
     if key & 1:
         digits = f"{key >> 1:032x}"
         return f"{digits[:12]}-{digits[12:]}"
@@ -386,24 +365,23 @@ def key_to_request_id(key: int) -> str:
 
 
 def pack_request(record: RequestRecord) -> tuple[int, bytes]:
-    """Return the key and the encoding of a record."""
+    """Return a request record's key and encoding."""
     return request_key(record.request_id), encode(replace(record, request_id=""))
 
 
 def unpack_request(key: int, data: bytes) -> RequestRecord:
-    """Return the record with this key and encoding; the reverse of ``pack_request``."""
+    """Invert ``pack_request``."""
     return replace(_decode_request(data), request_id=key_to_request_id(key))
 
 
 class RequestTable:
-    """Records of requests, numbered from 1 in the order of their arrival.
+    """Idempotency records, numbered from 1 in arrival order.
 
-    Records expire in this order. An expired record is either deleted, or held for as long as its tasks are listed;
-    ``retention`` decides this.
+    Records expire in FIFO order. ``rules.retention`` then either evicts a record, or retains it while its tasks exist.
 
     Attributes:
-        oldest_number: number of the oldest record that has not expired, or ``next_number`` if there is none.
-        next_number: number of the next record.
+        oldest_number: the sequence number of the oldest unexpired record, or ``next_number`` if there is none.
+        next_number: the next sequence number to assign.
     """
 
     __slots__ = ("_keys", "_table", "next_number", "oldest_number")
@@ -418,60 +396,54 @@ class RequestTable:
         return len(self._table)
 
     def get(self, request_id: str) -> RequestRecord | None:
-        """Return the record of a request id, or None."""
+        """Return the record for a request id, or None."""
         key = request_key(request_id)
         data = self._table.get(key)
         return None if data is None else unpack_request(key, data)
 
     @property
     def oldest(self) -> RequestRecord | None:
-        """The oldest record that has not expired, or None."""
+        """The oldest unexpired record, or None."""
         if not self._keys:
             return None
         key = self._keys[0]
         return unpack_request(key, self._table[key])
 
     def add(self, record: RequestRecord) -> None:
-        """Add the record of a new request. The record gets the next number."""
+        """Insert a new record under the next sequence number."""
         key = request_key(record.request_id)
         self._table.put(key, encode(replace(record, request_id="", number=self.next_number)))
         self._keys.append(key)
         self.next_number += 1
 
     def evict_oldest(self) -> None:
-        """Delete the oldest record that has not expired.
-
-        Raises:
-            IndexError: there is none.
-        """
+        """Evict the oldest unexpired record, raising `IndexError` if there is none."""
         self._table.remove(self._keys.popleft())
         self.oldest_number += 1
 
     def retain_oldest(self) -> None:
-        """Mark the oldest record as expired, but keep it until ``evict_retained``.
-
-        While the tasks of the request are still listed, its record is needed to detect a repeated request.
+        """Expire the oldest record, but keep it until ``evict_retained`` to detect duplicates while its tasks exist.
 
         Raises:
-            IndexError: there is none.
+            IndexError: there is no unexpired record.
         """
         self._keys.popleft()
         self.oldest_number += 1
 
     def evict_retained(self, request_id: str) -> None:
-        """Delete the record of this id if it has expired (``retain_oldest``)."""
+        """Evict a request's record if ``retain_oldest`` has expired it."""
         key = request_key(request_id)
         data = self._table.get(key)
         if data is not None and _decode_request(data).number < self.oldest_number:
             self._table.remove(key)
 
     def freeze(self) -> tuple[dict[int, bytes], ...]:
-        """Return the current records as chunks that will not change any more. Read them with ``unpack_request``."""
+        """Return the chunks as a point-in-time view. Decode their records with ``unpack_request``."""
         return self._table.freeze()
 
     @classmethod
     def thaw(cls, chunks: Iterable[dict[int, bytes]], oldest_number: int, next_number: int) -> RequestTable:
-        """Return a table with these records, which can be in any order."""
+        """Rebuild a table from frozen chunks, whose records may be in any order."""
         table = cls(oldest_number, next_number)
         unexpired = []
         for chunk in chunks:

@@ -9,11 +9,11 @@ from raftd.scheduler.state.model.encoding import Record
 
 
 class BlobRef(Record):
-    """A reference to a blob by its content.
+    """A content-addressed reference to a blob.
 
     Attributes:
         digest: BLAKE3, as 64 lower-case hex digits.
-        mode, modified_ns: only for a file that a task has returned: its rights, and its time in Unix nanoseconds.
+        mode, modified_ns: for task output files only, the permissions and the modification time in Unix nanoseconds.
     """
 
     digest: str
@@ -23,14 +23,13 @@ class BlobRef(Record):
 
 
 class BlobRecord(Record):
-    """Which nodes have a blob, and when it was last used.
+    """A blob's replica locations and last use.
 
     Attributes:
-        holders: the names of the nodes that have stored this blob durably, sorted. Without any, it is *lost*.
-        used_at_ms: when it was last stored, or when the last task or name stopped referring to it.
-        is_payload: it is only the payload of tasks, and no client knows it. So this record is deleted as soon as no
-            task needs the blob.
-        last_removed: the last holder that was removed from the cluster. Its directory may still have a copy.
+        holders: sorted names of the nodes with a durable replica. A blob with none is *lost*.
+        used_at_ms: when it was last stored, or when its last reference was dropped.
+        is_payload: it is only an offloaded task payload, unknown to clients, and is deleted with its last reference.
+        last_removed: the holder most recently removed from the cluster. Its data directory may still contain a replica.
     """
 
     ref: BlobRef
@@ -41,10 +40,10 @@ class BlobRecord(Record):
 
 
 class BlobName(Record):
-    """A name for a blob. It can never refer to other bytes, not even after it was removed.
+    """An immutable blob name. It can never be rebound to other content, even after removal.
 
     Attributes:
-        removed: the name does not keep the blob any more, and is not listed.
+        removed: the name is a tombstone, which neither pins the blob nor appears in listings.
     """
 
     name: str

@@ -8,13 +8,13 @@ SUBMITTING_ROLES = ("submitter", "operator")
 
 
 class Invitation(Record):
-    """A token for a person or for workers.
+    """A revocable credential for a user or for workers.
 
     Attributes:
         role: one of ``raftd.security.join_file.INVITED_ROLES``.
-        token_digest: SHA-256 of the token. The token itself is not stored.
-        ends_ms: the cluster time at which the token ends; 0 for never.
-        withdrawn: the token is not valid, but some of its workers still finish their tasks.
+        token_digest: the token's SHA-256 hash. The token itself is never stored.
+        ends_ms: the expiry in cluster time; 0 for never.
+        withdrawn: it is revoked, but some of its workers are still finishing their tasks.
     """
 
     name: str
@@ -24,27 +24,27 @@ class Invitation(Record):
     withdrawn: bool = False
 
     def is_valid(self, now_ms: int) -> bool:
-        """Return whether it has neither expired nor been withdrawn."""
+        """Return whether the invitation is neither expired nor revoked."""
         return not self.withdrawn and not 0 < self.ends_ms <= now_ms
 
     @property
     def id(self) -> str:
-        """A random id. Unlike the name, no later invitation has it."""
+        """A random id. Unlike the name, it is never reused."""
         return self.derive_id(self.token_digest)
 
     @staticmethod
     def derive_id(token_digest: bytes) -> str:
-        """Return the id of the invitation whose token has this digest."""
+        """Derive an invitation id from its token digest."""
         return token_digest[:16].hex()
 
 
 class Keys(Record):
-    """The keys that sign certificates, each as its fingerprint (``raftd.scheduler.rules.key_rotation``).
+    """Fingerprints of the certificate signing keys (``rules.key_rotation``).
 
     Attributes:
-        trusted: the valid keys. The first one signs. Empty if the cluster still has the key of its first join files.
-        new: the key that is replacing the other one; empty if no renewal is in progress.
-        removed_count: how many stores had been removed when the newest key was created.
+        trusted: the valid keys, of which the first signs. Empty while the cluster still uses its bootstrap key.
+        new: the incoming key; empty unless a rotation is in progress.
+        removed_count: the number of removed stores when the newest key was created.
     """
 
     trusted: tuple[str, ...] = ()

@@ -22,11 +22,11 @@ from raftd.scheduler.state.model.tasks import (
 
 
 class Parameter(Record):
-    """A parameter of an array, with all of its values.
+    """A sweep parameter and its values.
 
     Attributes:
-        name: ``lr`` if the value replaces ``{lr}``; empty if it replaces ``{}``.
-        zipped: its values change together with those of the previous parameter, like the columns of a table.
+        name: ``lr`` for the placeholder ``{lr}``; empty for ``{}``.
+        zipped: it advances in lockstep with the previous parameter, like columns in a table.
     """
 
     name: str
@@ -35,10 +35,10 @@ class Parameter(Record):
 
 
 class ReusedTask(Record):
-    """An earlier task that does the work of one index of a new array (``reuse``).
+    """An existing task that stands in for one index of a new job array.
 
     Attributes:
-        index: the index in the new array. None if the task has succeeded, and its record was deleted.
+        index: the index in the new array; None if the task succeeded and was then deleted.
     """
 
     task_id: TaskId
@@ -46,17 +46,17 @@ class ReusedTask(Record):
 
 
 class ArraySpec(Record):
-    """An array to submit: one task for each of these indexes.
+    """A job array to submit, with one task per index.
 
     Attributes:
-        first_index, last_index: all indexes from the first to the last one, both included.
+        first_index, last_index: an inclusive index range.
         max_failures: see ``Job``.
-        further_indexes: more indexes, in ascending order and greater than ``last_index``.
+        further_indexes: additional indexes above ``last_index``, in ascending order.
         max_running: see ``Job``.
-        parameters: if there are any, the array has one task for each combination of their values, and the indexes count
-            the combinations from 0. The values of the last parameter change fastest.
-        partial: the indexes are only some of these combinations.
-        reused: earlier tasks of the same owner for the other indexes. Tasks that depend on the job also need these.
+        parameters: if given, the array sweeps their Cartesian product, and indexes number the combinations from 0. The
+            last parameter varies fastest.
+        partial: the indexes select a subset of the combinations.
+        reused: the owner's existing tasks that cover the remaining indexes. The job's dependents also wait for them.
     """
 
     first_index: int
@@ -70,10 +70,10 @@ class ArraySpec(Record):
 
     @classmethod
     def of(cls, indexes: Iterable[int], *, max_failures: int = 0, max_running: int = 0) -> Self:
-        """Return the array with these indexes, for example ``of([4, 8, 15])`` or ``of(range(1, 10, 2))``.
+        """Build an array from indexes, for example ``of([4, 8, 15])`` or ``of(range(1, 10, 2))``.
 
         Raises:
-            ValueError: there are no indexes.
+            ValueError: ``indexes`` is empty.
         """
         ordered = sorted(set(indexes))
         if not ordered:
@@ -90,16 +90,15 @@ class ArraySpec(Record):
         max_failures: int = 0,
         max_running: int = 0,
     ) -> Self:
-        """Return an array with one task for each value.
+        """Build a parameter sweep with one task per value or combination of values.
 
         Args:
-            values: the values for ``{}``, for example ``["a.png", "b.png"]``. Or the values for several names:
-                ``{"lr": [0.1, 0.01], "depth": [3, 5]}`` makes a task for each of the four combinations, and its values
-                replace ``{lr}`` and ``{depth}``.
-            zipped: names whose values belong together, like the columns of a table: a task gets one row of them.
+            values: the values for ``{}``, such as ``["a.png", "b.png"]``, or values by name: ``{"lr": [0.1, 0.01],
+                "depth": [3, 5]}`` creates four tasks and fills in ``{lr}`` and ``{depth}``.
+            zipped: parameters that advance in lockstep, like columns in a table with one row per task.
 
         Raises:
-            ValueError: there are no values, or the names in `zipped` are unknown or differ in their number of values.
+            ValueError: there are no values, or the ``zipped`` parameters are unknown or differ in length.
         """
         named = values if isinstance(values, Mapping) else {"": values}
         if any(isinstance(column, str) for column in (zipped, *named.values())):
@@ -117,17 +116,17 @@ class ArraySpec(Record):
         return cls(0, count - 1, max_failures, max_running=max_running, parameters=parameters)
 
     def only(self, indexes: Iterable[int]) -> Self:
-        """Return the array with only these of its indexes. The tasks keep their indexes and their values."""
+        """Return a subset of the array. Tasks keep their indexes and values."""
         subset = self.of(indexes, max_failures=self.max_failures, max_running=self.max_running)
         return replace(subset, parameters=self.parameters, partial=bool(self.parameters))
 
     def index_at(self, position: int) -> int:
-        """Return the index of the task at this position, which counts from 0."""
+        """Return the array index at a zero-based position."""
         run = self.last_index - self.first_index + 1
         return self.first_index + position if position < run else self.further_indexes[position - run]
 
     def values_at(self, index: int) -> tuple[Value, ...]:
-        """Return the values of the task with this index; empty without parameters."""
+        """Return the parameter values for an index; empty if there are no parameters."""
         values = []
         for parameter in reversed(self.parameters):
             rest, offset = divmod(index, len(parameter.values))
@@ -137,14 +136,14 @@ class ArraySpec(Record):
 
     @property
     def combination_count(self) -> int:
-        """The number of combinations of values; 0 if one parameter has none, or zipped ones differ in their number."""
+        """The number of value combinations; 0 if a parameter is empty or zipped parameters differ in length."""
         counts = [len(p.values) for p in self.parameters]
         pairs = zip(self.parameters, counts, [0, *counts], strict=False)
         return prod([int(0 < count == previous) if p.zipped else count for p, count, previous in pairs])
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of the parameters."""
+        """The parameter names."""
         return tuple([parameter.name for parameter in self.parameters])
 
     @property
@@ -159,32 +158,30 @@ class ArraySpec(Record):
 
 
 class Job(Record):
-    """An array or a graph of tasks. The task ids are ``first_task_id`` to ``first_task_id + total - 1``.
+    """A job array or task graph, comprising ``total`` consecutive task ids from ``first_task_id``.
 
     Attributes:
-        kind: the kind of all tasks of an array; empty for a graph.
-        max_failures: after this many failed tasks, the other tasks are cancelled; 0 means no limit.
-        pending: how many tasks are pending or ``RESERVED`` (see ``TaskState``).
-        stopping: the job was cancelled or has reached ``max_failures``: none of its pending tasks starts.
-        forgotten: how many ended tasks have no record any more. The other counts still include them.
-        max_running: how many tasks may run at the same time; 0 means no limit. If this many run, the next task starts
-            when one of them has ended (``dependencies.release_throttled``).
-        uncreated: how many tasks at the end of a large array have no record yet (``creation``). They count as pending,
-            or as cancelled if the job is ``stopping``: then they will never have a record.
-        returned: files of tasks whose records were deleted before the job has ended. They are kept until then, because
-            later tasks may need them.
-        usage: what the ended attempts of its tasks have used; None if that was measured for none of them.
-        retrying, repaired: how many of its failed and cancelled tasks were replaced by a retry that has not ended, or
-            that has succeeded. The tasks in ``reused`` count like such retries.
+        kind: an array's task kind; empty for a graph.
+        max_failures: cancel the remaining tasks after this many have failed; 0 for no limit.
+        pending: includes prefetched tasks.
+        stopping: the job was cancelled or hit ``max_failures``, so its pending tasks will not start.
+        forgotten: the number of evicted tasks. The other counters still include them.
+        max_running: the concurrency limit (``rules.dependencies``); 0 for none.
+        uncreated: trailing tasks of a large array that are not yet materialized (``rules.creation``). They count as
+            pending or, if the job is ``stopping`` and will never create them, as cancelled.
+        returned: output files of evicted tasks, retained for downstream tasks until the job finishes.
+        usage: the total resource usage of finished attempts; None if none was measured.
+        retrying, repaired: the number of failed or cancelled tasks whose retry is unfinished, or has succeeded. Reused
+            tasks are counted like retries.
         reused: see ``ArraySpec``.
-        owner: the owner of its tasks.
-        size_bytes: the encoded size of its name, ``returned``, ``reused`` and its ``LargeArray``.
-        paused: retries of its tasks begin paused.
-        last_retry_id: the highest id of a retry that counts in it; 0 if there is none.
-        more_cancelled: what to add to ``cancelled`` to count reused tasks, and retries in place of what they replace.
-        failed_again: how many of its retries without a job have failed. They have their own ``max_failures``.
+        size_bytes: the encoded size of ``name``, ``returned``, ``reused`` and the job's ``LargeArray``.
+        paused: retries of its tasks start out paused.
+        last_retry_id: the highest id among retries that count towards the job; 0 for none.
+        more_cancelled: adjustment to ``cancelled`` that accounts for reused tasks and substitutes retries for
+            originals.
+        failed_again: the number of failed standalone retries. ``max_failures`` applies to them separately.
         retry_of: the original job, if this one retries it or one of its retries; otherwise 0. Since format 7.
-        priority: the last priority set for the whole job, which its retries inherit; or None. Since format 7.
+        priority: the last job-wide priority, inherited by retries; or None. Since format 7.
     """
 
     id: JobId
@@ -226,35 +223,35 @@ class Job(Record):
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether any of its tasks, their retries or the tasks that it reuses has not ended."""
+        """Whether any task, retry or reused task is unfinished."""
         return not self.finished_at_ms or self.retrying > 0
 
     @property
     def unsuccessful_count(self) -> int:
-        """How many tasks have ended without success, and have no retry that has succeeded or still can."""
+        """The number of failed or cancelled tasks without a successful or outstanding retry."""
         return self.failed + self.cancelled + len(self.reused) - self.retrying - self.repaired
 
     @property
     def unfinished_count(self) -> int:
-        """How many tasks have a record and have not ended."""
+        """The number of materialized, unfinished tasks."""
         return self.pending + self.running - (0 if self.stopping else self.uncreated)
 
     @property
     def task_ids(self) -> range:
-        """The ids of the tasks, in the order of the array indices or of the positions in the graph."""
+        """The task ids, in array index or graph position order."""
         return range(self.first_task_id, self.first_task_id + self.total)
 
 
 class LargeArray(Record):
-    """An array with more than ``Settings.max_array`` tasks: what is needed to create their records later.
+    """The template for lazily materializing an array of more than ``Settings.max_array`` tasks.
 
-    It is kept as long as the record of the job, because the job can be submitted again.
+    It lives as long as the job record, because the job may be retried.
 
     Attributes:
-        after: dependencies of the tasks that had not ended when the array was submitted.
-        values_bytes: the size that the values of its unfinished tasks can have at one time.
-        released_at_ms: when the last of these dependencies ended; 0 if there were none, or if they have not all ended.
-            The queue timeout begins then, so resuming the job can set it, too.
+        after: dependencies that were unmet at submission.
+        values_bytes: the maximum combined size of its unfinished tasks' parameter values.
+        released_at_ms: when the last dependency finished; 0 if there were none or some remain. This starts the queue
+            timeout, so resuming the job may also set it.
     """
 
     job_id: JobId

@@ -9,13 +9,11 @@ from raftd.scheduler.state.model.encoding import Record
 
 
 class Health(IntEnum):
-    """Whether the cluster considers a node to be alive."""
+    """A node's liveness, as seen by the cluster."""
 
     UP = 1
     LOST = 2
-    UNREACHABLE = (
-        3  # its lease has expired, but it has attempts whose own lease has not; it can register again
-    )
+    UNREACHABLE = 3  # its lease expired, but some attempt leases are still valid; it may register again
 
 
 class Eligibility(IntEnum):
@@ -27,15 +25,15 @@ class Eligibility(IntEnum):
 
 
 class Dismissal(IntEnum):
-    """Whether a worker must leave the cluster. If so, its record is deleted when its lease ends."""
+    """Whether a worker must leave the cluster. If so, its record is deleted when its lease expires."""
 
     NONE = 0
     AFTER_TASKS = 1  # its lease is renewed only while it has tasks
-    AT_ONCE = 2  # it is locked out: all of its calls are refused
+    AT_ONCE = 2  # it is locked out: all its RPCs are rejected
 
 
 class NodeRole(IntEnum):
-    """The role of a node in consensus. A worker only executes tasks."""
+    """A node's role in consensus. Workers only run tasks."""
 
     VOTER = 1
     LEARNER = 2
@@ -43,26 +41,26 @@ class NodeRole(IntEnum):
 
 
 class Node(Record):
-    """An executor that has registered.
+    """A registered executor.
 
     Attributes:
-        labels: labels from the node's own configuration, as (name, value), sorted by name.
-        kinds: the task kinds that it can run, sorted.
-        role: for a member of the cluster, its role in the membership; for a worker, the role that it reported.
-        executing: for each slot, the id of the task that occupies it, or None.
-        operator_labels: labels that an operator has set. They override the node's own labels and survive its restarts.
-        drain_deadline_ms: when the running tasks of a draining node are stopped and return to the queue; 0 means never.
-        reserved: for each slot, the ids of the tasks that are reserved on it, in order; empty if no slot has any.
-        out_of_memory_at_ms: when its machine last ran out of memory; 0 if this has not happened to this incarnation.
-        waiting: ids of the tasks here that wait for other tasks. Further tasks can run in their place.
-        added_slots: how many slots at the end of ``executing`` were added for these further tasks.
-        ended_at_ms: for each slot, when its last attempt ended; attempts that never started do not count.
-        invitation: the id of the invitation in the certificate of a worker; empty for a member.
-        temporary: it is a worker that deletes its data directory at its end, so it cannot be started again.
-        ends_at_ms: when the worker ends by itself; 0 means never.
-        stopped: it has ended in good order. Its health is ``LOST`` then, because it has no lease.
-        forget_at_ms: when the record of a temporary worker that was lost is deleted; 0 for all other nodes.
-        down_at_ms: if it is not up: when it was lost or became unreachable.
+        labels: labels from the node's configuration as (name, value), sorted by name.
+        kinds: the supported task kinds, sorted.
+        role: taken from the membership for members; self-reported for workers.
+        executing: per slot, the id of the running task, or None.
+        operator_labels: labels set by an operator. They override ``labels`` and survive restarts.
+        drain_deadline_ms: when a draining node's running tasks are stopped and requeued; 0 for no deadline.
+        reserved: per slot, the queue of prefetched task ids; empty if nothing is prefetched.
+        out_of_memory_at_ms: when the machine last ran out of memory during this incarnation; 0 if never.
+        waiting: ids of its tasks that are blocked on other tasks. Their slots may be backfilled.
+        added_slots: the number of slots appended to ``executing`` for backfilling.
+        ended_at_ms: per slot, when the last attempt finished, ignoring attempts that never started.
+        invitation: the invitation id in a worker's certificate; empty for a member.
+        temporary: an ephemeral worker, which deletes its data directory on exit and cannot restart.
+        ends_at_ms: when the worker reaches its time limit; 0 for never.
+        stopped: it shut down gracefully. Its health is then ``LOST``, since it holds no lease.
+        forget_at_ms: when to evict a lost temporary worker; 0 for all other nodes.
+        down_at_ms: when it became lost or unreachable, if it is not up.
     """
 
     name: str
@@ -93,38 +91,38 @@ class Node(Record):
 
     @property
     def health_status(self) -> str:
-        """The health as users see it: up, unreachable, lost or stopped."""
+        """The displayed health: up, unreachable, lost or stopped."""
         return "stopped" if self.stopped else self.health.name.lower()
 
     @property
     def is_locked_out(self) -> bool:
-        """Whether this is a worker whose calls are refused. It may still run its attempts until their leases end."""
+        """Whether this worker's RPCs are rejected. Its attempts may keep running until their leases expire."""
         return self.dismissal is Dismissal.AT_ONCE
 
     @property
     def slots(self) -> int:
-        """The number of slots that the node offers, without ``added_slots``."""
+        """The advertised slot count, excluding ``added_slots``."""
         return len(self.executing) - self.added_slots
 
     @property
     def active_count(self) -> int:
-        """The number of occupied slots, without those whose tasks wait for other tasks (``waiting``)."""
+        """The number of occupied slots, excluding those held by ``waiting`` tasks."""
         return sum(task_id is not None and task_id not in self.waiting for task_id in self.executing)
 
     @property
     def all_labels(self) -> tuple[tuple[str, str], ...]:
-        """The node's own labels, overridden by the operator's, sorted by name."""
+        """The effective labels, with operator overrides applied, sorted by name."""
         merged = self.operator_labels and {**dict(self.labels), **dict(self.operator_labels)}
         return tuple(sorted(merged.items())) if merged else self.labels
 
     @property
     def occupants(self) -> tuple[int, ...]:
-        """The ids of the tasks that occupy slots, each once, in the order of their first slots."""
+        """The distinct ids of running tasks, in slot order."""
         return tuple(dict.fromkeys(task_id for task_id in self.executing if task_id is not None))
 
     @property
     def task_ids(self) -> tuple[int, ...]:
-        """The ids of all tasks with an attempt here: the ``occupants``, and then the reserved tasks of each slot."""
+        """The ids of all assigned tasks: ``occupants``, followed by each slot's prefetched tasks."""
         return (*self.occupants, *chain.from_iterable(self.reserved))
 
     @property
@@ -139,5 +137,5 @@ class Node(Record):
 
     @property
     def is_available(self) -> bool:
-        """Whether the node can get another task: it is ready and has a free slot."""
+        """Whether the node is ready and has a free slot."""
         return self.is_ready and self.slots_free > 0

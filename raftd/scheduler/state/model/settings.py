@@ -8,40 +8,40 @@ from raftd.scheduler.state.model.encoding import SparseRecord
 
 
 class Placement(IntEnum):
-    """Which node gets a task if several could run it."""
+    """The strategy for choosing among feasible nodes."""
 
-    SPREAD = 1  # the least busy node
-    BINPACK = 2  # the busiest node that has room, so that other nodes stay free
+    SPREAD = 1  # the least loaded node
+    BINPACK = 2  # the most loaded node that fits, leaving other nodes idle
 
 
 class Settings(SparseRecord):
-    """Replicated settings. All nodes use the same values at the same log index.
+    """Replicated settings, identical on all nodes at a given log index.
 
     Attributes:
-        max_payload_bytes: maximum size of a task's payload.
-        max_args_bytes: maximum size of a task's spec without its payload: arguments, environment, name and so on.
-        max_queue: maximum number of pending tasks. A submission that would exceed it is refused.
-        max_array: how many unfinished tasks of an array have records. The others get theirs when some have ended.
-        max_inline_result_bytes: maximum size of a result that is stored in the task's record. Larger ones are blobs.
-        request_retention_ms: how long a request id is remembered. An older id is refused if the client says its age.
-        tasks_kept: how many ended tasks of each owner keep their records.
-        tasks_kept_ms: how long a finished task is kept, counted from the end of its job and the job's retries.
-        max_attempts_kept: how many attempts the record of a task keeps.
-        crash_limit: a task fails after this many crashes of its worker process or node.
-        lease_ms: how long an executor may run its attempts without a renewal by the leader.
-        ageing_ms: a task that waits this long counts as if its priority were higher by one; 0 turns this off.
-        placement: how to choose among nodes that could run a task.
-        max_dependencies: how many tasks and jobs one task may depend on.
-        max_graph: maximum number of tasks of a graph.
-        reserve_depth: how many attempts may be reserved on one slot; 0 turns reservations off.
-        blob_retention_ms: how long a blob is kept after the last task or name that refers to it is gone.
-        client_timeout_ms: how long a client may be silent before its tasks are cancelled (``TaskSpec.client``).
-        max_queue_bytes: maximum encoded size of the specs and values of all tasks that have not ended, with their
-            payloads. A submission that would exceed it is refused.
-        max_queue_memory_bytes: the same, without the payloads that are blobs. Every node keeps these inputs in memory.
-            The records of all ended tasks may have this size, too; above it, some are deleted (``retention``).
-        cordon_new_nodes: 1 if nodes that register for the first time get no tasks until they are uncordoned. A cluster
-            that was made from a backup begins with this value. 0 otherwise.
+        max_payload_bytes: maximum task payload size.
+        max_args_bytes: maximum task spec size, excluding the payload: arguments, environment, name and so on.
+        max_queue: maximum pending tasks. Submissions that would exceed it are rejected.
+        max_array: maximum materialized unfinished tasks per array. The rest are created as earlier ones finish.
+        max_inline_result_bytes: maximum size of a result inlined in the task record. Larger results are blobs.
+        request_retention_ms: the deduplication window for request ids. Older ids are rejected if the client reports
+            their age.
+        tasks_kept: finished tasks retained per owner.
+        tasks_kept_ms: how long a finished task is retained after its job and the job's retries have finished.
+        max_attempts_kept: attempts retained per task.
+        crash_limit: a task fails after this many process or node crashes.
+        lease_ms: how long an executor may run attempts without a renewal from the leader.
+        ageing_ms: the waiting time that raises a task's effective priority by one; 0 disables ageing.
+        placement: the strategy for choosing among feasible nodes.
+        max_dependencies: maximum dependencies per task.
+        max_graph: maximum tasks per graph.
+        reserve_depth: maximum prefetched attempts per slot; 0 disables prefetching.
+        blob_retention_ms: how long an unreferenced blob is retained.
+        client_timeout_ms: how long a client may be unreachable before its tasks are cancelled (``TaskSpec.client``).
+        max_queue_bytes: maximum encoded size of all unfinished tasks' specs, values and payloads. Submissions that
+            would exceed it are rejected.
+        max_queue_memory_bytes: likewise for the part that every node holds in memory, which excludes payload blobs.
+            Finished tasks have a separate budget of this size, enforced by eviction (``rules.retention``).
+        cordon_new_nodes: 1 to cordon nodes when they first register, otherwise 0. Restoring a backup sets it to 1.
     """
 
     max_payload_bytes: int = 256 * 1024

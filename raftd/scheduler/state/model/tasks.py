@@ -12,75 +12,73 @@ from raftd.scheduler.state.model.blobs import BlobRef
 from raftd.scheduler.state.model.encoding import Record, SparseRecord
 
 TaskId = Annotated[int, Meta(extra={"letter": "t"})]
-"""The number of a task. Users see it as t17."""
+"""A task id, displayed as t17."""
 
 JobId = Annotated[int, Meta(extra={"letter": "j"})]
-"""The number of a job. Users see it as j3."""
+"""A job id, displayed as j3."""
 
 WHOLE_GPU = 1_000
-"""Shares of a GPU are counted in thousandths."""
+"""Milli-GPUs per GPU."""
 
 
 class TaskState(IntEnum):
-    """The state of a task; ``attempts.TRANSITIONS`` lists the possible moves."""
+    """A task's lifecycle state. ``occupy_vacate.TRANSITIONS`` lists the valid transitions."""
 
     PENDING = 1
     RUNNING = 2
     SUCCEEDED = 3
     FAILED = 4
     CANCELLED = 5
-    RESERVED = 6  # has an attempt that waits for its turn on an occupied slot; users see it as pending
-    SCHEDULED = 7  # a schedule: it never starts, but tasks are copied from it (``schedules``)
+    RESERVED = 6  # prefetched to a busy slot; displayed as pending
+    SCHEDULED = 7  # a schedule, which never runs itself but is a template for tasks (``rules.schedules``)
 
     terminal: bool
-    """Whether the task has ended. A terminal state never changes."""
+    """Whether the task has finished. Terminal states are final."""
 
     def __init__(self, number: int) -> None:
-        # Not a property, because the state machine reads this a dozen times for each task.
+        # Precomputed, because the state machine reads this a dozen times per task.
         self.terminal = self.name in ("SUCCEEDED", "FAILED", "CANCELLED")
 
     @property
     def public_state(self) -> TaskState:
-        """The state that users see and that jobs count: a reserved task is pending."""
+        """The state used for display and job counters, where a prefetched task is pending."""
         return TaskState.PENDING if self is TaskState.RESERVED else self
 
 
 class AttemptOutcome(IntEnum):
-    """How an attempt ended. ``attempts.CHARGES`` defines which outcomes count as a failure or a crash of the task."""
+    """How an attempt finished. ``occupy_vacate.CHARGES`` defines which outcomes count as failures or crashes."""
 
     SUCCEEDED = 1
     FAILED = 2  # the task raised an error
-    TIMED_OUT = 3  # the run timeout passed
+    TIMED_OUT = 3  # the run timeout expired
     CANCELLED = 4
-    CRASHED = 5  # the worker process of the slot died
-    LOST = 6  # the node was lost, or it has ended all its attempts and registered again
+    CRASHED = 5  # the slot process died
+    LOST = 6  # the node was lost, or terminated all its attempts and registered again
     NOT_STARTED = 7  # the executor could not start the attempt
-    WITHDRAWN = 8  # the reserved attempt was withdrawn before its slot became free
-    OUT_OF_MEMORY = 9  # the node was lost after its machine had run out of memory
+    WITHDRAWN = 8  # prefetched, but retracted before it started
+    OUT_OF_MEMORY = 9  # the node was lost after running out of memory
 
 
 class StopReason(IntEnum):
-    """Why an attempt has been asked to stop."""
+    """Why an attempt is being stopped."""
 
     CANCELLED = 1
     TIMED_OUT = 2
-    DRAINED = 3  # the deadline for draining the node has passed
-    WITHDRAWN = 4  # the attempt should not wait any longer for its slot; if it already runs, it continues
+    DRAINED = 3  # the node's drain deadline expired
+    WITHDRAWN = 4  # retracts a prefetched attempt; ignored if it has already started
 
 
 class Condition(IntEnum):
-    """What a task requires of a task or job that it depends on."""
+    """The outcome that a dependency requires of the upstream task or job."""
 
-    OK = 1  # the other task or job must succeed; otherwise the dependent task is cancelled
-    ANY = 2  # the other task or job must end, successfully or not
-    FAILED = 3  # it must end without success; otherwise the dependent task is cancelled
-    EACH = (
-        4  # only in the submission of an array: each task depends on one task of the other job (``partners``)
-    )
+    OK = 1  # it must succeed, or the dependent is cancelled
+    ANY = 2  # it must finish, with any outcome
+    FAILED = 3  # it must finish unsuccessfully, or the dependent is cancelled
+    EACH = 4  # element-wise dependency on another job; array submissions only (``rules.after_each``)
 
 
 class FencingToken(Record, order=True):
-    """The unique identity of an attempt. Later attempts have greater tokens: first by epoch, then by counter."""
+    """Uniquely identifies an attempt. Tokens increase monotonically, ordered by epoch and then by counter."""
 
     epoch: int
     counter: int
@@ -90,12 +88,12 @@ class FencingToken(Record, order=True):
 
 
 class ReceivedFile(Record):
-    """A file that an earlier task has returned, and that a later task gets.
+    """An upstream task's output file, passed to a downstream task.
 
     Attributes:
-        name: its name among the files of the earlier task. The names of directories end with ``/``.
-        digest: the blob with its content.
-        task_id, array_index: the earlier task.
+        name: its name among the upstream task's outputs. Directory names end with ``/``.
+        digest: the content blob.
+        task_id, array_index: the upstream task.
     """
 
     name: str
@@ -105,20 +103,19 @@ class ReceivedFile(Record):
 
 
 class Backoff(Record):
-    """The delay before a retry: ``first_ms`` before the first one, doubled for each further one, at most ``max_ms``."""
+    """Exponential retry backoff: the delay starts at ``first_ms`` and doubles with each retry, up to ``max_ms``."""
 
     first_ms: int = 1_000
     max_ms: int = 60_000
 
 
 class Needs(Record):
-    """What a task needs besides slots. ``resources`` has the valid values.
+    """A task's resource requests other than slots. ``resources`` validates them.
 
     Attributes:
-        memory_mib: memory of its node.
-        milli_gpus: GPUs of its node, in thousandths: whole GPUs, or a share of one.
-        limits: (name, n), sorted by name. The task starts only while fewer than n tasks with this name in their limits
-            run in the whole cluster.
+        milli_gpus: thousandths of a GPU: either whole GPUs or a fraction of one.
+        limits: cluster-wide concurrency limits as (name, n), sorted by name. The task starts only while fewer than n
+            tasks with that limit are running.
     """
 
     memory_mib: int = 0
@@ -127,42 +124,41 @@ class Needs(Record):
 
 
 class TaskSpec(SparseRecord, cache_hash=True):
-    """What to run and how.
+    """What to run, and how.
 
-    The tasks of an array usually share one spec, which can be large. It keeps its hash, so it is a cheap key of a dict.
+    Array tasks usually share one spec, which can be large. Its hash is cached, making it a cheap dict key.
 
     Attributes:
-        args: arguments; ``{}`` stands for the array index (see ``values.fill``).
-        payload: standard input of the task.
+        args: may contain placeholders, such as ``{}`` for the array index (``placeholders.fill``).
+        payload: the task's standard input.
         env: environment variables as (name, value), sorted by name.
-        priority: tasks with a higher number go first.
-        retries: how many times the task is tried again after an error or a run timeout.
-        backoff: delays before the retries; None for the usual ones.
-        run_timeout_ms: how long one attempt may run; 0 means no limit.
-        queue_timeout_ms: how long the task may wait for its first attempt; 0 means no limit. The time begins when the
-            delay is over and all dependencies have ended.
-        delay_ms: minimum time between the submission and the start.
-        require: labels that the node must have, as (name, value), sorted by name.
-        slots: how many slots of one node the task occupies at the same time.
-        owner: name of the user who submitted the task (``raftd.services.ownership``).
-        files: blobs that the task reads, as (name, digest), sorted by name; kept until the task has ended.
-        client: if not empty, the task is cancelled when this client has been silent for ``Settings.client_timeout_ms``.
-        outputs: names and patterns of the files that the task returns.
-        program: identifies the process that submitted the task. A slot may use the same interpreter for several tasks
-            of one program, but never for tasks of different programs. If it is empty, the task gets its own.
-        payload_ref: if the payload is too large for the log, the leader has stored it as a small blob, and ``payload``
-            is empty.
-        complete_output: whether the node keeps the whole output until a client has received it.
-        inputs: files of earlier tasks that the task gets, such as ``t17:model.bin`` and ``j3:*.csv``. The module
-            ``returned_files`` explains them.
-        received: the files for ``inputs``, as soon as the earlier tasks have ended.
-        needs: memory, GPUs and limits; None if it needs only slots.
-        grace_ms: the time between SIGTERM and SIGKILL when an attempt is stopped; 0 means that of the node.
-        cron, zone: of a schedule, when it runs (``raftd.base.cron``).
-        schedule_id, scheduled_date_ms: of a run, its schedule and its date in Unix milliseconds.
-        stdout, stderr: files on the node that get the output of a program; empty for none.
-        paused: the task gets no new attempt; a schedule skips its dates.
-        surroundings_digest: ``DIRECTORY:VARIABLES``, two digests that ``run --resume`` compares. Each can be empty.
+        priority: higher values run first.
+        retries: additional attempts allowed after an error or a run timeout.
+        backoff: retry delays; None for the default.
+        run_timeout_ms: time limit per attempt; 0 for none.
+        queue_timeout_ms: maximum wait for the first attempt, measured from when the delay has elapsed and all
+            dependencies have finished; 0 for no limit.
+        delay_ms: minimum time from submission to start.
+        require: node label constraints as (name, value), sorted by name.
+        slots: the number of slots to occupy, all on one node.
+        owner: the submitting user (``raftd.services.ownership``).
+        files: input blobs as (name, digest), sorted by name; pinned until the task finishes.
+        client: if set, the task is cancelled once this client has been unreachable for ``Settings.client_timeout_ms``.
+        outputs: output file names and glob patterns.
+        program: identifies the submitting process. A slot may reuse an interpreter within a program, but never across
+            programs. If empty, the task runs in a fresh interpreter.
+        payload_ref: replaces ``payload`` if that was too large for the log and the leader offloaded it to a blob.
+        complete_output: whether the node retains the full output until a client has received it.
+        inputs: selectors for upstream output files, such as ``t17:model.bin`` or ``j3:*.csv``
+            (``rules.upstream_files``).
+        received: the files that ``inputs`` resolved to when the upstream tasks finished.
+        needs: memory, GPUs and concurrency limits; None if the task requests only slots.
+        grace_ms: the grace period between SIGTERM and SIGKILL; 0 for the node's default.
+        cron, zone: a schedule's cron expression and time zone (``raftd.base.cron``).
+        schedule_id, scheduled_date_ms: a scheduled run's schedule, and its due date in Unix milliseconds.
+        stdout, stderr: files on the node to write the program's output to; empty for none.
+        paused: no new attempt starts; a schedule skips its due dates.
+        surroundings_digest: ``DIRECTORY:VARIABLES``, two digests compared by ``run --resume``. Either may be empty.
     """
 
     kind: str
@@ -200,11 +196,11 @@ class TaskSpec(SparseRecord, cache_hash=True):
 
 
 class Dependency(Record):
-    """A task or job that must end before a task may start.
+    """An upstream task or job that must finish before a task can start.
 
     Attributes:
-        target: id of the task, or of the job if ``job`` is true.
-        condition: whether the target must succeed or only end.
+        target: a job id if ``job`` is true, otherwise a task id.
+        condition: the required outcome.
     """
 
     target: int
@@ -213,9 +209,9 @@ class Dependency(Record):
 
 
 class Value(Record):
-    """The value that one task of an array has for a parameter. ``name`` and ``zipped`` are those of the ``Parameter``.
+    """An array task's value for one parameter. ``name`` and ``zipped`` are copied from the ``Parameter``.
 
-    ``files.to_utf8`` says how ``text`` represents the names of files that are not UTF-8.
+    Non-UTF-8 file names in ``text`` are escaped with ``file_names.to_utf8``.
     """
 
     name: str
@@ -224,21 +220,20 @@ class Value(Record):
 
 
 class Attempt(Record):
-    """One attempt to run a task on a slot.
+    """One execution of a task on a slot.
 
     Attributes:
-        number: counts from 1 for each task.
-        slot: the slot whose worker process runs the attempt.
-        occupied_at_ms: when the attempt's turn on its slot began; 0 while it waits for its turn.
-        started_at_ms: when the executor started it. The executor reports this only at the end of the attempt; until
-            then it is 0.
-        ended_at_ms: when the executor ended it. For a lost attempt, when its node was last heard.
-        outcome: None while the attempt is running or reserved.
-        stopping: why it has been asked to stop, or None.
-        extra_slots: further slots that it occupies, in ascending order.
-        seal: with it, members check its access token (``raftd.security.attempt_tokens``). Empty after its end.
-        gpus: the names of the GPUs of the node that it has, wholly or in part.
-        measured: what its slot and its node have reported at its end.
+        number: starts at 1 for each task.
+        slot: the slot whose process runs the attempt.
+        occupied_at_ms: when it acquired the slot; 0 while prefetched.
+        started_at_ms: when the executor started it. Reported with the outcome, and 0 until then.
+        ended_at_ms: when it finished on the executor or, if it was lost, the last contact with its node.
+        outcome: None while running or prefetched.
+        stopping: the reason, if a stop was requested.
+        extra_slots: additional occupied slots, in ascending order.
+        seal: lets members verify its access token (``raftd.security.attempt_tokens``). Cleared when it finishes.
+        gpus: names of the GPUs allocated to it, in whole or in part.
+        measured: measurements that the slot and node reported with the outcome.
     """
 
     number: int
@@ -264,19 +259,19 @@ class Attempt(Record):
 
 
 class Schedule(Record):
-    """How far a schedule has got. Dates are Unix milliseconds.
+    """The runtime state of a cron schedule. Dates are Unix milliseconds.
 
     Attributes:
-        last_date_ms: no time up to this date gets a run any more.
-        next_date_ms: its first time after that.
-        invitation: the id of the invitation with which it ends; empty if there is none.
-        last_run: the task that it has created last.
-        run_date_ms: the last of its times that has got a run.
-        used_dates_ms: for each of the latest times that ``last_date_ms`` went back, the date of the last run before.
-        submitted_by: the person, user or task that has submitted it (``commands.Cancel``).
-        submitted_on: if a task has submitted it, the node of this attempt. That node had the token of the attempt.
-        last_run_state: how its last run has ended, as a word, or empty. It outlasts the record of that run.
-        last_run_by_hand: whether Retry has created its last run.
+        last_date_ms: the high-water mark; due dates up to this one no longer trigger a run.
+        next_date_ms: the first due date after that.
+        invitation: the id of the invitation that bounds its lifetime; empty for none.
+        last_run: the most recently created task.
+        run_date_ms: the latest due date that triggered a run.
+        used_dates_ms: the date of the last run before each recent rewind of ``last_date_ms``.
+        submitted_by: the submitting user or task (``commands.Cancel``).
+        submitted_on: if a task submitted it, the node that ran the attempt and thus knew its token.
+        last_run_state: the name of the last run's terminal state, or empty. Survives eviction of that run.
+        last_run_by_hand: whether the last run was triggered manually, through ``Retry``.
     """
 
     last_date_ms: int
@@ -292,29 +287,30 @@ class Schedule(Record):
 
 
 class Task(Record):
-    """A unit of work: its spec, its state and its latest attempts.
+    """A unit of work: its spec, state and recent attempts.
 
     Attributes:
-        not_before_ms: a pending task does not start before this time.
-        attempts: the latest attempts, oldest first, at most ``Settings.max_attempts_kept``. For a running or reserved
-            task, the last one is the current attempt.
-        failures: attempts that ended with an error of the task or its run timeout. They count against ``spec.retries``.
-        crashes: attempts that ended because their process or node died. They count against ``Settings.crash_limit``.
-        returns: attempts that ended without being charged to the task: not started, or given back by the node.
-        result: result of the successful attempt, or what the last failed attempt reported about its error.
+        not_before_ms: a pending task's earliest start time.
+        attempts: the last ``Settings.max_attempts_kept`` attempts, oldest first. While the task is running or
+            prefetched, the last one is current.
+        failures: attempts that failed or timed out; charged against ``spec.retries``.
+        crashes: attempts whose process or node died; charged against ``Settings.crash_limit``.
+        returns: uncharged attempts, which never started or were returned by the node.
+        result: the successful attempt's result, or the last failed attempt's error details.
         reason: why the task failed or was cancelled.
-        changed_index: log index of the last change.
-        after: dependencies that have not ended yet. A task with such dependencies is not in the queue. A
-            cancelled task keeps them, also the one that it was cancelled for.
-        output_files: blobs with the files that it has returned, by name. They are kept as long as this record.
-        values: its values for the parameters of its array (``ArraySpec.parameters``).
-        stored: the digests of the blobs that the current attempt stores or has stored. No node deletes them, because
-            the end of the attempt may refer to them, however late it is reported.
+        changed_index: the log index of the last modification.
+        after: unmet dependencies, which keep the task out of the queue. A cancelled task retains them, including the
+            one that caused the cancellation.
+        output_files: output blobs by file name; pinned for the lifetime of this record.
+        values: its parameter values (``ArraySpec.parameters``).
+        stored: digests of the blobs that the current attempt has started uploading. They are pinned, because its
+            outcome may reference them however late it arrives.
         schedule: None unless the task is or was a schedule.
-        revivable: it was cancelled because of a dependency, and a retry of this one brings it back (``retries``).
-        replaced_by: the retry that counts in its place, because it has not succeeded.
-        counts_in: the other jobs that count its result: those that reuse it, and those of the tasks that it replaces.
-        keeps_files: it has failed, or is or was revivable. So it keeps its input files for a retry.
+        revivable: it was cancelled because of a dependency, and retrying that dependency requeues it
+            (``rules.retries``).
+        replaced_by: the retry that supersedes this unsuccessful task.
+        counts_in: other jobs that its result counts towards, because they reuse it or it replaces one of their tasks.
+        keeps_files: its input files are retained for a retry, because it failed, or is or was revivable.
     """
 
     id: TaskId
@@ -345,18 +341,18 @@ class Task(Record):
 
     @property
     def current(self) -> Attempt | None:
-        """The current attempt of a running or reserved task, else None. Only this attempt can end the task."""
+        """The running or prefetched attempt, if any. Only this attempt can determine the task's outcome."""
         return self.attempts[-1] if self.state in (TaskState.RUNNING, TaskState.RESERVED) else None
 
 
 class RequestRecord(Record):
-    """What was done for a request id: the digest of the request, and the tasks that it created.
+    """The idempotency record for a request id: the request's digest and the tasks it created.
 
     Attributes:
-        expires_at_ms: the record is kept at least until then.
-        number: position in the order of arrival, from 1; 0 until the record is in the table.
-        has_age: whether the client states the age of the id with each request. If so, the record can be deleted when it
-            expires: a repeated request is then refused because its id is too old.
+        expires_at_ms: the record is retained at least until then.
+        number: the arrival sequence number, starting at 1; 0 until inserted.
+        has_age: whether the client reports the id's age with each request. If so, the record can be evicted on expiry,
+            because a later duplicate is rejected as too old.
         revived_count: see ``Accepted``.
     """
 
