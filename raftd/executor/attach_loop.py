@@ -63,12 +63,12 @@ heartbeat need not wait long."""
 MAX_INFLIGHT_REPORTS = 4
 """While the leader has not answered this many messages with ended attempts, further ends wait, at most until the next
 heartbeat. A busy leader reads one message in a turn of its event loop, so a heartbeat would wait behind all of them."""
-_FIRST_PAUSE_MS = 20
-_MIN_SILENCE_MS = 1_000
-_SENT_LATE_MS = 20  # regular heartbeats are sent up to this long after the moment at which they are due
-_SEND_AGAIN_MS = 5_000
-_REMEMBERED_COUNT = 64
-_COLLECT_S = 0.05
+_INITIAL_BACKOFF_MS = 20
+_MIN_RESPONSE_TIMEOUT_MS = 1_000
+_HEARTBEAT_SLACK_MS = 20  # regular heartbeats are sent up to this long after the moment at which they are due
+_RESEND_MS = 5_000
+_MAX_PENDING_HEARTBEATS = 64
+_COALESCE_S = 0.05
 """If the report of an ended attempt can wait, collect reports for up to this long and send them together.
 
 It is half the time after which a slot asks for new reservations (``reservations.MAX_WAIT_US``)."""
@@ -114,14 +114,14 @@ class AttachLoop:
         self._clock = clock
         self._set_lease = set_lease
         self._out_of_memory = out_of_memory
-        self._being_stored = upload_progress
+        self._uploaded = upload_progress
         self._lease = Lease(clock, config.lease_ms)
         self._heartbeat_ms = config.heartbeat_ms
         self._unrecorded: dict[FencingToken, AttemptEnded] = {}
         self._sent_at_ms: dict[FencingToken, int] = {}  # when each AttemptEnded was last sent on this stream
         self._report_due = False  # whether the next message must report ended attempts
         self._report_timer: asyncio.TimerHandle | None = None
-        self._progressed = False
+        self._has_progress = False
         self._is_stopped = False
         self._wake = asyncio.Event()
         self._changed = asyncio.Event()  # set when an attempt has ended, or the leader has recorded its end
@@ -152,12 +152,12 @@ class AttachLoop:
             return
         self._unrecorded[ended.token] = ended
         if not can_wait:
-            self._report()
+            self._flush_reports()
         elif self._report_timer is None and not self._report_due:
-            delay_s = until_next_multiple_s(_COLLECT_S)  # so the nodes of one machine share a log entry
-            self._report_timer = asyncio.get_running_loop().call_later(delay_s, self._report)
+            delay_s = until_next_multiple_s(_COALESCE_S)  # so the nodes of one machine share a log entry
+            self._report_timer = asyncio.get_running_loop().call_later(delay_s, self._flush_reports)
 
-    def _report(self) -> None:
+    def _flush_reports(self) -> None:
         if self._report_timer is not None:
             self._report_timer.cancel()
             self._report_timer = None
@@ -166,8 +166,8 @@ class AttachLoop:
 
     def on_progress(self) -> None:
         """Send the next heartbeat early, with the progress of all attempts."""
-        if not self._progressed:
-            self._progressed = True
+        if not self._has_progress:
+            self._has_progress = True
             self._wake.set()
 
     def on_waiting(self) -> None:
@@ -187,13 +187,11 @@ class AttachLoop:
         """Shut down, and wait until each attempt has ended or has used its grace period. The lease is still renewed."""
         self.shut_down()
         if left_ms := self._attempts.grace_left_ms:
-            tasks = ", ".join(f"t{one.task_id}" for one in self._attempts.running())
+            tasks = ", ".join(f"t{attempt.task_id}" for attempt in self._attempts.running())
             log.info(
                 "waiting up to %.0f s for %s to end; a second signal ends the wait", left_ms / 1000, tasks
             )
-            await _until_first_ends(
-                self._wait_until(lambda: self._attempts.is_empty), asyncio.sleep(left_ms / 1000)
-            )
+            await _race(self._wait_until(lambda: self._attempts.is_empty), asyncio.sleep(left_ms / 1000))
 
     async def leave(self, limit_ms: int) -> None:
         """Shut down, and wait until the leader has recorded the ends of all attempts."""
@@ -236,7 +234,7 @@ class AttachLoop:
                     return
                 await self._replace_incarnation(error.message)
 
-    async def _replace_incarnation(self, why: str) -> None:
+    async def _replace_incarnation(self, reason: str) -> None:
         """Kill all attempts, then raise the incarnation.
 
         The order matters: when the cluster sees the new incarnation, it may start the same tasks on other nodes.
@@ -245,38 +243,38 @@ class AttachLoop:
             "node %s kills its attempts and registers again (incarnation %d has ended): %s",
             self._config.name,
             self.incarnation,
-            why,
+            reason,
         )
         self._lease.drop()
         self._attempts.set_deadline(0, {})
         self._attempts.discard(self._attempts.tokens())
         await self._wait_until(lambda: not self._attempts.has_discarded)
-        self.incarnation = await self._raise_incarnation()
+        self.incarnation = await self._increment_incarnation()
 
-    async def _raise_incarnation(self) -> int:
+    async def _increment_incarnation(self) -> int:
         """Raise the incarnation; while the disk is full, retry. No attempt may run before the new number is on disk."""
         logged = False
         while True:
             try:
                 return await self._next_incarnation()
-            except DiskFull as full:
+            except DiskFull as error:
                 if not logged:
                     log.error(
-                        "node %s runs no tasks until its disk has space: %s", self._config.name, full.message
+                        "node %s runs no tasks until its disk has space: %s", self._config.name, error.message
                     )
                 logged = True
                 await asyncio.sleep(self._config.reconnect_max_ms / 1000)
 
     async def _attach(self) -> None:
         """Keep a stream to the current leader open; raise only errors that every leader would return."""
-        pause = ExponentialBackoff(_FIRST_PAUSE_MS, self._config.reconnect_max_ms)
+        backoff = ExponentialBackoff(_INITIAL_BACKOFF_MS, self._config.reconnect_max_ms)
         while True:
             leader = self._leaders.leader() or await self._leaders.changed(None)
             if leader is None:
                 continue
-            began_ms = self._clock()
+            started_ms = self._clock()
             try:
-                await _until_first_ends(self._session(leader), self._leaders.changed(leader))
+                await _race(self._run_session(leader), self._leaders.changed(leader))
                 self.last_error = None
             except (IncarnationLost, StoreTwice, VersionTooOld):
                 raise
@@ -288,45 +286,43 @@ class AttachLoop:
             except Exception:  # after a bug in one session, log it and open the next session
                 log.exception("the stream to %s has failed", leader[0])
             if self._leaders.leader() != leader:
-                pause.reset()
+                backoff.reset()
                 continue
-            if self._clock() - began_ms > 10 * self._config.reconnect_max_ms:
-                pause.reset()
-            jittered_ms = pause.next_delay() * random.uniform(0.5, 1.0)
-            await _until_first_ends(asyncio.sleep(jittered_ms / 1000), self._leaders.changed(leader))
+            if self._clock() - started_ms > 10 * self._config.reconnect_max_ms:
+                backoff.reset()
+            jittered_ms = backoff.next_delay() * random.uniform(0.5, 1.0)
+            await _race(asyncio.sleep(jittered_ms / 1000), self._leaders.changed(leader))
 
     def _log_failure(self, leader: Leader, error: RaftdError) -> None:
-        before, self.last_error = self.last_error, error
-        if before is None or before.message != error.message:
+        previous, self.last_error = self.last_error, error
+        if previous is None or previous.message != error.message:
             level = logging.INFO if isinstance(error, Unavailable) else logging.ERROR
             log.log(level, "cannot attach to %s at %s: %s", leader[0], leader[1], error.message)
 
     # --- one session ------------------------------------------------------------------------------------------------
 
     @property
-    def _answer_timeout_ms(self) -> int:
+    def _response_timeout_ms(self) -> int:
         """After this time without an answer, the stream is closed and opened again."""
-        return max(_MIN_SILENCE_MS, self._heartbeat_ms)
+        return max(_MIN_RESPONSE_TIMEOUT_MS, self._heartbeat_ms)
 
-    async def _session(self, leader: Leader) -> None:
+    async def _run_session(self, leader: Leader) -> None:
         try:
-            async with asyncio.timeout(self._answer_timeout_ms / 1000):
+            async with asyncio.timeout(self._response_timeout_ms / 1000):
                 stream = await self._transport.connect(*leader)
         except TimeoutError:
             raise Unavailable(f"{leader[0]} at {leader[1]} cannot be reached") from None
         try:
-            await self._say_hello(stream, leader)
+            await self._handshake(stream, leader)
             self.attached_to = leader[0]
-            await _until_first_ends(
-                self._receive(stream, leader), self._send(stream), self._check_answers(leader)
-            )
+            await _race(self._receive(stream, leader), self._send(stream), self._monitor_heartbeats(leader))
         finally:
             self.attached_to = ""
-            self._lease.forget_sent()
+            self._lease.clear_pending()
             self._sent_at_ms.clear()
             await stream.close()
 
-    async def _say_hello(self, stream: AttachStream, leader: Leader) -> None:
+    async def _handshake(self, stream: AttachStream, leader: Leader) -> None:
         """Send the Hello (this node's first message), and wait for the Welcome (the leader's answer).
 
         The leader registers this node only when another message follows: that proves that both directions work.
@@ -349,14 +345,14 @@ class AttachLoop:
             left_ms=config.node.ends_ms and max(1, config.node.ends_ms - self._clock()),
         )
         try:
-            async with asyncio.timeout(self._answer_timeout_ms / 1000):
+            async with asyncio.timeout(self._response_timeout_ms / 1000):
                 await stream.send(AttachUp(hello=hello))
-                answer = await stream.receive()
+                response = await stream.receive()
         except TimeoutError:
             raise Unavailable(f"{leader[0]} at {leader[1]} does not answer") from None
-        if answer.welcome is None:
+        if response.welcome is None:
             raise Unavailable(f"{leader[0]} did not begin with a Welcome")
-        self._on_message(answer)
+        self._on_message(response)
 
     async def _receive(self, stream: AttachStream, leader: Leader) -> None:
         while True:
@@ -375,7 +371,7 @@ class AttachLoop:
         while True:
             self._wake.clear()
             now = loop.time()
-            if self._progressed:
+            if self._has_progress:
                 beat_at = min(beat_at, last_beat + self._config.progress_ms / 1000)
             heartbeat = None
             if now >= beat_at:
@@ -384,7 +380,7 @@ class AttachLoop:
             leaving, stopped, waits = self._attempts.is_closed, self._is_stopped, self._attempts.waiting()
             has_changed = (leaving, stopped, waits) != (leaving_sent, stopped_sent, waiting_sent)
             must_send = heartbeat is not None or has_changed
-            ended = self._unsent() if must_send or self._can_report else ()
+            ended = self._take_reports() if must_send or self._can_report else ()
             if must_send or ended:
                 clock_ms = self._clock() if ended else 0
                 waiting = Waiting(waits) if waits != waiting_sent else None
@@ -404,17 +400,17 @@ class AttachLoop:
         return self._report_due and len(set(self._sent_at_ms.values())) < MAX_INFLIGHT_REPORTS
 
     def _progress(self) -> tuple[AttemptProgress, ...]:
-        self._progressed = False
-        found = []
+        self._has_progress = False
+        progress = []
         for attempt in self._attempts.running():
-            sent_bytes, size_bytes = self._being_stored(attempt.task_id) if attempt.started_at_ms else (0, 0)
+            sent_bytes, size_bytes = self._uploaded(attempt.task_id) if attempt.started_at_ms else (0, 0)
             if size_bytes:
-                found.append(AttemptProgress(attempt.token, sent_bytes / size_bytes, STORING))
+                progress.append(AttemptProgress(attempt.token, sent_bytes / size_bytes, STORING))
             elif attempt.fraction >= 0 or attempt.message:
-                found.append(AttemptProgress(attempt.token, attempt.fraction, attempt.message))
-        return tuple(found)
+                progress.append(AttemptProgress(attempt.token, attempt.fraction, attempt.message))
+        return tuple(progress)
 
-    def _unsent(self) -> tuple[AttemptEnded, ...]:
+    def _take_reports(self) -> tuple[AttemptEnded, ...]:
         """Return the ended attempts to report now: new ones, and those that the leader has not recorded after 5 s.
 
         Set ``_report_due`` if there are more of them than fit into one message.
@@ -425,29 +421,29 @@ class AttachLoop:
         now_ms = self._clock()
         ended = []
         size_bytes = 0
-        for token, end in self._unrecorded.items():
+        for token, report in self._unrecorded.items():
             sent_ms = self._sent_at_ms.get(token)
-            if sent_ms is None or now_ms - sent_ms > _SEND_AGAIN_MS:
+            if sent_ms is None or now_ms - sent_ms > _RESEND_MS:
                 self._sent_at_ms[token] = now_ms
-                ended.append(end)
-                size_bytes += len(end.result) if isinstance(end.result, bytes) else 0
+                ended.append(report)
+                size_bytes += len(report.result) if isinstance(report.result, bytes) else 0
                 if len(ended) == MAX_ENDED_PER_MESSAGE or size_bytes >= _MESSAGE_BYTES:
                     self._report_due = True
                     break
         return tuple(ended)
 
-    async def _check_answers(self, leader: Leader) -> None:
+    async def _monitor_heartbeats(self, leader: Leader) -> None:
         """Raise if a heartbeat gets no answer: a network partition can drop messages without closing the stream."""
         while True:
-            pause_s = until_next_multiple_s(self._answer_timeout_ms / 1000)
-            oldest_ms = self._lease.oldest_unanswered_ms()
+            delay_s = until_next_multiple_s(self._response_timeout_ms / 1000)
+            oldest_ms = self._lease.oldest_pending_ms()
             if oldest_ms is not None:
                 waited_ms = self._clock() - oldest_ms
-                left_ms = self._answer_timeout_ms - waited_ms
-                if left_ms <= _SENT_LATE_MS:
+                left_ms = self._response_timeout_ms - waited_ms
+                if left_ms <= _HEARTBEAT_SLACK_MS:
                     raise Unavailable(f"{leader[0]} at {leader[1]} has not answered for {waited_ms} ms")
-                pause_s = min(pause_s, left_ms / 1000)
-            await asyncio.sleep(pause_s)
+                delay_s = min(delay_s, left_ms / 1000)
+            await asyncio.sleep(delay_s)
 
     # --- messages from the leader -----------------------------------------------------------------------------------
 
@@ -460,7 +456,7 @@ class AttachLoop:
             if sent_ms is not None:
                 # Tell the supervisor first: an attempt may start only after the supervisor knows when to kill it.
                 self._set_lease(self._lease.deadline_ms)
-                attempts = {one.token: sent_ms + one.lease_ms for one in message.renewal.attempts}
+                attempts = {attempt.token: sent_ms + attempt.lease_ms for attempt in message.renewal.attempts}
                 self._attempts.set_deadline(self._lease.deadline_ms, attempts)
         for assignment in message.start:
             self._attempts.assign(assignment)
@@ -488,9 +484,9 @@ class AttachLoop:
             self._attempts.assign(assignment)
 
 
-async def _until_first_ends(*works: Coroutine[Any, Any, Any]) -> None:
+async def _race(*coroutines: Coroutine[Any, Any, Any]) -> None:
     """Run all coroutines until the first one ends, and cancel the others. If the first one failed, raise its error."""
-    tasks = [asyncio.ensure_future(work) for work in works]
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -529,7 +525,7 @@ class Lease:
         """Record that a heartbeat is sent now; return its sequence number."""
         self._sequence += 1
         self._sent[self._sequence] = self._clock()
-        while len(self._sent) > _REMEMBERED_COUNT:
+        while len(self._sent) > _MAX_PENDING_HEARTBEATS:
             self._sent.popitem(last=False)
         return self._sequence
 
@@ -553,11 +549,11 @@ class Lease:
         self.deadline_ms = deadline_ms
         return sent_ms
 
-    def oldest_unanswered_ms(self) -> int | None:
+    def oldest_pending_ms(self) -> int | None:
         """Return when the oldest unanswered heartbeat was sent (``kernel.boottime_ms``); None if all are answered."""
         return next(iter(self._sent.values()), None)
 
-    def forget_sent(self) -> None:
+    def clear_pending(self) -> None:
         """Forget the heartbeats of a closed stream, because the leader will not answer them."""
         self._sent.clear()
 
@@ -597,16 +593,16 @@ def reconcile(
         is_stale: returns whether the assignment's slot has already accepted its token or a higher one. Such an
             assignment is out of date, and is never started.
     """
-    wanted = {assignment.token: assignment for assignment in desired}
-    kill = tuple(sorted(token for token in running if token not in wanted))
+    by_token = {assignment.token: assignment for assignment in desired}
+    kill = tuple(sorted(token for token in running if token not in by_token))
     stop = tuple(
         (token, assignment.stop)
-        for token, assignment in sorted(wanted.items())
+        for token, assignment in sorted(by_token.items())
         if assignment.stop is not None and token in running
     )
     start = tuple(
         assignment
-        for token, assignment in sorted(wanted.items())
+        for token, assignment in sorted(by_token.items())
         if token not in running and token not in unrecorded and not is_stale(assignment)
     )
     return Plan(kill, stop, start)

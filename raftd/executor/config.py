@@ -82,8 +82,8 @@ class ExecutorConfig:
         env = {k: v for k, v in os.environ.items() if not k.startswith(("RAFTD_", "RAFTCTL_"))}
         # Neither ssh nor systemd activates the virtual environment of raftd, which has `python` and `raftctl`.
         script = Path(sys.argv[0])
-        own = (script.resolve() if script.name == "raftd" else Path(sys.executable)).parent
-        path = dict.fromkeys((str(own), *(env.get("PATH") or os.defpath).split(os.pathsep)))
+        bin_dir = (script.resolve() if script.name == "raftd" else Path(sys.executable)).parent
+        path = dict.fromkeys((str(bin_dir), *(env.get("PATH") or os.defpath).split(os.pathsep)))
         return env | {"PATH": os.pathsep.join(path)}
 
 

@@ -41,7 +41,7 @@ SIGNALS = ("INT", "TERM", "HUP", "QUIT", "USR1", "USR2")
 SHUTDOWN_MARGIN_MS = 1_000
 """The part of the shutdown time that is left for the last reports and for the supervisor's end."""
 
-_GIVE_UP_S = 3.0
+_RELEASE_TIMEOUT_S = 3.0
 """How long a worker that stops waits for a leader. This is enough for an election."""
 
 
@@ -79,9 +79,9 @@ class Executor:
             config.node.output_limit_bytes,
             unread_limit_bytes=config.node.unread_output_bytes,
         )
-        memory = OomMonitor(boottime_ms)
+        oom = OomMonitor(boottime_ms)
         transfers = BlobTransfers(blobs, config.fetch_timeout_ms)
-        self._pool = SlotPool(config, boottime_ms, transfers, self.logs, memory)
+        self._pool = SlotPool(config, boottime_ms, transfers, self.logs, oom)
         self.slots = self._pool.core
         self.supervisor = self._pool.control = SupervisorClient(config, self._pool)
         self.attach = self._pool.attach = AttachLoop(
@@ -93,11 +93,11 @@ class Executor:
             self.slots,
             boottime_ms,
             self.supervisor.set_lease,
-            memory.killed_recently,
+            oom.killed_recently,
             blobs.upload_progress,
         )
-        self._attaching: asyncio.Task[None] | None = None
-        self._watching: asyncio.Task[None] | None = None
+        self._attach_task: asyncio.Task[None] | None = None
+        self._stall_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Start the supervisor, the slots and the Attach loop; do not wait for a leader.
@@ -108,13 +108,13 @@ class Executor:
             RaftdError: the supervisor cannot be started, or an earlier one does not end.
         """
         self.logs.load()
-        work = self.config.node.data_dir / "work"
-        old = list(work.iterdir()) if work.exists() else []
+        work_dir = self.config.node.data_dir / "work"
+        stale_dirs = list(work_dir.iterdir()) if work_dir.exists() else []
         await self.supervisor.start()
-        await asyncio.to_thread(remove_trees, old)  # the processes that used these directories are dead now
-        self._attaching = asyncio.create_task(self.attach.run(), name="attach")
-        self._attaching.add_done_callback(self._on_end)
-        self._watching = asyncio.create_task(self._pool.stalls.run(), name="stalls")
+        await asyncio.to_thread(remove_trees, stale_dirs)  # their processes are dead now
+        self._attach_task = asyncio.create_task(self.attach.run(), name="attach")
+        self._attach_task.add_done_callback(self._on_attach_done)
+        self._stall_task = asyncio.create_task(self._pool.stalls.run(), name="stalls")
 
     async def stop(self, grace_ms: int, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         """Stop all attempts, report their ends, and stop the supervisor, within about ``grace_ms``.
@@ -132,7 +132,7 @@ class Executor:
             log.warning("node %s stops before it could report the ends of all attempts", self.config.name)
         if leave is not None:
             await leave()
-        for task in (self._attaching, self._watching):
+        for task in (self._attach_task, self._stall_task):
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
@@ -142,20 +142,20 @@ class Executor:
     @property
     def is_attaching(self) -> bool:
         """Whether this executor is connected to a leader, or is looking for one."""
-        return self._attaching is not None and not self._attaching.done()
+        return self._attach_task is not None and not self._attach_task.done()
 
     async def release_lease(self) -> None:
         """Tell the leader that this worker has stopped, and wait a short time until that is recorded."""
-        if self._attaching is not None and self.attach.is_idle:
+        if self._attach_task is not None and self.attach.is_idle:
             self.attach.release_lease()
-            await asyncio.wait((self._attaching,), timeout=_GIVE_UP_S)
+            await asyncio.wait((self._attach_task,), timeout=_RELEASE_TIMEOUT_S)
         if self.is_attaching:
             log.warning(
                 "no leader has recorded that %s has stopped, so it will count as lost", self.config.name
             )
 
-    def _on_end(self, attaching: asyncio.Task[None]) -> None:
-        if attaching.cancelled() or (error := attaching.exception()) is None:
+    def _on_attach_done(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled() or (error := task.exception()) is None:
             return
         # This node cannot run tasks any more, so stop it. Otherwise the leader would still assign tasks to it.
         if isinstance(error, OldCopy | StoreTwice | NameTaken | StoreRemoved | StorageError | VersionTooOld):

@@ -11,7 +11,7 @@ from raftd.executor.slot_states import AttemptState
 from raftd.slot.frames import InterpreterOwner
 from raftd.slot.syscalls import ProcessId, is_running
 
-_Place = tuple[int, InterpreterOwner]
+_Key = tuple[int, InterpreterOwner]
 """A slot, and the owner of an interpreter. A slot has at most one interpreter for each owner."""
 
 
@@ -19,11 +19,11 @@ class IdleInterpreters:
     """The interpreters of a node whose attempts have asked for GPUs or memory."""
 
     def __init__(self) -> None:
-        self._running: dict[AttemptState, _Place] = {}  # also programs
-        self._kept: dict[_Place, ProcessId] = {}  # the one that was used last is at the end
-        self._ending: tuple[ProcessId, ...] = ()
+        self._running: dict[AttemptState, _Key] = {}  # also programs
+        self._cached: dict[_Key, ProcessId] = {}  # the one that was used last is at the end
+        self._evicting: tuple[ProcessId, ...] = ()
 
-    def make_room(self, attempt: AttemptState, owner: InterpreterOwner) -> tuple[ProcessId, ...]:
+    def evict_for(self, attempt: AttemptState, owner: InterpreterOwner) -> tuple[ProcessId, ...]:
         """Return the interpreters that must have ended before an attempt with GPUs or memory begins.
 
         If it needs a new process or whole GPUs, these are all other idle ones with one of its GPUs, and as many as
@@ -33,23 +33,23 @@ class IdleInterpreters:
         Earlier choices are repeated until they have ended: their slot must not use them again, and the attempt for
         which they were chosen may never begin.
         """
-        place = self._running[attempt] = attempt.assignment.slot, owner
+        key = self._running[attempt] = attempt.assignment.slot, owner
         has_whole_gpus = owner.gpus and not attempt.assignment.shares_gpu
-        if has_whole_gpus or place not in self._kept or not is_running(self._kept[place]):
-            self._kept = {other: process for other, process in self._kept.items() if is_running(process)}
+        if has_whole_gpus or key not in self._cached or not is_running(self._cached[key]):
+            self._cached = {other: process for other, process in self._cached.items() if is_running(process)}
             busy = set(self._running.values())
-            booked_bytes = sum(its_owner.memory_bytes for _, its_owner in busy | self._kept.keys())
-            for slot, other in [one for one in self._kept if one not in busy]:
-                lacks_memory = owner.memory_bytes and booked_bytes > attempt.assignment.node_memory_bytes
-                if (lacks_memory and other.memory_bytes) or set(other.gpus) & set(owner.gpus):
-                    self._ending += (self._kept.pop((slot, other)),)
-                    booked_bytes -= other.memory_bytes
-        self._ending = tuple(filter(is_running, self._ending))
-        return self._ending
+            reserved_bytes = sum(holder.memory_bytes for _, holder in busy | self._cached.keys())
+            for slot, other in [entry for entry in self._cached if entry not in busy]:
+                is_over_limit = owner.memory_bytes and reserved_bytes > attempt.assignment.node_memory_bytes
+                if (is_over_limit and other.memory_bytes) or set(other.gpus) & set(owner.gpus):
+                    self._evicting += (self._cached.pop((slot, other)),)
+                    reserved_bytes -= other.memory_bytes
+        self._evicting = tuple(filter(is_running, self._evicting))
+        return self._evicting
 
     def on_ended(self, attempt: AttemptState) -> None:
         """Note that nothing of an attempt runs any more. Its interpreter may stay."""
-        place = self._running.pop(attempt, None)
-        if place is not None and attempt.report is not None and attempt.report.interpreter is not None:
-            self._kept.pop(place, None)
-            self._kept[place] = attempt.report.interpreter
+        key = self._running.pop(attempt, None)
+        if key is not None and attempt.report is not None and attempt.report.interpreter is not None:
+            self._cached.pop(key, None)
+            self._cached[key] = attempt.report.interpreter

@@ -24,15 +24,15 @@ class OomMonitor:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._seen = syscalls.count_oom_kills()
-        self._rose_at_ms: int | None = None
+        self._kill_count = syscalls.count_oom_kills()
+        self._last_kill_ms: int | None = None
 
     def killed_recently(self) -> bool:
         """Return whether the kernel has killed a process for lack of memory in the last 10 s."""
-        now_ms, seen = self._clock(), syscalls.count_oom_kills()
-        if seen > self._seen:
-            self._seen, self._rose_at_ms = seen, now_ms
-        return self._rose_at_ms is not None and now_ms - self._rose_at_ms < RECENT_MS
+        now_ms, kill_count = self._clock(), syscalls.count_oom_kills()
+        if kill_count > self._kill_count:
+            self._kill_count, self._last_kill_ms = kill_count, now_ms
+        return self._last_kill_ms is not None and now_ms - self._last_kill_ms < RECENT_MS
 
     def explain(self, reason: str, *, sigkill: bool) -> str:
         """Return the reason of a failure. If the machine has just run out of memory, the text says so.

@@ -102,7 +102,7 @@ class SlotPort(Protocol):
     def continue_slot(self, slot: int) -> None:
         """Tell the slot's process, which waits for this, that it may take the next attempt."""
 
-    def set_added(self, slot: int, wanted: bool) -> None:
+    def set_added(self, slot: int, enabled: bool) -> None:
         """Keep a process running for an added slot, or end that process."""
 
     def capture_output(self, attempt: AttemptState) -> None:
@@ -145,7 +145,7 @@ class SlotCore:
     ) -> None:
         self._port = port
         self._name = name
-        self._own_count = slot_count
+        self._base_count = slot_count
         self._kinds = frozenset(kinds)
         self._grace_ms = stop_grace_ms
         # Added slots are at the end. They stay there without a process when they are not needed: they still know which
@@ -166,7 +166,7 @@ class SlotCore:
     @property
     def slots_ready(self) -> int:
         """How many of the node's own slots have a process that accepts attempts. Added slots do not count."""
-        return sum(slot.process is SlotProcessState.READY for slot in self._slots[: self._own_count])
+        return sum(slot.process is SlotProcessState.READY for slot in self._slots[: self._base_count])
 
     @property
     def is_closed(self) -> bool:
@@ -181,7 +181,7 @@ class SlotCore:
     @property
     def grace_left_ms(self) -> int:
         """How long it takes until the last grace period ends."""
-        return max([0, *(one.kill_at_ms - self._port.now_ms() for one in self._attempts.values())])
+        return max([0, *(attempt.kill_at_ms - self._port.now_ms() for attempt in self._attempts.values())])
 
     @property
     def has_discarded(self) -> bool:
@@ -200,9 +200,9 @@ class SlotCore:
         """Return whether the attempt with this token is here and has not ended."""
         return token in self._attempts and not self._attempts[token].discarded
 
-    def has_token(self, token: FencingToken, shown: str) -> bool:
+    def has_token(self, token: FencingToken, value: str) -> bool:
         """Return whether an attempt is here, has not ended, and has the access token that a caller shows."""
-        return self.is_running(token) and compare_digest(self._attempts[token].assignment.access_token, shown)
+        return self.is_running(token) and compare_digest(self._attempts[token].assignment.access_token, value)
 
     def waiting(self) -> tuple[FencingToken, ...]:
         """Return the attempts that wait for other tasks, in ascending order."""
@@ -252,11 +252,11 @@ class SlotCore:
         if self.is_stale(assignment):
             return
         attempt = AttemptState(assignment, str(assignment.token))
-        if refusal := self._refusal(assignment):
-            ended = attempt.end(AttemptOutcome.NOT_STARTED, refusal, None, self._port.now_ms())
+        if rejection := self._validate(assignment):
+            ended = attempt.end(AttemptOutcome.NOT_STARTED, rejection, None, self._port.now_ms())
             self._port.end_attempt(attempt, ended, False)
             return
-        slot = self._use_slot(assignment.slot)
+        slot = self._ensure_slot(assignment.slot)
         slot.newest = assignment.token
         self._attempts[assignment.token] = attempt
         slot.unsent.append(attempt)
@@ -266,7 +266,7 @@ class SlotCore:
         elif not slot.sent:
             self._send(slot)
         elif slot.sent[-1].assignment.token in self._waits:
-            self._withdraw_after(slot.sent[-1])
+            self._retract_after(slot.sent[-1])
 
     def stop(self, token: FencingToken, reason: StopReason) -> None:
         """Stop an attempt: SIGTERM, then SIGKILL after the grace period. Ignore unknown tokens and repeated stops.
@@ -289,7 +289,7 @@ class SlotCore:
                 else:
                     self._finish(attempt, AttemptOutcome.LOST)
 
-    def shut_down(self, why: str, limit_ms: int | None = None) -> None:
+    def shut_down(self, reason: str, limit_ms: int | None = None) -> None:
         """Stop all attempts and accept no more, because this node shuts down.
 
         Args:
@@ -300,12 +300,12 @@ class SlotCore:
         attempts = list(self._attempts.values())
         with self._queues_taken_back(attempts):
             for attempt in attempts:
-                grace_ms = self._grace_of(attempt) if limit_ms is None else limit_ms
+                grace_ms = self._grace_period_ms(attempt) if limit_ms is None else limit_ms
                 # If no user has cancelled the task, the scheduler treats this outcome as a returned attempt, and starts
                 # the task elsewhere without using up one of its retries.
-                self._begin_stop(attempt, AttemptOutcome.CANCELLED, why, grace_ms)
+                self._begin_stop(attempt, AttemptOutcome.CANCELLED, reason, grace_ms)
                 if attempt.phase is Phase.SENT and attempt.kill_at_ms > self._port.now_ms() + grace_ms:
-                    self._begin_grace(attempt, grace_ms, "when its node shut down")
+                    self._start_grace(attempt, grace_ms, "when its node shut down")
 
     # --- events from the slots --------------------------------------------------------------------------------------
 
@@ -339,9 +339,9 @@ class SlotCore:
             # For example, systemd stops a node by sending SIGTERM to all its processes. The program may then end before
             # raftd knows that the node shuts down. If raftd learns it soon, the attempt does not count as failed.
             self._leave_slot(attempt, Phase.INTERRUPTED)
-            self._start_timer(attempt, SIGTERM_WAIT_MS, lambda: self._end(attempt, report))
+            self._start_timer(attempt, SIGTERM_WAIT_MS, lambda: self._apply_report(attempt, report))
         else:
-            self._end(attempt, report)
+            self._apply_report(attempt, report)
         if slot.unsent and len(slot.sent) <= slot.resend_at:
             self._send(slot)
         return True
@@ -374,11 +374,11 @@ class SlotCore:
         else:
             self._finish(attempt, REPORTED_AS[report.outcome], report.reason, stored)
 
-    def fail(self, attempt: AttemptState, why: str) -> bool:
+    def fail(self, attempt: AttemptState, reason: str) -> bool:
         """Stop an attempt that runs, and let it fail for this reason. Return False if it has ended or is stopping."""
         if attempt.phase is not Phase.SENT or attempt.stop_outcome is not None:
             return False
-        self._begin_stop(attempt, AttemptOutcome.FAILED, why, self._grace_of(attempt))
+        self._begin_stop(attempt, AttemptOutcome.FAILED, reason, self._grace_period_ms(attempt))
         return True
 
     def signal(self, token: FencingToken, number: int) -> bool:
@@ -387,10 +387,10 @@ class SlotCore:
         if attempt is None:
             return False
         with self._queues_taken_back([attempt]):
-            runs = self._is_latest(attempt)
-            if runs:
+            is_running = self._is_latest(attempt)
+            if is_running:
                 self._port.signal(attempt, number)
-        return runs
+        return is_running
 
     @contextmanager
     def declare_waiting(self, token: FencingToken) -> Iterator[None]:
@@ -411,7 +411,7 @@ class SlotCore:
                     f"node occupy {occupied} slots, and the limit is {MAX_WAITING}",
                     try_="do not wait for other tasks inside this task, or nest the calls less deeply",
                 )
-            self._withdraw_after(attempt)
+            self._retract_after(attempt)
             self._port.report_waiting()
         self._waits[token] += 1
         try:
@@ -424,20 +424,20 @@ class SlotCore:
 
     # --- sending and taking back ------------------------------------------------------------------------------------
 
-    def _refusal(self, assignment: Assignment) -> str:
+    def _validate(self, assignment: Assignment) -> str:
         if self._closed:
             return f"node {self._name} is shutting down"
-        if not 0 <= assignment.slot < self._own_count + MAX_WAITING:
+        if not 0 <= assignment.slot < self._base_count + MAX_WAITING:
             return f"node {self._name} has no slot {assignment.slot}"
         if assignment.kind not in self._kinds:
             return f"node {self._name} does not offer tasks of kind {assignment.kind!r}"
         return ""
 
-    def _use_slot(self, index: int) -> SlotState:
+    def _ensure_slot(self, index: int) -> SlotState:
         """Return the slot with this index for a new attempt. An added slot gets a process if it has none."""
         while len(self._slots) <= index:
             self._slots.append(SlotState(len(self._slots)))
-        if index >= self._own_count:
+        if index >= self._base_count:
             self._stop_timer(self._slots[index])
             self._port.set_added(index, True)
         return self._slots[index]
@@ -466,21 +466,21 @@ class SlotCore:
             slot.sent.append(slot.unsent.popleft())
         slot.resend_at = len(slot.sent) // 2 if slot.unsent else len(slot.sent)
         if is_idle:
-            self._begin_next(slot)
+            self._mark_next_started(slot)
 
     def _take_back(self, slot: SlotState) -> None:
         """Take back the queue of a slot's process. Afterwards, all attempts in ``slot.sent`` have begun."""
         token_texts = self._port.take_back(slot.index)
-        before = slot.current
-        back = [attempt for attempt in slot.sent if attempt.token_text in token_texts]
+        previous = slot.current
+        unstarted = [attempt for attempt in slot.sent if attempt.token_text in token_texts]
         slot.sent = deque(attempt for attempt in slot.sent if attempt.token_text not in token_texts)
-        for attempt in back:
+        for attempt in unstarted:
             attempt.phase = Phase.UNSENT
             attempt.started_at_ms = 0
             self._stop_timer(attempt)
-        slot.unsent.extendleft(reversed(back))
-        if slot.current is not before:
-            self._begin_next(slot)  # the process has already begun this one
+        slot.unsent.extendleft(reversed(unstarted))
+        if slot.current is not previous:
+            self._mark_next_started(slot)  # the process has already begun this one
 
     @contextmanager
     def _queues_taken_back(self, attempts: Iterable[AttemptState]) -> Iterator[None]:
@@ -497,14 +497,14 @@ class SlotCore:
             if not slot.sent:
                 self._send(slot)
 
-    def _withdraw_after(self, attempt: AttemptState) -> None:
+    def _retract_after(self, attempt: AttemptState) -> None:
         """Return the later attempts of its slot to the leader, because this attempt may wait for them."""
         with self._queues_taken_back([attempt]):
             if self._is_latest(attempt):
                 for unsent in list(self._slots[attempt.assignment.slot].unsent):
                     self._finish(unsent, AttemptOutcome.WITHDRAWN)
 
-    def _begin_next(self, slot: SlotState) -> None:
+    def _mark_next_started(self, slot: SlotState) -> None:
         """Record that the process of a slot begins the first of its attempts now. It may do so a little later."""
         if slot.sent:
             attempt = slot.sent[0]
@@ -522,12 +522,12 @@ class SlotCore:
         if reason is StopReason.WITHDRAWN and attempt.phase is not Phase.UNSENT:
             return
         attempt.stopping = reason
-        why = ""
+        message = ""
         if reason is StopReason.TIMED_OUT:
-            why = f"ran longer than its timeout of {attempt.assignment.run_timeout_ms / 1000:g} s"
-        self._begin_stop(attempt, STOPPED_AS[reason], why, self._grace_of(attempt))
+            message = f"ran longer than its timeout of {attempt.assignment.run_timeout_ms / 1000:g} s"
+        self._begin_stop(attempt, STOPPED_AS[reason], message, self._grace_period_ms(attempt))
 
-    def _grace_of(self, attempt: AttemptState) -> int:
+    def _grace_period_ms(self, attempt: AttemptState) -> int:
         return attempt.assignment.grace_ms or self._grace_ms
 
     def _time_out(self, attempt: AttemptState) -> None:
@@ -536,24 +536,24 @@ class SlotCore:
             if attempt.phase is Phase.SENT:
                 self._stop(attempt, StopReason.TIMED_OUT)
 
-    def _begin_stop(self, attempt: AttemptState, outcome: AttemptOutcome, why: str, grace_ms: int) -> None:
+    def _begin_stop(self, attempt: AttemptState, outcome: AttemptOutcome, reason: str, grace_ms: int) -> None:
         """Stop an attempt if it runs, and end it at once if it does not. Do nothing if it is being stopped already."""
         if attempt.stop_outcome is not None:
             return
-        attempt.stop_outcome, attempt.stop_reason = outcome, why
+        attempt.stop_outcome, attempt.stop_reason = outcome, reason
         if attempt.phase is Phase.SENT:
             # If the next attempt has begun, SIGTERM would reach its handler. `fail` keeps the queue, so it cannot tell.
             if outcome is AttemptOutcome.FAILED or self._is_latest(attempt):
                 self._port.stop(attempt)
-            self._begin_grace(attempt, grace_ms, f"within the grace period of {grace_ms / 1000:g} s")
+            self._start_grace(attempt, grace_ms, f"within the grace period of {grace_ms / 1000:g} s")
         else:
-            self._finish(attempt, outcome, why)
+            self._finish(attempt, outcome, reason)
 
-    def _begin_grace(self, attempt: AttemptState, grace_ms: int, when: str) -> None:
+    def _start_grace(self, attempt: AttemptState, grace_ms: int, when: str) -> None:
         attempt.kill_at_ms = self._port.now_ms() + grace_ms
-        self._start_timer(attempt, grace_ms + TERM_MARGIN_MS, lambda: self._end_grace(attempt, when))
+        self._start_timer(attempt, grace_ms + TERM_MARGIN_MS, lambda: self._on_grace_expired(attempt, when))
 
-    def _end_grace(self, attempt: AttemptState, when: str) -> None:
+    def _on_grace_expired(self, attempt: AttemptState, when: str) -> None:
         with self._queues_taken_back([attempt]):
             if self._is_latest(attempt):
                 # Set the reason now: the slot may still report that its program was killed, before it is killed itself.
@@ -585,7 +585,7 @@ class SlotCore:
 
     # --- the end of an attempt --------------------------------------------------------------------------------------
 
-    def _end(self, attempt: AttemptState, report: Report) -> None:
+    def _apply_report(self, attempt: AttemptState, report: Report) -> None:
         """End an attempt as its report says: at once if the result is small, otherwise after it is stored."""
         stop = attempt.stop_outcome
         # If this node has decided that the attempt fails, it does not matter how it has ended.
@@ -626,16 +626,16 @@ class SlotCore:
     def _leave_slot(self, attempt: AttemptState, phase: Phase) -> None:
         """Move an attempt that does not run out of its slot, so that the next one can begin."""
         self._stop_timer(attempt)
-        before, attempt.phase = attempt.phase, phase
+        previous, attempt.phase = attempt.phase, phase
         slot = self._slots[attempt.assignment.slot]
-        if before is Phase.SENT:
+        if previous is Phase.SENT:
             slot.sent.remove(attempt)
-            self._begin_next(slot)
-        elif before is Phase.UNSENT:
+            self._mark_next_started(slot)
+        elif previous is Phase.UNSENT:
             slot.unsent.remove(attempt)
         else:
             return
-        if slot.index >= self._own_count and not slot.attempt_count:
+        if slot.index >= self._base_count and not slot.attempt_count:
             self._start_timer(slot, IDLE_MS, lambda: self._remove_idle(slot))
 
     def _start_timer(

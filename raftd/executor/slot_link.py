@@ -33,10 +33,10 @@ log = logging.getLogger(__name__)
 _CHUNK_BYTES = 65_536
 _OUTPUT_BYTES = 262_144
 _PIPE_BYTES = 1024 * 1024
-_DROP_PAUSE_S = 0.02
+_THROTTLE_S = 0.02
 _F_SETPIPE_SZ = 1031
 
-_PAUSE_S = 0.002
+_COALESCE_S = 0.002
 """How long to let the reports of a busy slot wait: handling 40 together takes half the time of handling each alone."""
 
 
@@ -70,24 +70,24 @@ class SlotLink:
         queue: the attempts that the process has not begun.
     """
 
-    def __init__(self, pipes: SlotPipes, owner: LinkHandler) -> None:
+    def __init__(self, pipes: SlotPipes, handler: LinkHandler) -> None:
         self.slot = pipes.slot
         self.serial = pipes.serial
         self.pid = pipes.pid
         self.run_dir: Path | None = None
         self.queue = QueueWriter(pipes.queue_writer, pipes.queue_reader)
-        self._owner = owner
+        self._handler = handler
         self._loop = asyncio.get_running_loop()
         self._sock = pipes.sock
         self._sock.setblocking(False)
         self._decoder = Decoder()
         self._unsent = bytearray()
         self._output_pipes = [
-            _OutputPipe(self, owner, pipes.stdout, STDOUT),
-            _OutputPipe(self, owner, pipes.stderr, STDERR),
+            _OutputPipe(self, handler, pipes.stdout, STDOUT),
+            _OutputPipe(self, handler, pipes.stderr, STDERR),
         ]
         self._received_fds: list[list[int]] = []  # for the calls of ``add_pipes``
-        self._pause: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._loop.add_reader(self._sock, self.read)
 
@@ -128,9 +128,9 @@ class SlotLink:
                 self._received_fds.append(fds)
             elif len(data) < _CHUNK_BYTES:
                 break
-        if frames and self._owner.on_frames(self, frames) and self._pause is None:
+        if frames and self._handler.on_frames(self, frames) and self._resume_timer is None:
             self._loop.remove_reader(self._sock)
-            self._pause = self._loop.call_later(_PAUSE_S, self._end_pause)
+            self._resume_timer = self._loop.call_later(_COALESCE_S, self._resume_reading)
         return bool(frames)
 
     def add_pipes(self, pipes: OutputPipes) -> None:
@@ -138,15 +138,15 @@ class SlotLink:
         self.drain_output()  # until now, the interpreter has written to the pipes of the slot
         self._output_pipes = [pipe for pipe in self._output_pipes if pipe.fd >= 0]
         for fd, stream in zip(self._received_fds.pop(0), (STDOUT, STDERR), strict=False):
-            self._output_pipes.append(_OutputPipe(self, self._owner, fd, stream, pipes))
+            self._output_pipes.append(_OutputPipe(self, self._handler, fd, stream, pipes))
 
-    def interpreters_of(self, program: str) -> set[syscalls.ProcessId]:
+    def live_interpreters(self, program: str) -> set[syscalls.ProcessId]:
         """Return the interpreters of a program in this slot that have not ended."""
-        known = [pipe.pipes for pipe in self._output_pipes if pipe.pipes is not None]
+        registered = [pipe.pipes for pipe in self._output_pipes if pipe.pipes is not None]
         return {
-            one.interpreter
-            for one in known
-            if one.program == program and syscalls.is_running(one.interpreter)
+            pipes.interpreter
+            for pipes in registered
+            if pipes.program == program and syscalls.is_running(pipes.interpreter)
         }
 
     def drain_output(self) -> None:
@@ -162,8 +162,8 @@ class SlotLink:
     def close(self) -> None:
         """Close everything."""
         self._closed = True
-        if self._pause is not None:
-            self._pause.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         self._loop.remove_reader(self._sock)
         self._loop.remove_writer(self._sock)
         self._sock.close()
@@ -171,8 +171,8 @@ class SlotLink:
         for pipe in self._output_pipes:
             pipe.close()
 
-    def _end_pause(self) -> None:
-        self._pause = None
+    def _resume_reading(self) -> None:
+        self._resume_timer = None
         self._loop.add_reader(self._sock, self.read)
 
     def _write(self) -> None:
@@ -203,15 +203,15 @@ class _OutputPipe:
     """
 
     def __init__(
-        self, link: SlotLink, owner: LinkHandler, fd: int, stream: str, pipes: OutputPipes | None = None
+        self, link: SlotLink, handler: LinkHandler, fd: int, stream: str, pipes: OutputPipes | None = None
     ) -> None:
         self.pipes = pipes
         self._link = link
-        self._owner = owner
+        self._handler = handler
         self.fd = fd
         self._stream = stream
         self._loop = asyncio.get_running_loop()
-        self._resume: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         os.set_blocking(fd, False)
         if pipes is None:  # with large pipes for all idle interpreters, the user's quota would be used up
             self._enlarge()
@@ -223,8 +223,8 @@ class _OutputPipe:
             self._read(syscalls.unread_bytes(self.fd))
 
     def close(self) -> None:
-        if self._resume is not None:
-            self._resume.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         if self.fd >= 0:
             self._loop.remove_reader(self.fd)
             os.close(self.fd)
@@ -240,7 +240,7 @@ class _OutputPipe:
     def _on_readable(self) -> None:
         size = syscalls.unread_bytes(self.fd)
         if not size:
-            if self._has_ended() and not syscalls.unread_bytes(self.fd):
+            if self._is_hung_up() and not syscalls.unread_bytes(self.fd):
                 self.close()
             return
         if self._link.read():
@@ -248,7 +248,7 @@ class _OutputPipe:
             # may belong to the next attempt. Do not read it yet: the event loop calls this method again, and then
             # ``current_output`` returns the right attempt.
             return
-        output = self._owner.current_output(self._link, self.pipes)
+        output = self._handler.current_output(self._link, self.pipes)
         if output is not None and output.pause_if_full(self._resume_reading):
             self._loop.remove_reader(self.fd)
             return
@@ -260,22 +260,22 @@ class _OutputPipe:
             self._enlarge()  # otherwise the pauses would slow the task down
         self._read(size)
         self._loop.remove_reader(self.fd)
-        self._resume = self._loop.call_later(_DROP_PAUSE_S, self._resume_reading)
+        self._resume_timer = self._loop.call_later(_THROTTLE_S, self._resume_reading)
 
-    def _has_ended(self) -> bool:
+    def _is_hung_up(self) -> bool:
         """Return whether all writers have closed the pipe."""
         poll = select.poll()
         poll.register(self.fd, 0)
         return bool(poll.poll(0))
 
     def _resume_reading(self) -> None:
-        self._resume = None
+        self._resume_timer = None
         if self.fd >= 0:
             self._loop.add_reader(self.fd, self._on_readable)
 
     def _read(self, size: int) -> None:
         """Read this many bytes, which must be in the pipe."""
-        output = self._owner.current_output(self._link, self.pipes) if size else None
+        output = self._handler.current_output(self._link, self.pipes) if size else None
         while size > 0:
             data = os.read(self.fd, min(size, _OUTPUT_BYTES))
             size -= len(data)
@@ -289,10 +289,10 @@ class _OutputPipe:
 # --- results and blobs -----------------------------------------------------------------------------------------------
 
 
-_RETRY_FIRST_S = 0.1
-_RETRY_MAX_S = 1.0
+_INITIAL_BACKOFF_S = 0.1
+_MAX_BACKOFF_S = 1.0
 
-Done = TypeVar("Done")
+T = TypeVar("T")
 
 
 class BlobTransfers:
@@ -336,16 +336,16 @@ class BlobTransfers:
             log.exception("cannot store a result of %d bytes", len(data))
             return f"the result cannot be stored: {type(error).__name__}: {error}"
 
-    def fetch_blob(self, link: SlotLink, question: str, digest: str) -> None:
+    def fetch_blob(self, link: SlotLink, request_id: str, digest: str) -> None:
         """Fetch a blob for the task on this slot, and send the slot its path; retry for ``fetch_timeout_ms``."""
-        self._answer(link, question, lambda: self._fetch(digest))
+        self._serve(link, request_id, lambda: self._fetch(digest))
 
-    def store_blob(self, link: SlotLink, question: str, path: bytes, task_id: int) -> None:
+    def store_blob(self, link: SlotLink, request_id: str, path: bytes, task_id: int) -> None:
         """Store a file as a blob for the task on this slot, and send the slot the blob's digest.
 
         Retry until this succeeds.
         """
-        self._answer(link, question, lambda: self._keep(Path(os.fsdecode(path)), task_id))
+        self._serve(link, request_id, lambda: self._put_file(Path(os.fsdecode(path)), task_id))
 
     def is_waiting(self, link: SlotLink) -> bool:
         """Return whether the task on this slot is waiting for a blob."""
@@ -353,12 +353,12 @@ class BlobTransfers:
 
     def cancel_transfers(self, link: SlotLink) -> None:
         """Cancel the transfers for this slot, because its attempt has ended."""
-        for task, its_link in list(self._transfers.items()):
-            if its_link is link:
+        for task, task_link in list(self._transfers.items()):
+            if task_link is link:
                 task.cancel()
 
-    def _answer(self, link: SlotLink, question: str, work: Callable[[], Awaitable[BlobResponse]]) -> None:
-        async def answer() -> None:
+    def _serve(self, link: SlotLink, request_id: str, work: Callable[[], Awaitable[BlobResponse]]) -> None:
+        async def respond() -> None:
             try:
                 response = await work()
             except RaftdError as error:
@@ -368,10 +368,10 @@ class BlobTransfers:
             except Exception as error:  # a bug in a blob store: log it, and let the task's call fail
                 log.exception("cannot transfer a blob for slot %d", link.slot)
                 response = BlobResponse("", error=f"{type(error).__name__}: {error}")
-            response.question = question
+            response.question = request_id
             link.send(response)
 
-        task = asyncio.create_task(answer())
+        task = asyncio.create_task(respond())
         self._transfers[task] = link
         task.add_done_callback(lambda done: self._transfers.pop(done, None))
 
@@ -381,25 +381,25 @@ class BlobTransfers:
         )
         return BlobResponse("", path=bytes(path.absolute()))
 
-    async def _keep(self, path: Path, task_id: int) -> BlobResponse:
+    async def _put_file(self, path: Path, task_id: int) -> BlobResponse:
         ref = await _retry(lambda: self._blobs.put_file(path, task_id), f"storing blob {path}")
         return BlobResponse("", digest=ref.digest)
 
 
-async def _retry(work: Callable[[], Awaitable[Done]], what: str, timeout_s: float = math.inf) -> Done:
+async def _retry(work: Callable[[], Awaitable[T]], action: str, timeout_s: float = math.inf) -> T:
     """Retry ``work`` after retryable errors, until ``timeout_s`` seconds after the first; then raise the last."""
-    pause = ExponentialBackoff(_RETRY_FIRST_S, _RETRY_MAX_S)
+    backoff = ExponentialBackoff(_INITIAL_BACKOFF_S, _MAX_BACKOFF_S)
     loop = asyncio.get_running_loop()
-    give_up = math.inf
+    deadline = math.inf
     while True:
         try:
             return await work()
         except RaftdError as error:
-            delay_s = pause.next_delay()
-            give_up = min(give_up, loop.time() + timeout_s)  # a slow transfer may have taken longer than that
-            if not error.retryable or loop.time() + delay_s > give_up:
+            delay_s = backoff.next_delay()
+            deadline = min(deadline, loop.time() + timeout_s)  # a slow transfer must not use up the timeout
+            if not error.retryable or loop.time() + delay_s > deadline:
                 raise
-            log.warning("%s failed and is retried: %s", what, error.message)
+            log.warning("%s failed and is retried: %s", action, error.message)
         await asyncio.sleep(delay_s)
 
 

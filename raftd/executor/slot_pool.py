@@ -55,9 +55,9 @@ log = logging.getLogger(__name__)
 BECAME_DAEMON = "the task ended its process: it called os._exit(0), or it turned itself into a daemon"
 """Tells the user why an attempt has failed whose process exited with status 0 and without a report."""
 
-_SHOWN_OUTPUT_BYTES = 1024
+_OUTPUT_EXCERPT_BYTES = 1024
 """How much of the output of a failed function its caller gets. It becomes a part of the task's record."""
-_MANY_SENT = 16
+_COALESCE_THRESHOLD = 16
 """If a slot still has this many attempts, raftd waits for a moment and handles several of its reports together."""
 
 
@@ -73,7 +73,7 @@ class SlotControl(Protocol):
     def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
         """Let a slot's process run until this time, even if the lease of the node ends before."""
 
-    def set_added(self, index: int, wanted: bool) -> None:
+    def set_added(self, index: int, enabled: bool) -> None:
         """Keep a process running for an added slot, or end that process."""
 
 
@@ -91,15 +91,15 @@ class SlotPool(SlotPort):
         self,
         config: ExecutorConfig,
         clock: Clock,
-        results: BlobTransfers,
+        blobs: BlobTransfers,
         logs: OutputStore,
-        memory: OomMonitor,
+        oom: OomMonitor,
     ) -> None:
         self._config = config
         self._clock = clock
-        self._results = results
+        self._blobs = blobs
         self._logs = logs
-        self._memory = memory
+        self._oom = oom
         self._links: dict[int, SlotLink] = {}  # the connection to the process of each slot that has one
         self._outputs: dict[AttemptState, AttemptOutput] = {}
         self._storing: dict[AttemptState, asyncio.Task[None]] = {}
@@ -116,10 +116,10 @@ class SlotPool(SlotPort):
         self._exiting = set(filter(is_running, self._exiting))
         has_any, idle = False, list[ProcessId]()
         for link in self._links.values():
-            found, attempt = link.interpreters_of(program), self.core.current(link.slot)
-            has_any = has_any or bool(found)
+            live, attempt = link.live_interpreters(program), self.core.current(link.slot)
+            has_any = has_any or bool(live)
             if attempt is None or attempt.assignment.program != program:
-                idle += found - self._exiting
+                idle += live - self._exiting
         if idle:
             self._exiting.update(idle)
             # Not in the loop's pool of threads: slow exit handlers would delay blobs and snapshots.
@@ -148,16 +148,16 @@ class SlotPool(SlotPort):
                 log.warning("killed t%d: the lease expired", attempt.assignment.task_id)
             self._disconnect(link, AttemptOutcome.LOST, "the lease expired")
         else:
-            self._disconnect(link, *self._explain_end(link, "its slot's process", status))
+            self._disconnect(link, *self._classify_exit(link, "its slot's process", status))
 
     def close(self) -> None:
         """Close the connections to the slots. The supervisor must have ended."""
         self._disconnect_all("the executor stopped")
 
-    def _disconnect_all(self, why: str) -> None:
+    def _disconnect_all(self, reason: str) -> None:
         for link in list(self._links.values()):
             link.drain()
-            self._disconnect(link, AttemptOutcome.CRASHED, why)
+            self._disconnect(link, AttemptOutcome.CRASHED, reason)
 
     def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
         """End the attempt that ran in a slot process, after the process and everything below it has ended."""
@@ -165,7 +165,7 @@ class SlotPool(SlotPort):
         self.core.on_slot_exited(link.slot, outcome, reason)
         del self._links[link.slot]
         link.close()
-        self._results.cancel_transfers(link)
+        self._blobs.cancel_transfers(link)
         if link.run_dir is None:
             return
         if self.core.is_closed:  # the next start removes the files
@@ -174,13 +174,13 @@ class SlotPool(SlotPort):
             token = "" if crashed is None else crashed.token_text
             asyncio.get_running_loop().run_in_executor(None, remove_slot_files, link.run_dir, token)
 
-    def _explain_end(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
+    def _classify_exit(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
         """Return how an attempt ends whose process has ended with this wait status; None means unknown."""
-        words = "unknown status" if status is None else describe_status(status, self._config.limits)
-        if not words:
+        description = "unknown status" if status is None else describe_status(status, self._config.limits)
+        if not description:
             return AttemptOutcome.FAILED, BECAME_DAEMON
-        reason = self._with_last_line(link, f"{process} ended: {words}")
-        return AttemptOutcome.CRASHED, self._memory.explain(reason, sigkill=is_sigkill(status))
+        reason = self._with_last_line(link, f"{process} ended: {description}")
+        return AttemptOutcome.CRASHED, self._oom.explain(reason, sigkill=is_sigkill(status))
 
     # --- called by the connections to the slots (slot_link.LinkHandler) -----------------------------------------------
 
@@ -190,8 +190,8 @@ class SlotPool(SlotPort):
         if attempt is None:
             return None
         assignment = attempt.assignment
-        is_own = pipes is None or (pipes.kind, pipes.program) == (assignment.kind, assignment.program)
-        return self._outputs.get(attempt) if is_own else None
+        matches = pipes is None or (pipes.kind, pipes.program) == (assignment.kind, assignment.program)
+        return self._outputs.get(attempt) if matches else None
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
         """See ``LinkHandler.on_frames``."""
@@ -199,12 +199,12 @@ class SlotPool(SlotPort):
         for frame in frames:
             if isinstance(frame, EndReport):
                 ended_count += 1
-                self._complete(link, frame)
+                self._enrich_report(link, frame)
                 if not self.core.on_report(link.slot, frame):
                     log.error("slot %d reports the end of %s, which it does not run", link.slot, frame.token)
             else:
                 self._on_frame(link, frame)
-        return ended_count > 1 and self.core.sent_count(link.slot) >= _MANY_SENT
+        return ended_count > 1 and self.core.sent_count(link.slot) >= _COALESCE_THRESHOLD
 
     def _on_frame(self, link: SlotLink, frame: Frame) -> None:
         if isinstance(frame, ProgressReport):
@@ -213,19 +213,19 @@ class SlotPool(SlotPort):
         elif isinstance(frame, FetchRequest):
             attempt = self.core.current(link.slot)
             if attempt is not None:
-                link.send(self._request_for(attempt, self.core.deadline_ms))
+                link.send(self._build_request(attempt, self.core.deadline_ms))
         elif isinstance(frame, FetchBlob):
-            self._results.fetch_blob(link, frame.question, frame.digest)
+            self._blobs.fetch_blob(link, frame.question, frame.digest)
         elif isinstance(frame, StoreBlob):
             attempt = self.core.current(link.slot)
             task_id = 0 if attempt is None else attempt.assignment.task_id
-            self._results.store_blob(link, frame.question, frame.path, task_id)
+            self._blobs.store_blob(link, frame.question, frame.path, task_id)
         elif isinstance(frame, OutputPipes):
             link.add_pipes(frame)
         elif isinstance(frame, ProcessExited):
-            self._results.cancel_transfers(link)
+            self._blobs.cancel_transfers(link)
             link.drain_output()
-            self.core.on_crash(link.slot, *self._explain_end(link, "its process", frame.status))
+            self.core.on_crash(link.slot, *self._classify_exit(link, "its process", frame.status))
         elif isinstance(frame, SlotReady):
             run_dir = Path(os.fsdecode(frame.run_dir))
             # raftd removes this directory when the process has ended. A task can write to the socket, too. So use only
@@ -234,9 +234,9 @@ class SlotPool(SlotPort):
                 link.run_dir = run_dir
             self.core.on_slot_ready(link.slot)
 
-    def _complete(self, link: SlotLink, report: EndReport) -> None:
+    def _enrich_report(self, link: SlotLink, report: EndReport) -> None:
         """Read the rest of an attempt's output, and add to the report what only raftd knows."""
-        self._results.cancel_transfers(link)
+        self._blobs.cancel_transfers(link)
         if report.has_output:
             link.drain_output()
         if report.result == "stdout":
@@ -245,15 +245,15 @@ class SlotPool(SlotPort):
             report.result, report.data = "inline", tail[-self._config.inline_result_bytes :]
         if report.traceback_bytes is not None and report.result == "inline":
             output = self.current_output(link)
-            room = min(_SHOWN_OUTPUT_BYTES, self._config.inline_result_bytes - len(report.data))
-            if output is not None and room > 0:
+            free_bytes = min(_OUTPUT_EXCERPT_BYTES, self._config.inline_result_bytes - len(report.data))
+            if output is not None and free_bytes > 0:
                 stderr = output.tail(STDERR)
-                own = stderr[: max(len(stderr) - report.traceback_bytes, 0)]
-                report.data += last_lines(output.tail(STDOUT), own, room)
+                task_stderr = stderr[: max(len(stderr) - report.traceback_bytes, 0)]
+                report.data += last_lines(output.tail(STDOUT), task_stderr, free_bytes)
         if report.only_status:
             report.reason = self._with_last_line(link, report.reason)
         if report.outcome == "failed":
-            report.reason = self._memory.explain(report.reason, sigkill=report.sigkill)
+            report.reason = self._oom.explain(report.reason, sigkill=report.sigkill)
         # Do this last: the reason must contain the program's own last line, and not this one.
         if report.killed and (output := self.current_output(link)) is not None:
             output.write(STDERR, f"raftd: {report.killed}\n".encode())
@@ -271,20 +271,20 @@ class SlotPool(SlotPort):
 
         Attempts that wait for this node are left out: for a blob, or until the client has read their output.
         """
-        found = {}
+        candidates = {}
         for link in self._links.values():
             attempt = self.core.current(link.slot)
-            if attempt is None or self._results.is_waiting(link):
+            if attempt is None or self._blobs.is_waiting(link):
                 continue
             if (output := self._outputs.get(attempt)) is None or not output.is_full:
-                found[attempt] = link.pid
-        return found
+                candidates[attempt] = link.pid
+        return candidates
 
     def _stop_stalled(self, attempt: AttemptState) -> None:
         timeout_s = self._config.stall_timeouts_ms[attempt.assignment.kind] / 1000
-        why = f"stopped because it used no CPU time for {timeout_s:g} s"
-        if self.core.fail(attempt, why):
-            self._outputs[attempt].write(STDERR, f"raftd: {why}\n".encode())
+        reason = f"stopped because it used no CPU time for {timeout_s:g} s"
+        if self.core.fail(attempt, reason):
+            self._outputs[attempt].write(STDERR, f"raftd: {reason}\n".encode())
 
     # --- called by the core (slot_core.SlotPort, which describes these methods) -------------------------------------
 
@@ -295,7 +295,7 @@ class SlotPool(SlotPort):
         return asyncio.get_running_loop().call_later(delay_ms / 1000, callback).cancel
 
     def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
-        return self._links[attempt.assignment.slot].queue.put(self._request_for(attempt, deadline_ms))
+        return self._links[attempt.assignment.slot].queue.put(self._build_request(attempt, deadline_ms))
 
     def take_back(self, slot: int) -> Collection[str]:
         return self._links[slot].queue.take_back()
@@ -317,8 +317,8 @@ class SlotPool(SlotPort):
     def continue_slot(self, slot: int) -> None:
         self._links[slot].send(Continue())
 
-    def set_added(self, slot: int, wanted: bool) -> None:
-        self.control.set_added(slot, wanted)
+    def set_added(self, slot: int, enabled: bool) -> None:
+        self.control.set_added(slot, enabled)
 
     def capture_output(self, attempt: AttemptState) -> None:
         if attempt in self._outputs:
@@ -327,15 +327,15 @@ class SlotPool(SlotPort):
         output = self._logs.begin(assignment.task_id, assignment.attempt, complete=assignment.complete_output)
         self._outputs[attempt] = output
         if limit_bytes := self._config.node.task_output_bytes:
-            why = limit_error(limit_bytes, "bytes of output", "task_output_bytes")
-            output.call_when_over(limit_bytes, lambda: self.core.fail(attempt, why))
+            reason = limit_error(limit_bytes, "bytes of output", "task_output_bytes")
+            output.set_quota(limit_bytes, lambda: self.core.fail(attempt, reason))
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:
         self._outputs.pop(attempt).end()
         self._storing[attempt] = asyncio.create_task(self._store(attempt, path))
 
     def remove_result(self, path: bytes) -> None:
-        self._results.remove_file(path)
+        self._blobs.remove_file(path)
 
     def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
         if attempt in self._outputs:
@@ -351,11 +351,11 @@ class SlotPool(SlotPort):
         self.attach.on_waiting()
 
     async def _store(self, attempt: AttemptState, path: bytes) -> None:
-        stored = await self._results.store(path, attempt.assignment.task_id)
+        stored = await self._blobs.store(path, attempt.assignment.task_id)
         del self._storing[attempt]
         self.core.on_stored(attempt, stored)
 
-    def _request_for(self, attempt: AttemptState, deadline_ms: int) -> RunRequest:
+    def _build_request(self, attempt: AttemptState, deadline_ms: int) -> RunRequest:
         """Return the message that starts an attempt on its slot."""
         assignment, config = attempt.assignment, self._config
         request = RunRequest(
@@ -398,5 +398,5 @@ class SlotPool(SlotPort):
         )
         if assignment.gpus or assignment.memory_bytes:
             request.gpus, request.gpu_variable = assignment.gpus, config.gpu_variable
-            request.end_first = self._idle.make_room(attempt, interpreter_owner(request))
+            request.end_first = self._idle.evict_for(attempt, interpreter_owner(request))
         return request

@@ -147,7 +147,7 @@ class AttemptState(Struct, eq=False):
                 reason = f"{reason}; {report.killed}" if reason else report.killed
             if report.output_files:
                 output_files = tuple(
-                    [(name, BlobRef(*found)) for name, found in sorted(report.output_files.items())]
+                    [(name, BlobRef(*fields)) for name, fields in sorted(report.output_files.items())]
                 )
         ids = (self.assignment.task_id, self.assignment.attempt, self.assignment.token)
         return AttemptEnded(*ids, outcome, reason, result, (), started_ms, ended_ms, output_files, measured)

@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 _CHECKS_PER_TIMEOUT = 30
 """How many times to check whether attempts use CPU time, within the shortest stall timeout of all kinds of tasks."""
 
-_BUSY_SHARE = 0.001
+_MIN_CPU_SHARE = 0.001
 """An attempt has stalled if it uses less than this share of one CPU: a waiting process may still wake up sometimes."""
 
 
@@ -46,32 +46,32 @@ class StallMonitor:
         """Run until cancelled. On systems without /proc, return at once."""
         if not self._timeouts_ms or not syscalls.LINUX:
             return
-        every_ms = min(self._timeouts_ms.values()) / _CHECKS_PER_TIMEOUT
+        interval_ms = min(self._timeouts_ms.values()) / _CHECKS_PER_TIMEOUT
         # For each attempt: how long it has been idle, and how much CPU time it had used before that. To get the idle
         # time, add the interval at each check. A clock would also count the time for which the machine or this node was
         # suspended.
-        still: dict[AttemptState, tuple[float, int]] = {}
+        idle: dict[AttemptState, tuple[float, int]] = {}
         while True:
-            await asyncio.sleep(every_ms / 1000)
+            await asyncio.sleep(interval_ms / 1000)
             watched = {
                 attempt: pid
                 for attempt, pid in self._running().items()
                 if attempt.assignment.kind in self._timeouts_ms
             }
-            used_ms = await self._used_ms(list(watched.values()))
-            before, still = still, {}
+            cpu_ms = await self._sample_cpu_ms(list(watched.values()))
+            previous, idle = idle, {}
             for attempt, pid in watched.items():
-                if pid not in used_ms:
+                if pid not in cpu_ms:
                     continue
                 timeout_ms = self._timeouts_ms[attempt.assignment.kind]
-                for_ms, since = before.get(attempt, (-every_ms, used_ms[pid]))
-                if used_ms[pid] - since > _BUSY_SHARE * timeout_ms:
-                    for_ms, since = -every_ms, used_ms[pid]
-                still[attempt] = (for_ms + every_ms, since)
-                if for_ms + every_ms >= timeout_ms:
+                idle_ms, baseline_ms = previous.get(attempt, (-interval_ms, cpu_ms[pid]))
+                if cpu_ms[pid] - baseline_ms > _MIN_CPU_SHARE * timeout_ms:
+                    idle_ms, baseline_ms = -interval_ms, cpu_ms[pid]
+                idle[attempt] = (idle_ms + interval_ms, baseline_ms)
+                if idle_ms + interval_ms >= timeout_ms:
                     self._on_stalled(attempt)
 
-    async def _used_ms(self, pids: list[int]) -> dict[int, int]:
+    async def _sample_cpu_ms(self, pids: list[int]) -> dict[int, int]:
         if not pids:
             return {}
         try:

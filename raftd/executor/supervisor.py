@@ -70,8 +70,8 @@ _LOCK_TIMEOUT_MS = 1_000
 """After waiting this long for the lock, kill the earlier supervisor. Normally it ends within milliseconds."""
 _LEASE_POLL_MS = 100
 """Check the lease at least this often, because poll() does not count time in which the machine is suspended."""
-_QUICK_DEATH_MS = 2_000
-_RESPAWN_FIRST_MS = 100
+_MIN_UPTIME_MS = 2_000
+_RESPAWN_INITIAL_MS = 100
 _RESPAWN_MAX_MS = 5_000
 
 
@@ -203,23 +203,23 @@ class Supervisor:
 
     def __init__(self, control: socket.socket, directory: str, mark: int, slots: int, nice: int) -> None:
         self._control = control
-        self._work = os.path.join(directory, "work")
+        self._work_dir = os.path.join(directory, "work")
         self._lock_path = os.path.join(directory, "supervisor.lock")
         self._lock_fd = -1
         self._mark = mark
         self._nice = nice
-        self._own_count = slots
+        self._base_count = slots
         self._deadline_ms: int | None = None
         self._closing = False
         self._serial = 0
         self._slots: list[SlotProcess] = []
         self._start_at_ms = dict.fromkeys(range(slots), 0)  # by slot: when to start its process
-        self._start_pauses: defaultdict[int, ExponentialBackoff[int]] = defaultdict(
-            lambda: ExponentialBackoff(_RESPAWN_FIRST_MS, _RESPAWN_MAX_MS)
+        self._start_backoffs: defaultdict[int, ExponentialBackoff[int]] = defaultdict(
+            lambda: ExponentialBackoff(_RESPAWN_INITIAL_MS, _RESPAWN_MAX_MS)
         )
-        self._wanted = set(range(slots))  # the slots that must have a process
+        self._desired = set(range(slots))  # the slots that must have a process
         self._next_kill_ms = 0  # while a slot is dying: when to call _kill_dying next
-        self._kill_pause = ExponentialBackoff(_KILL_INTERVAL_MS, _KILL_INTERVAL_MAX_MS)
+        self._kill_backoff = ExponentialBackoff(_KILL_INTERVAL_MS, _KILL_INTERVAL_MAX_MS)
         self._survivors: set[int] = set()  # the processes to which _kill_dying last sent SIGKILL
         self._inbox = b""
         self._outbox: deque[tuple[bytes, tuple[int, ...]]] = deque()
@@ -231,7 +231,7 @@ class Supervisor:
         self._catch_signals()
         self._control.setblocking(False)
         self._poll.register(self._control, select.POLLIN)
-        if self._take_lock():
+        if self._acquire_lock():
             self._clear_leftovers()
             self._report(SupervisorMessage(Op.READY, pid=os.getpid()))
         while not self._closing or self._slots:
@@ -270,8 +270,8 @@ class Supervisor:
 
     def _wait(self, timeout_ms: int) -> None:
         if not self._closing:
-            wanted = select.POLLIN | (select.POLLOUT if self._outbox else 0)
-            self._poll.modify(self._control, wanted)
+            events = select.POLLIN | (select.POLLOUT if self._outbox else 0)
+            self._poll.modify(self._control, events)
         for fd, event in self._poll.poll(timeout_ms):
             if fd == self._wake_fd:
                 os.read(fd, 4096)
@@ -293,40 +293,40 @@ class Supervisor:
                 return
             self._inbox += data
             if len(self._inbox) == MESSAGE_BYTES:
-                record = decode(self._inbox)
+                message = decode(self._inbox)
                 self._inbox = b""
-                self._handle(record)
+                self._handle(message)
 
-    def _handle(self, record: SupervisorMessage) -> None:
-        if record.op is Op.LEASE:
-            self._deadline_ms = record.value
+    def _handle(self, message: SupervisorMessage) -> None:
+        if message.op is Op.LEASE:
+            self._deadline_ms = message.value
             for slot in self._slots:
                 slot.outlived = False
-        elif record.op is Op.QUIT:
+        elif message.op is Op.QUIT:
             self._close()
-        elif record.op is Op.ADD:
-            self._wanted.add(record.slot)
-            if all(slot.index != record.slot for slot in self._slots):
-                self._start_at_ms.setdefault(record.slot, 0)
-        elif record.op is Op.REMOVE:
-            self._wanted.discard(record.slot)
-            self._start_at_ms.pop(record.slot, None)
+        elif message.op is Op.ADD:
+            self._desired.add(message.slot)
+            if all(slot.index != message.slot for slot in self._slots):
+                self._start_at_ms.setdefault(message.slot, 0)
+        elif message.op is Op.REMOVE:
+            self._desired.discard(message.slot)
+            self._start_at_ms.pop(message.slot, None)
             for slot in self._slots:
-                if slot.index == record.slot:
+                if slot.index == message.slot:
                     self._start_killing(slot, ExitCause.KILLED)
         else:
             for slot in self._slots:
-                if slot.serial == record.serial and slot.status is None:
-                    if record.op is Op.TERM:
+                if slot.serial == message.serial and slot.status is None:
+                    if message.op is Op.TERM:
                         send_signal((slot.pid,), signal.SIGTERM)
-                    elif record.op is Op.KILL:
+                    elif message.op is Op.KILL:
                         self._start_killing(slot, ExitCause.KILLED)
-                    elif record.op is Op.SLOT_LEASE:
-                        slot.lease_ms = record.value
+                    elif message.op is Op.SLOT_LEASE:
+                        slot.lease_ms = message.value
 
-    def _report(self, record: SupervisorMessage, fds: tuple[int, ...] = ()) -> None:
+    def _report(self, message: SupervisorMessage, fds: tuple[int, ...] = ()) -> None:
         # Never block here: a suspended raftd must not stop this loop.
-        self._outbox.append((record.encode(), fds))
+        self._outbox.append((message.encode(), fds))
         self._flush()
 
     def _flush(self) -> None:
@@ -354,7 +354,7 @@ class Supervisor:
 
     # --- the lock, and processes of an earlier supervisor -----------------------------------------------------------
 
-    def _take_lock(self) -> bool:
+    def _acquire_lock(self) -> bool:
         """Wait for the lock; return False if raftd has ended meanwhile."""
         self._lock_fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         deadline = syscalls.boottime_ms() + _LOCK_TIMEOUT_MS
@@ -413,7 +413,7 @@ class Supervisor:
             print(f"raftd supervisor: cannot start slot {index}: {error}", file=sys.stderr, flush=True)
             for fd in for_raftd:
                 os.close(fd)
-            self._start_later(index)
+            self._schedule_respawn(index)
         else:
             self._slots.append(SlotProcess(index, self._serial, pid))
             self._report(SupervisorMessage(Op.SPAWNED, index, self._serial, pid), for_raftd)
@@ -422,14 +422,14 @@ class Supervisor:
                 os.close(fd)
 
     def _slot_command(self, index: int) -> list[str]:
-        is_added, counts_sleep = index >= self._own_count, syscalls.includes_suspend()
+        is_added, counts_sleep = index >= self._base_count, syscalls.includes_suspend()
         numbers = (self._serial, self._nice, os.getpid(), int(is_added), int(counts_sleep))
         seed = os.environ.get("PYTHONHASHSEED", "")
-        return [sys.executable, "-m", syscalls.SLOT_MODULE, *map(str, numbers), seed, self._work]
+        return [sys.executable, "-m", syscalls.SLOT_MODULE, *map(str, numbers), seed, self._work_dir]
 
-    def _start_later(self, index: int) -> None:
+    def _schedule_respawn(self, index: int) -> None:
         if not self._closing:
-            self._start_at_ms[index] = syscalls.boottime_ms() + self._start_pauses[index].next_delay()
+            self._start_at_ms[index] = syscalls.boottime_ms() + self._start_backoffs[index].next_delay()
 
     def _start_killing(self, slot: SlotProcess, cause: ExitCause) -> None:
         if not slot.dying:
@@ -475,16 +475,16 @@ class Supervisor:
         in_order = [*roots, *syscalls.descendants_in_order(roots, table)]
         to_kill = set(in_order)
         update_trees(self._slots, to_kill, table)
-        left = to_kill - send_signal(in_order, signal.SIGKILL)
+        survivors = to_kill - send_signal(in_order, signal.SIGKILL)
         if not syscalls.LINUX:
             self._kill_groups()
-        if left != self._survivors:
-            self._kill_pause.reset()
-        self._survivors = left
-        self._next_kill_ms = syscalls.boottime_ms() + self._kill_pause.next_delay()
+        if survivors != self._survivors:
+            self._kill_backoff.reset()
+        self._survivors = survivors
+        self._next_kill_ms = syscalls.boottime_ms() + self._kill_backoff.next_delay()
         self._reap()
         for slot in dying:
-            if slot.status is not None and not slot.tree & left:
+            if slot.status is not None and not slot.tree & survivors:
                 self._slots.remove(slot)
                 self._report_exit(slot)
 
@@ -500,14 +500,14 @@ class Supervisor:
         self._report(
             SupervisorMessage(Op.EXITED, slot.index, slot.serial, slot.pid, slot.status or 0, slot.cause)
         )
-        if self._closing or slot.index not in self._wanted:
+        if self._closing or slot.index not in self._desired:
             return
         # A slot exits with status 0 to be replaced after a task. Only other quick exits are start failures.
-        quick = slot.status != 0 and syscalls.boottime_ms() - slot.spawned_at_ms < _QUICK_DEATH_MS
-        if slot.cause is ExitCause.EXITED and quick:
-            self._start_later(slot.index)
+        failed_early = slot.status != 0 and syscalls.boottime_ms() - slot.spawned_at_ms < _MIN_UPTIME_MS
+        if slot.cause is ExitCause.EXITED and failed_early:
+            self._schedule_respawn(slot.index)
         else:
-            self._start_pauses[slot.index].reset()
+            self._start_backoffs[slot.index].reset()
             self._start_at_ms[slot.index] = 0
 
 
@@ -527,9 +527,9 @@ def update_trees(slots: list[SlotProcess], to_kill: set[int], table: ProcessTabl
     for slot in dying:
         slot.tree &= to_kill
         slot.tree |= descendants(slot.tree, table)
-    strangers = to_kill.difference(*(slot.tree for slot in dying))
+    orphans = to_kill.difference(*(slot.tree for slot in dying))
     for slot in slots:
-        slot.tree = (slot.tree if slot.dying else {slot.pid}) | strangers
+        slot.tree = (slot.tree if slot.dying else {slot.pid}) | orphans
 
 
 def fork_guard(control_fd: int) -> None:

@@ -32,9 +32,9 @@ log = logging.getLogger(__name__)
 STORE_VARIABLE = "RAFTD_SLOT_OF"
 """The environment variable with the node's store id, so that people can see to which node a process belongs."""
 
-_RESTART_FIRST_S = 0.1
+_RESTART_INITIAL_S = 0.1
 _RESTART_MAX_S = 5.0
-_LONG_LIFE_S = 30.0
+_STABLE_UPTIME_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,9 +104,9 @@ class SupervisorClient:
         self._deadline_ms = 0
         self._added: set[int] = set()
         self._ready = asyncio.Event()
-        self._gone = asyncio.Event()
+        self._exited = asyncio.Event()
         self._stopping = asyncio.Event()
-        self._keeper: asyncio.Task[None] | None = None
+        self._restart_task: asyncio.Task[None] | None = None
 
     @property
     def pid(self) -> int:
@@ -119,7 +119,7 @@ class SupervisorClient:
         Raises:
             Unavailable: it is not ready in time.
         """
-        self._keeper = asyncio.create_task(self._keep(), name="supervisor")
+        self._restart_task = asyncio.create_task(self._restart_loop(), name="supervisor")
         try:
             async with asyncio.timeout(timeout_s):
                 await self._ready.wait()
@@ -135,15 +135,15 @@ class SupervisorClient:
         """Stop the supervisor and all slots; kill them after ``timeout_s``."""
         self._stopping.set()
         self._send(SupervisorMessage(Op.QUIT))
-        if self._keeper is None:
+        if self._restart_task is None:
             return
         try:
             async with asyncio.timeout(timeout_s):
-                await asyncio.shield(self._keeper)
+                await asyncio.shield(self._restart_task)
         except TimeoutError:
             if self._process is not None:
                 self._process.kill()  # this is the guard; the supervisor and its slots end with it
-            await self._keeper
+            await self._restart_task
 
     def set_lease(self, deadline_ms: int) -> None:
         """Have all slots without a lease of their own killed at this time (``kernel.boottime_ms``)."""
@@ -162,9 +162,9 @@ class SupervisorClient:
         """See ``slot_pool.SlotControl``."""
         self._send(SupervisorMessage(Op.SLOT_LEASE, serial=serial, value=deadline_ms))
 
-    def set_added(self, index: int, wanted: bool) -> None:
+    def set_added(self, index: int, enabled: bool) -> None:
         """Keep a process running for an added slot, or end that process."""
-        if not wanted:
+        if not enabled:
             self._added.discard(index)
             self._send(SupervisorMessage(Op.REMOVE, slot=index))
         elif index not in self._added:
@@ -173,25 +173,25 @@ class SupervisorClient:
 
     # --- the process ------------------------------------------------------------------------------------------------
 
-    async def _keep(self) -> None:
+    async def _restart_loop(self) -> None:
         loop = asyncio.get_running_loop()
-        pause = ExponentialBackoff(_RESTART_FIRST_S, _RESTART_MAX_S)
+        backoff = ExponentialBackoff(_RESTART_INITIAL_S, _RESTART_MAX_S)
         while not self._stopping.is_set():
-            born = loop.time()
-            self._gone.clear()
+            started_at = loop.time()
+            self._exited.clear()
             try:
                 self._launch(loop)
             except OSError as error:
                 log.error("cannot start the supervisor: %s", error)
             else:
-                await self._gone.wait()
+                await self._exited.wait()
                 await asyncio.to_thread(self._reap)
             if self._stopping.is_set():
                 return
             log.error("the supervisor has died with all its slots; starting a new one")
-            if loop.time() - born > _LONG_LIFE_S:
-                pause.reset()
-            await asyncio.sleep(pause.next_delay())
+            if loop.time() - started_at > _STABLE_UPTIME_S:
+                backoff.reset()
+            await asyncio.sleep(backoff.next_delay())
 
     def _launch(self, loop: asyncio.AbstractEventLoop) -> None:
         config = self._config
@@ -234,11 +234,11 @@ class SupervisorClient:
 
     # --- records ----------------------------------------------------------------------------------------------------
 
-    def _send(self, record: SupervisorMessage) -> None:
+    def _send(self, message: SupervisorMessage) -> None:
         if self._sock is None:
             return
         try:
-            self._sock.send(record.encode())
+            self._sock.send(message.encode())
         except BlockingIOError:
             # The socket is full of unread records, so the supervisor is suspended or hangs. It would not kill the slots
             # when the lease ends. So kill its parent, the guard: this ends the supervisor and all slots.
@@ -265,45 +265,45 @@ class SupervisorClient:
                 return
             self._inbox += data
             if len(self._inbox) == MESSAGE_BYTES:
-                record, fds = decode(self._inbox), self._fds
+                message, fds = decode(self._inbox), self._fds
                 self._inbox, self._fds = b"", []
-                self._on_record(record, fds)
+                self._on_message(message, fds)
 
-    def _on_record(self, record: SupervisorMessage, fds: list[int]) -> None:
-        if record.op is Op.READY:
-            self._pid = record.pid
+    def _on_message(self, message: SupervisorMessage, fds: list[int]) -> None:
+        if message.op is Op.READY:
+            self._pid = message.pid
             for index in self._added:
                 self._send(SupervisorMessage(Op.ADD, slot=index))
             self._ready.set()
             self._listener.on_ready()
-        elif record.op is Op.SPAWNED:
+        elif message.op is Op.SPAWNED:
             if len(fds) < FDS_COUNT:
-                self._replace_unreachable(record, fds)
+                self._replace_unreachable(message, fds)
                 return
             sock, stdout, stderr, *queue = fds
             self._listener.on_spawned(
                 SlotPipes(
-                    record.slot,
-                    record.serial,
-                    record.pid,
+                    message.slot,
+                    message.serial,
+                    message.pid,
                     socket.socket(fileno=sock),
                     stdout,
                     stderr,
                     *(socket.socket(fileno=end) for end in queue),
                 )
             )
-        elif record.op is Op.EXITED:
-            self._listener.on_exited(record.slot, record.serial, record.value, record.cause)
+        elif message.op is Op.EXITED:
+            self._listener.on_exited(message.slot, message.serial, message.value, message.cause)
 
-    def _replace_unreachable(self, record: SupervisorMessage, fds: list[int]) -> None:
+    def _replace_unreachable(self, message: SupervisorMessage, fds: list[int]) -> None:
         """Restart a slot process whose sockets and pipes raftd could not receive, because it has too many open files.
 
         Wait a few seconds before the restart: raftd may have fewer open files then.
         """
-        log.error("too many open files: cannot connect to slot %d; it will be restarted", record.slot)
+        log.error("too many open files: cannot connect to slot %d; it will be restarted", message.slot)
         for fd in fds:
             os.close(fd)
-        asyncio.get_running_loop().call_later(_RESTART_MAX_S, self.kill, record.serial)
+        asyncio.get_running_loop().call_later(_RESTART_MAX_S, self.kill, message.serial)
 
     def _on_closed(self) -> None:
         if self._sock is not None:
@@ -313,4 +313,4 @@ class SupervisorClient:
         for fd in self._fds:
             os.close(fd)
         self._fds = []
-        self._gone.set()
+        self._exited.set()

@@ -25,11 +25,11 @@ from raftd.output.store import (
     MAX_ATTEMPTS,
     MAX_BYTES,
     AttemptKey,
-    Kept,
+    Locator,
     OutputReader,
     OutputStore,
-    Place,
     Segment,
+    SegmentMap,
 )
 
 PIECE_BYTES = 256 * 1024
@@ -81,7 +81,7 @@ class OutputBatch:
 
         Leave out pieces that were removed from the disk meanwhile. If none is left, the result is empty.
         """
-        found = []
+        contents = []
         for piece, path, offset in self.pieces:
             with suppress(FileNotFoundError):
                 fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -89,43 +89,43 @@ class OutputBatch:
                     data = os.pread(fd, piece.size, offset)
                 finally:
                     os.close(fd)
-                found.append((piece._replace(size=len(data)), data))
-        return _encode(found) if found else b""
+                contents.append((piece._replace(size=len(data)), data))
+        return _encode(contents) if contents else b""
 
 
-class Output(NamedTuple):
+class StoredOutput(NamedTuple):
     """Where the output of an ended attempt is on this node's disk. ``ended_ns`` is 0 for a copy."""
 
     key: AttemptKey
-    kept: Kept
-    place: Place
+    segments: SegmentMap
+    locate: Locator
     ended_ns: int = 0
 
 
-def own_outputs(logs: OutputStore, after_ns: int = 0) -> Iterator[Output]:
+def local_outputs(logs: OutputStore, after_ns: int = 0) -> Iterator[StoredOutput]:
     """Yield the output of this node's attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
     for key, ended in logs.ended_after(after_ns):
-        yield Output(key, ended.kept, partial(logs.place, key), ended.ended_ns)
+        yield StoredOutput(key, ended.segments, partial(logs.locate, key), ended.ended_ns)
 
 
-def in_batches(outputs: Iterable[Output], watermark_ns: int = 0) -> Iterator[OutputBatch]:
+def make_batches(outputs: Iterable[StoredOutput], watermark_ns: int = 0) -> Iterator[OutputBatch]:
     """Cut output into pieces, and yield them in batches."""
     batch = OutputBatch(watermark_ns)
     for output in outputs:
-        places = [
+        spans = [
             (stream, segment, offset)
-            for stream, segments in output.kept.items()
+            for stream, segments in output.segments.items()
             for segment in segments
             for offset in range(0, max(segment.size, 1), PIECE_BYTES)
         ]
-        for stream, segment, offset in places:
+        for stream, segment, offset in spans:
             size = min(PIECE_BYTES, segment.size - offset)
             if batch.size_bytes + size > BATCH_BYTES or len(batch.pieces) >= BATCH_PIECES:
                 yield batch
                 batch = OutputBatch(batch.ended_ns)
-            piece = Piece(*output.key, stream, segment.start + offset, size, len(places))
-            path, first = output.place(stream, segment.start)
-            batch.pieces.append((piece, path, first + offset))
+            piece = Piece(*output.key, stream, segment.start + offset, size, len(spans))
+            path, file_offset = output.locate(stream, segment.start)
+            batch.pieces.append((piece, path, file_offset + offset))
             batch.size_bytes += size
         batch.ended_ns = output.ended_ns
     yield batch
@@ -143,7 +143,7 @@ class Outbox:
 
     def __init__(self, logs: OutputStore) -> None:
         self._logs = logs
-        self._copied: dict[int, int] = {}
+        self._watermarks: dict[int, int] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -152,31 +152,31 @@ class Outbox:
 
     def watermark_ns(self, store_id: int) -> int | None:
         """Return the highest ``ended_ns`` up to which a node has all output, or None if it has everything."""
-        if store_id not in self._copied:
+        if store_id not in self._watermarks:
             try:
-                self._copied[store_id] = self._file(store_id).stat().st_mtime_ns
+                self._watermarks[store_id] = self._watermark_file(store_id).stat().st_mtime_ns
             except OSError:  # sending output twice is harmless
-                self._copied[store_id] = 0
-        watermark_ns = self._copied[store_id]
+                self._watermarks[store_id] = 0
+        watermark_ns = self._watermarks[store_id]
         return watermark_ns if watermark_ns < self._logs.latest_ended_ns else None
 
     def batches(self, watermark_ns: int) -> Iterator[OutputBatch]:
         """Yield the output of all attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
-        return in_batches(own_outputs(self._logs, watermark_ns), watermark_ns)
+        return make_batches(local_outputs(self._logs, watermark_ns), watermark_ns)
 
     def confirm(self, store_id: int, batch: OutputBatch) -> None:
         """Record that the node with this store id has received a batch."""
-        self._copied[store_id] = batch.ended_ns
+        self._watermarks[store_id] = batch.ended_ns
         with suppress(OSError):  # without the file, the output is copied again after a restart
-            self._file(store_id).touch(0o600)
-            os.utime(self._file(store_id), ns=(batch.ended_ns, batch.ended_ns))
+            self._watermark_file(store_id).touch(0o600)
+            os.utime(self._watermark_file(store_id), ns=(batch.ended_ns, batch.ended_ns))
 
-    def _file(self, store_id: int) -> Path:
+    def _watermark_file(self, store_id: int) -> Path:
         return self._logs.directory / f"copied-to-{store_id:016x}"
 
 
 @dataclass(slots=True)
-class Copy:
+class Replica:
     """The copied output of one attempt.
 
     Attributes:
@@ -186,8 +186,8 @@ class Copy:
         is_complete: whether all pieces have arrived.
     """
 
-    kept: dict[str, list[Segment]] = field(default_factory=dict)
-    places: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
+    segments: dict[str, list[Segment]] = field(default_factory=dict)
+    locations: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
     is_complete: bool = False
 
 
@@ -200,16 +200,17 @@ def batch_attempts(batch: bytes) -> set[AttemptKey]:
 def filter_batch(batch: bytes, attempts: set[AttemptKey]) -> bytes:
     """Return a batch with only the output of these attempts. Raises ``InvalidRequest``."""
     end = batch.find(b"\n") + 1
-    kept = []
+    selected = []
     for piece in _parse(batch[:end], len(batch)):
         end += piece.size
         if (piece.task_id, piece.attempt) in attempts:
-            kept.append((piece, batch[end - piece.size : end]))
-    return _encode(kept)
+            selected.append((piece, batch[end - piece.size : end]))
+    return _encode(selected)
 
 
 def _encode(pieces: list[tuple[Piece, bytes]]) -> bytes:
-    return b"".join((msgspec.json.encode([one for one, _ in pieces]), b"\n", *(data for _, data in pieces)))
+    header = msgspec.json.encode([piece for piece, _ in pieces])
+    return b"".join((header, b"\n", *(data for _, data in pieces)))
 
 
 class ReplicaStore:
@@ -223,9 +224,9 @@ class ReplicaStore:
 
     def __init__(self, directory: Path, max_attempts: int = MAX_ATTEMPTS, max_bytes: int = MAX_BYTES) -> None:
         self._directory = directory
-        self._kept_count = max_attempts
-        self._kept_bytes = max_bytes
-        self._copies: dict[AttemptKey, Copy] = {}
+        self._max_attempts = max_attempts
+        self._max_bytes = max_bytes
+        self._replicas: dict[AttemptKey, Replica] = {}
         self._batches: OrderedDict[int, tuple[int, set[AttemptKey]]] = (
             OrderedDict()
         )  # their sizes and attempts
@@ -258,7 +259,7 @@ class ReplicaStore:
             OSError: the disk is full or fails.
         """
         if is_handed_over:
-            batch = filter_batch(batch, self._fitting(batch))
+            batch = filter_batch(batch, self._select_fitting(batch))
         line = batch[: batch.find(b"\n") + 1]
         pieces = _parse(line, len(batch))
         if all(self._has(piece) for piece in pieces):
@@ -267,19 +268,19 @@ class ReplicaStore:
         # otherwise nothing would ever delete it.
         await asyncio.shield(self._write_and_add(batch, pieces, len(line), is_oldest=is_handed_over))
 
-    def _fitting(self, batch: bytes) -> set[AttemptKey]:
+    def _select_fitting(self, batch: bytes) -> set[AttemptKey]:
         """Return the attempts of a batch for which there is room without removing anything."""
         line = batch[: batch.find(b"\n") + 1]
         sizes: Counter[AttemptKey] = Counter()
         for piece in _parse(line, len(batch)):
             sizes[piece.task_id, piece.attempt] += piece.size
-        free_count = self._kept_count - len(self._copies)
-        free_bytes = self._kept_bytes - self._total_bytes - len(line)
+        free_count = self._max_attempts - len(self._replicas)
+        free_bytes = self._max_bytes - self._total_bytes - len(line)
         fitting = set()
         for key, size in sizes.items():
-            if size <= free_bytes and (free_count or key in self._copies):
+            if size <= free_bytes and (free_count or key in self._replicas):
                 fitting.add(key)
-                free_count -= key not in self._copies
+                free_count -= key not in self._replicas
                 free_bytes -= size
         return fitting
 
@@ -296,8 +297,8 @@ class ReplicaStore:
         self._add(number, pieces, offset, len(batch), is_oldest=is_oldest)
 
     def _has(self, piece: Piece) -> bool:
-        copy = self._copies.get((piece.task_id, piece.attempt))
-        return copy is not None and (piece.stream, piece.start) in copy.places
+        replica = self._replicas.get((piece.task_id, piece.attempt))
+        return replica is not None and (piece.stream, piece.start) in replica.locations
 
     def open(self, task_id: int, attempt: int) -> OutputReader:
         """Return the output of an attempt.
@@ -305,19 +306,19 @@ class ReplicaStore:
         Raises:
             LogsGone: this node has no complete copy.
         """
-        copy = self._copies.get((task_id, attempt))
-        if copy is None or not copy.is_complete:
+        replica = self._replicas.get((task_id, attempt))
+        if replica is None or not replica.is_complete:
             raise LogsGone(f"this node has no copy of the output of t{task_id}, attempt {attempt}")
-        return OutputReader((task_id, attempt), copy.kept, partial(self._place, copy), None)
+        return OutputReader((task_id, attempt), replica.segments, partial(self._locate, replica), None)
 
-    def outputs(self) -> Iterator[Output]:
+    def outputs(self) -> Iterator[StoredOutput]:
         """Yield all complete copies."""
-        for key, copy in self._copies.items():
-            if copy.is_complete:
-                yield Output(key, copy.kept, partial(self._place, copy))
+        for key, replica in self._replicas.items():
+            if replica.is_complete:
+                yield StoredOutput(key, replica.segments, partial(self._locate, replica))
 
-    def _place(self, copy: Copy, stream: str, start: int) -> tuple[Path, int]:
-        number, offset = copy.places[stream, start]
+    def _locate(self, replica: Replica, stream: str, start: int) -> tuple[Path, int]:
+        number, offset = replica.locations[stream, start]
         return self._path(number), offset
 
     def _path(self, number: int) -> Path:
@@ -334,33 +335,33 @@ class ReplicaStore:
         keys = set()
         for piece in pieces:
             key = (piece.task_id, piece.attempt)
-            copy = self._copies.get(key)
-            if copy is None:
-                copy = self._copies[key] = Copy()
-            if not copy.is_complete:
+            replica = self._replicas.get(key)
+            if replica is None:
+                replica = self._replicas[key] = Replica()
+            if not replica.is_complete:
                 keys.add(key)
-                place = (piece.stream, piece.start)
-                if place not in copy.places:
+                position = (piece.stream, piece.start)
+                if position not in replica.locations:
                     # Two nodes may send the same output at once, so the pieces can arrive in any order.
-                    segments = copy.kept.setdefault(piece.stream, [])
-                    insort(segments, Segment(piece.start, piece.size), key=lambda one: one.start)
-                copy.places[place] = (number, offset)
-                copy.is_complete = len(copy.places) == piece.piece_count
+                    segments = replica.segments.setdefault(piece.stream, [])
+                    insort(segments, Segment(piece.start, piece.size), key=lambda segment: segment.start)
+                replica.locations[position] = (number, offset)
+                replica.is_complete = len(replica.locations) == piece.piece_count
             offset += piece.size
         self._batches[number] = (size_bytes, keys)
         self._batches.move_to_end(number, last=not is_oldest)
         self._total_bytes += size_bytes
         while self._batches and (
-            len(self._copies) > self._kept_count or self._total_bytes > self._kept_bytes
+            len(self._replicas) > self._max_attempts or self._total_bytes > self._max_bytes
         ):
-            self._remove_oldest()
+            self._evict_oldest()
 
-    def _remove_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         number, (size_bytes, keys) = self._batches.popitem(last=False)
         self._total_bytes -= size_bytes
         self._path(number).unlink(missing_ok=True)
         for key in keys:
-            self._copies.pop(key, None)
+            self._replicas.pop(key, None)
 
 
 def _parse(line: bytes, size_bytes: int) -> list[Piece]:

@@ -24,16 +24,16 @@ log = logging.getLogger(__name__)
 
 STORE_LOGS = "/raftd.v1.Scheduler/StoreLogs"
 
-CHECK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """How often to look for new output. All output that has arrived since then is sent together."""
 
 STORE_TIMEOUT_S = 10.0
 """How long another node may take to store 1 MiB."""
 
-RETRY_S = 5.0
+RETRY_DELAY_S = 5.0
 """How long to wait after a node could not store a copy."""
 
-FINISH_S = 2.0
+FLUSH_TIMEOUT_S = 2.0
 """How long a node that stops may take to copy its latest output."""
 
 
@@ -62,24 +62,24 @@ class OutputReplicator:
     Args:
         outbox: says which output each node has.
         voters: returns the current voters.
-        check_s, retry_s: see ``CHECK_S`` and ``RETRY_S``.
+        check_s, retry_s: see ``POLL_INTERVAL_S`` and ``RETRY_DELAY_S``.
     """
 
     def __init__(
         self,
         outbox: Outbox,
         voters: Callable[[], Sequence[RemoteNode]],
-        caller: PeerClient,
+        client: PeerClient,
         *,
-        check_s: float = CHECK_S,
-        retry_s: float = RETRY_S,
+        check_s: float = POLL_INTERVAL_S,
+        retry_s: float = RETRY_DELAY_S,
     ) -> None:
         self._outbox = outbox
         self._voters = voters
-        self._caller = caller
+        self._client = client
         self._check_s = check_s
         self._retry_s = retry_s
-        self._busy: set[int] = set()  # the store ids of the nodes to which output is being sent
+        self._inflight: set[int] = set()  # the store ids of the nodes to which output is being sent
         self._retry_at_s: dict[int, float] = {}
         self._failures: dict[int, str] = {}
 
@@ -87,16 +87,16 @@ class OutputReplicator:
         """Copy output whenever another node lacks some, until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
-                for watermark_ns, nodes in self._lacking():
+                for watermark_ns, nodes in self._find_lagging():
                     group.create_task(self._send(watermark_ns, nodes))
                 await asyncio.sleep(until_next_multiple_s(self._check_s))
 
     async def finish(self) -> None:
-        """Copy the latest output before this node stops. Give up after ``FINISH_S``."""
+        """Copy the latest output before this node stops. Give up after ``FLUSH_TIMEOUT_S``."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(FINISH_S):
+            async with asyncio.timeout(FLUSH_TIMEOUT_S):
                 await asyncio.gather(
-                    *(self._send(watermark_ns, nodes) for watermark_ns, nodes in self._lacking())
+                    *(self._send(watermark_ns, nodes) for watermark_ns, nodes in self._find_lagging())
                 )
 
     async def replicate_to_quorum(self) -> None:
@@ -106,36 +106,36 @@ class OutputReplicator:
         """
         while not self._outbox.is_empty:
             voters = self._voters()
-            if sum(self._outbox.watermark_ns(one.store_id) is None for one in voters) > len(voters) // 2:
+            if sum(self._outbox.watermark_ns(voter.store_id) is None for voter in voters) > len(voters) // 2:
                 return
             now_s = asyncio.get_running_loop().time()
-            lacking = self._lacking(of_all=any(now_s < at_s for at_s in self._retry_at_s.values()))
-            await asyncio.gather(*(self._send(watermark_ns, nodes) for watermark_ns, nodes in lacking))
-            await asyncio.sleep(0 if lacking else self._check_s / 10)
+            lagging = self._find_lagging(all_voters=any(now_s < at_s for at_s in self._retry_at_s.values()))
+            await asyncio.gather(*(self._send(watermark_ns, nodes) for watermark_ns, nodes in lagging))
+            await asyncio.sleep(0 if lagging else self._check_s / 10)
 
-    def _lacking(self, *, of_all: bool = False) -> list[tuple[int, list[RemoteNode]]]:
+    def _find_lagging(self, *, all_voters: bool = False) -> list[tuple[int, list[RemoteNode]]]:
         """Return the nodes that lack output, grouped by ``Outbox.watermark_ns``: the nodes of a group lack the same.
 
         Args:
-            of_all: whether to look at all voters, and not only at those of ``choose_targets``.
+            all_voters: whether to look at all voters, and not only at those of ``choose_targets``.
         """
         if self._outbox.is_empty:
             return []
         voters = {voter.name: voter for voter in self._voters()}
         now_s = asyncio.get_running_loop().time()
         groups: dict[int, list[RemoteNode]] = {}
-        for name in voters if of_all else choose_targets(self._caller.local.name, list(voters)):
+        for name in voters if all_voters else choose_targets(self._client.local.name, list(voters)):
             store_id = voters[name].store_id
             watermark_ns = self._outbox.watermark_ns(store_id)
-            is_ready = store_id not in self._busy and now_s >= self._retry_at_s.get(store_id, 0.0)
+            is_ready = store_id not in self._inflight and now_s >= self._retry_at_s.get(store_id, 0.0)
             if watermark_ns is not None and is_ready:
                 groups.setdefault(watermark_ns, []).append(voters[name])
         return list(groups.items())
 
     async def _send(self, watermark_ns: int, nodes: list[RemoteNode]) -> None:
         """Send all output after ``watermark_ns`` to these nodes. If a node fails to store a batch, send it no more now."""
-        busy = {node.store_id for node in nodes}
-        self._busy |= busy
+        store_ids = {node.store_id for node in nodes}
+        self._inflight |= store_ids
         try:
             for batch in self._outbox.batches(watermark_ns):
                 if data := await asyncio.to_thread(batch.read):
@@ -149,20 +149,20 @@ class OutputReplicator:
         except OSError as error:  # for example too many open files
             log.warning("cannot read output to copy it to other nodes: %s", error)
             for node in nodes:
-                self._postpone(node)
+                self._schedule_retry(node)
         finally:
-            self._busy -= busy
+            self._inflight -= store_ids
 
-    def _postpone(self, node: RemoteNode) -> None:
+    def _schedule_retry(self, node: RemoteNode) -> None:
         self._retry_at_s[node.store_id] = asyncio.get_running_loop().time() + self._retry_s
 
     async def _store(self, node: RemoteNode, request: bytes) -> bool:
         """Store a batch on another node. Return whether this succeeded."""
         try:
-            await self._caller.unary(node, STORE_LOGS, request, STORE_TIMEOUT_S, Purpose.LOGS)
+            await self._client.unary(node, STORE_LOGS, request, STORE_TIMEOUT_S, Purpose.LOGS)
         except (RaftdError, RpcFailed) as failure:
             error = failure.error() if isinstance(failure, RpcFailed) else failure
-            self._postpone(node)
+            self._schedule_retry(node)
             if not isinstance(error, PeerUnreachable) and self._failures.get(node.store_id) != error.message:
                 self._failures[node.store_id] = error.message
                 log.warning("%s has no copy of the latest output of this node: %s", node.name, error.message)

@@ -10,7 +10,7 @@ So the files themselves record all that must survive a restart, and ``OutputStor
     ---------------------------------------  ------------------------------------------------------------------------
     the position of a segment in its stream  the name of its file: ``t17.2.stdout.524288`` (``OutputStore.path``)
     the attempt has ended                    the last file of each stream is read-only (``OutputStore._add``)
-    the order in which the attempts ended    the modification time of these files, which only rises (``Ended``)
+    the order in which the attempts ended    the modification time of these files, which only rises (``FinishedOutput``)
     a client still needs all of the output   a stream has more than three segments, and no file is read-only
     what another node has a copy of          the modification time of ``copied-to-STORE_ID`` (``batches.Outbox``)
 
@@ -48,7 +48,7 @@ STREAMS = (STDOUT, STDERR)
 
 _ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|.)?")
 _MAX_LINE = 200
-_NEWEST = 2
+_TAIL_SEGMENTS = 2
 _MAX_LINE_BYTES = 4096
 MAX_ATTEMPTS = 10_000
 MAX_BYTES = 256 * 1024 * 1024
@@ -60,7 +60,7 @@ And a machine may sleep or be without a network for some minutes.
 """
 
 MAX_UNREAD_OUTPUTS = 1_000
-UNREAD_COMPLETE = 4
+UNREAD_FACTOR = 4
 """After its end, an attempt's complete output waits for its client. At most 1,000 of them wait without a reader, and
 their size is at most four times the limit of a single one."""
 
@@ -91,7 +91,7 @@ class Segment:
         return self.start + self.size
 
 
-PathOf = Callable[[int], Path]
+SegmentPath = Callable[[int], Path]
 """Returns the file of the segment that starts at a position."""
 
 
@@ -99,7 +99,7 @@ class SegmentWriter:
     """Writes a stream to segments. Of a long stream, only the beginning and the end are kept.
 
     Args:
-        path_of: returns the file of a segment.
+        get_path: returns the file of a segment.
         limit_bytes: the size of all files together.
         segments: what an earlier run of this node has written.
 
@@ -108,19 +108,21 @@ class SegmentWriter:
         position: the length of the stream so far, including the parts that were dropped.
     """
 
-    __slots__ = ("_fd", "_limit", "_needed_from", "_path_of", "position", "segments")
+    __slots__ = ("_fd", "_get_path", "_limit", "_retain_from", "position", "segments")
 
-    def __init__(self, path_of: PathOf, limit_bytes: int, segments: list[Segment] | None = None) -> None:
+    def __init__(
+        self, get_path: SegmentPath, limit_bytes: int, segments: list[Segment] | None = None
+    ) -> None:
         self.segments = segments or []
         self.position = self.segments[-1].end if self.segments else 0
-        self._path_of = path_of
+        self._get_path = get_path
         self._limit = limit_bytes
-        self._needed_from = math.inf
+        self._retain_from = math.inf
         self._fd = -1
 
-    def keep_from(self, position: float) -> None:
+    def retain_from(self, position: float) -> None:
         """Keep everything from this position on, even if it is more than ``limit_bytes``; infinity ends this."""
-        self._needed_from = position
+        self._retain_from = position
         self._remove_middle()
 
     def write(self, data: bytes) -> None:
@@ -133,15 +135,15 @@ class SegmentWriter:
         start = 0
         while start < len(data):
             try:
-                size, ends = self._append(data, start)
+                size, is_full = self._append(data, start)
             except OSError:
                 self.position += len(data) - start
-                self._finish()
+                self._close_segment()
                 raise
             self.position += size
             start += size
-            if ends:
-                self._finish()
+            if is_full:
+                self._close_segment()
             self._remove_middle()
 
     def close(self) -> None:
@@ -153,14 +155,14 @@ class SegmentWriter:
         Raises:
             OSError: that empty segment cannot be created.
         """
-        self._finish()
+        self._close_segment()
         if self.position > (self.segments[-1].end if self.segments else 0):
-            self._path_of(self.position).touch(0o600)
+            self._get_path(self.position).touch(0o600)
             self.segments.append(Segment(self.position))
 
     def _remove_middle(self) -> None:
-        while len(self.segments) > 1 + _NEWEST and self.segments[1].end <= self._needed_from:
-            self._path_of(self.segments.pop(1).start).unlink(missing_ok=True)
+        while len(self.segments) > 1 + _TAIL_SEGMENTS and self.segments[1].end <= self._retain_from:
+            self._get_path(self.segments.pop(1).start).unlink(missing_ok=True)
 
     def _append(self, data: bytes, start: int) -> tuple[int, bool]:
         """Write the part of the data that belongs to the current segment.
@@ -170,23 +172,23 @@ class SegmentWriter:
         """
         if self._fd < 0:
             flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
-            self._fd = os.open(self._path_of(self.position), flags, 0o600)
+            self._fd = os.open(self._get_path(self.position), flags, 0o600)
             self.segments.append(Segment(self.position))
-        size, ends = self._split(data, start)
-        kept = os.write(self._fd, memoryview(data)[start : start + size])
-        self.segments[-1].size += kept
-        if kept < size:
+        size, is_full = self._split(data, start)
+        written = os.write(self._fd, memoryview(data)[start : start + size])
+        self.segments[-1].size += written
+        if written < size:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        return size, ends
+        return size, is_full
 
-    def _finish(self) -> None:
+    def _close_segment(self) -> None:
         """Close the current segment, and remove it if it is empty."""
         if self._fd < 0:
             return
         os.close(self._fd)
         self._fd = -1
         if not self.segments[-1].size:
-            self._path_of(self.segments.pop().start).unlink(missing_ok=True)
+            self._get_path(self.segments.pop().start).unlink(missing_ok=True)
 
     def _split(self, data: bytes, start: int) -> tuple[int, bool]:
         """Return how much of the data belongs to the current segment, and whether the segment is then complete.
@@ -194,24 +196,24 @@ class SegmentWriter:
         A full segment still gets the rest of its last line. So ``write`` removes only whole lines when it later deletes
         a segment.
         """
-        rest = min(_MAX_LINE_BYTES, self._limit // 16)
-        capacity = self._limit // (2 if len(self.segments) == 1 else 2 * _NEWEST) - rest
-        room = capacity - self.segments[-1].size
-        if len(data) - start <= room:
+        slack = min(_MAX_LINE_BYTES, self._limit // 16)
+        capacity = self._limit // (2 if len(self.segments) == 1 else 2 * _TAIL_SEGMENTS) - slack
+        free = capacity - self.segments[-1].size
+        if len(data) - start <= free:
             return len(data) - start, False
-        first, last = start + max(room - 1, 0), start + room + rest
-        for end in (b"\n", b"\r"):  # a progress bar may contain only "\r"
-            found = data.find(end, first, last)
-            if found >= 0:
-                return found + 1 - start, True
+        first, last = start + max(free - 1, 0), start + free + slack
+        for separator in (b"\n", b"\r"):  # a progress bar may contain only "\r"
+            index = data.find(separator, first, last)
+            if index >= 0:
+                return index + 1 - start, True
         return min(last, len(data)) - start, last <= len(data)
 
 
-Kept = Mapping[str, list[Segment]]
+SegmentMap = Mapping[str, list[Segment]]
 """The segments of each stream that are on disk."""
 
 
-class Ended(NamedTuple):
+class FinishedOutput(NamedTuple):
     """The output of an attempt that has ended.
 
     Attributes:
@@ -220,7 +222,7 @@ class Ended(NamedTuple):
             is higher, even if the clock was set back.
     """
 
-    kept: Kept
+    segments: SegmentMap
     ended_ns: int
 
 
@@ -228,13 +230,13 @@ class AttemptOutput:
     """The output of a running attempt; ``OutputStore.begin`` creates it. It costs little until something is written."""
 
     __slots__ = (
+        "_changed",
         "_failed",
         "_limit",
-        "_on_over",
-        "_room",
+        "_on_exceeded",
+        "_quota_bytes",
         "_store",
         "_tails",
-        "_woken",
         "_writers",
         "ended",
         "key",
@@ -248,12 +250,12 @@ class AttemptOutput:
         self._writers: dict[str, SegmentWriter] = {}
         self._tails: dict[str, bytes] = {}
         self._failed = False
-        self._woken: asyncio.Event | None = None
-        self._room = 0  # how many more bytes may be written before _on_over is called
-        self._on_over: Callable[[], object] | None = None
+        self._changed: asyncio.Event | None = None
+        self._quota_bytes = 0  # how many more bytes may be written before _on_exceeded is called
+        self._on_exceeded: Callable[[], object] | None = None
 
     @property
-    def kept(self) -> Kept:
+    def segments(self) -> SegmentMap:
         """The segments of each stream on disk. While the attempt writes, new segments are added to these lists."""
         return {stream: self._writer(stream).segments for stream in STREAMS}
 
@@ -278,9 +280,9 @@ class AttemptOutput:
         """Return a context manager for the time in which the client of ``CompleteOutput`` reads."""
         return nullcontext()
 
-    def call_when_over(self, limit_bytes: int, callback: Callable[[], object]) -> None:
+    def set_quota(self, limit_bytes: int, callback: Callable[[], object]) -> None:
         """Call ``callback`` once, as soon as both streams together are longer than ``limit_bytes``."""
-        self._room, self._on_over = limit_bytes, callback
+        self._quota_bytes, self._on_exceeded = limit_bytes, callback
 
     def write(self, stream: str, data: bytes) -> None:
         """Append output to a stream. If it cannot be written to disk, log that and go on."""
@@ -289,11 +291,11 @@ class AttemptOutput:
             self._writer(stream).write(data)
         except OSError as error:
             self._log_failure(error)
-        if self._woken is not None:
-            self._woken.set()
-        self._room -= len(data)
-        if self._room < 0 and self._on_over is not None:
-            callback, self._on_over = self._on_over, None
+        if self._changed is not None:
+            self._changed.set()
+        self._quota_bytes -= len(data)
+        if self._quota_bytes < 0 and self._on_exceeded is not None:
+            callback, self._on_exceeded = self._on_exceeded, None
             callback()
 
     def is_over_limit(self, stream: str) -> bool:
@@ -312,28 +314,28 @@ class AttemptOutput:
             except OSError as error:
                 self._log_failure(error)
         self.ended = True
-        if self._woken is not None:
-            self._woken.set()
-        self._settle()
+        if self._changed is not None:
+            self._changed.set()
+        self._finalize()
 
-    def _settle(self) -> None:
+    def _finalize(self) -> None:
         """Let the store keep the output like that of other attempts that have ended."""
         self._store.on_ended(self)
 
     def _writer(self, stream: str) -> SegmentWriter:
         writer = self._writers.get(stream)
         if writer is None:
-            path_of = partial(self._store.path, self.key, stream)
-            writer = self._writers[stream] = SegmentWriter(path_of, self._limit)
+            get_path = partial(self._store.path, self.key, stream)
+            writer = self._writers[stream] = SegmentWriter(get_path, self._limit)
         return writer
 
     async def changed(self) -> None:
         """Wait until there is more output, or the attempt has ended."""
         if self.ended:
             return
-        if self._woken is None or self._woken.is_set():
-            self._woken = asyncio.Event()
-        await self._woken.wait()
+        if self._changed is None or self._changed.is_set():
+            self._changed = asyncio.Event()
+        await self._changed.wait()
 
     def _log_failure(self, error: OSError) -> None:
         """Log the first error only. The task goes on without this part of its output."""
@@ -358,32 +360,36 @@ class CompleteOutput(AttemptOutput):
     __slots__ = (
         "_confirmed",
         "_has_client",
+        "_is_finalized",
         "_is_released",
-        "_is_settled",
-        "_on_room",
         "_reader_count",
         "_timer",
+        "_waiters",
     )
 
     def __init__(
-        self, store: OutputStore, key: AttemptKey, limit_bytes: int, found: Kept = MappingProxyType({})
+        self,
+        store: OutputStore,
+        key: AttemptKey,
+        limit_bytes: int,
+        on_disk: SegmentMap = MappingProxyType({}),
     ) -> None:
         super().__init__(store, key, limit_bytes)
         self._confirmed = dict.fromkeys(STREAMS, 0)
         self._has_client = True
         self._is_released = False
-        self._is_settled = False
+        self._is_finalized = False
         self._reader_count = 0
-        self._on_room: list[Callable[[], None]] = []
+        self._waiters: list[Callable[[], None]] = []
         self._timer: asyncio.TimerHandle | None = None
-        for stream, segments in found.items():
+        for stream, segments in on_disk.items():
             # The first segment always stays. The client has confirmed what is missing after it.
             if len(segments) > 1 and segments[1].start > segments[0].end:
                 self._confirmed[stream] = segments[1].start
             self._writers[stream] = SegmentWriter(partial(store.path, key, stream), limit_bytes, segments)
-            self._writers[stream].keep_from(self._confirmed[stream])
-        self.ended = bool(found)
-        self._expect_client()
+            self._writers[stream].retain_from(self._confirmed[stream])
+        self.ended = bool(on_disk)
+        self._start_client_timer()
 
     @property
     def unread_bytes(self) -> int:
@@ -422,7 +428,7 @@ class CompleteOutput(AttemptOutput):
             self.drop_client()
         is_full = self.is_full
         if is_full:
-            self._on_room.append(callback)
+            self._waiters.append(callback)
         return is_full
 
     @contextmanager
@@ -431,16 +437,16 @@ class CompleteOutput(AttemptOutput):
         self._reader_count += 1
         if self._timer is not None:
             self._timer.cancel()
-        if not self._has_client and not self._is_settled:
+        if not self._has_client and not self._is_finalized:
             self._has_client = True
             for stream, writer in self._writers.items():
-                writer.keep_from(self._confirmed[stream])
+                writer.retain_from(self._confirmed[stream])
         try:
             yield
         finally:
             self._reader_count -= 1
-            if not self._reader_count and not self._is_settled:
-                self._expect_client()
+            if not self._reader_count and not self._is_finalized:
+                self._start_client_timer()
 
     def confirm(self, positions: Mapping[str, int]) -> None:
         """Record up to which position of each stream the client has the output, and remove what it does not need."""
@@ -448,8 +454,8 @@ class CompleteOutput(AttemptOutput):
             confirmed = min(max(positions[stream], self._confirmed[stream]), writer.position)
             self._confirmed[stream] = confirmed
             if self._has_client:
-                writer.keep_from(confirmed)
-        self._settle()
+                writer.retain_from(confirmed)
+        self._finalize()
 
     def release(self) -> None:
         """Never let the program wait for the client again, because the client has ended. Idempotent.
@@ -464,27 +470,27 @@ class CompleteOutput(AttemptOutput):
         """Stop waiting for the client."""
         self._has_client = False
         for writer in self._writers.values():
-            writer.keep_from(math.inf)
-        self._settle()
+            writer.retain_from(math.inf)
+        self._finalize()
 
-    def _settle(self) -> None:
+    def _finalize(self) -> None:
         """Let the program go on. If the attempt has ended and the client has everything, keep only the usual parts."""
-        callbacks, self._on_room = self._on_room, []
+        callbacks, self._waiters = self._waiters, []
         for callback in callbacks:
             callback()
-        if not self.ended or self._is_settled:
+        if not self.ended or self._is_finalized:
             return
         if self._has_client and self.unread_bytes:
             self._store.on_unread()
             return
-        self._is_settled = True
+        self._is_finalized = True
         if self._timer is not None:
             self._timer.cancel()
         for writer in self._writers.values():
-            writer.keep_from(math.inf)
-        super()._settle()
+            writer.retain_from(math.inf)
+        super()._finalize()
 
-    def _expect_client(self) -> None:
+    def _start_client_timer(self) -> None:
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(self._store.client_timeout_s, self.drop_client)
 
@@ -492,21 +498,23 @@ class CompleteOutput(AttemptOutput):
         is_new = stream not in self._writers
         writer = super()._writer(stream)
         if is_new and self._has_client:
-            writer.keep_from(0)
+            writer.retain_from(0)
         return writer
 
 
-Place = Callable[[str, int], tuple[Path, int]]
+Locator = Callable[[str, int], tuple[Path, int]]
 """Returns the file of a segment and its position in this file, given the stream and the start of the segment."""
 
 
 class OutputReader:
     """Reads the output of one attempt, also while it runs; ``OutputStore.open`` creates it."""
 
-    def __init__(self, key: AttemptKey, kept: Kept, place: Place, output: AttemptOutput | None) -> None:
+    def __init__(
+        self, key: AttemptKey, segment_map: SegmentMap, locate: Locator, output: AttemptOutput | None
+    ) -> None:
         self._key = key
-        self._kept = kept
-        self._place = place
+        self._segments = segment_map
+        self._locate = locate
         self._output = output
 
     @property
@@ -516,7 +524,7 @@ class OutputReader:
 
     def end(self, stream: str) -> int:
         """Return the position after the last byte of a stream that is on disk."""
-        segments = self._kept.get(stream)
+        segments = self._segments.get(stream)
         return segments[-1].end if segments else 0
 
     def read(self, stream: str, offset: int, limit_bytes: int = 65_536) -> tuple[int, bytes]:
@@ -529,9 +537,9 @@ class OutputReader:
         Raises:
             LogsGone: the output has been removed meanwhile.
         """
-        segments = self._kept.get(stream, ())
+        segments = self._segments.get(stream, ())
         # A complete output can have thousands of segments. An empty one counts as one byte, so that it is found.
-        number = bisect_right(segments, offset, key=lambda one: one.start + max(one.size, 1))
+        number = bisect_right(segments, offset, key=lambda item: item.start + max(item.size, 1))
         if number == len(segments):
             return offset, b""
         segment = segments[number]
@@ -540,10 +548,10 @@ class OutputReader:
         return start, self._read_file(stream, segment.start, start - segment.start, size)
 
     def _read_file(self, stream: str, start: int, offset: int, size: int) -> bytes:
-        path, first = self._place(stream, start)
+        path, file_offset = self._locate(stream, start)
         try:
             with path.open("rb", buffering=0) as file:
-                return os.pread(file.fileno(), size, first + offset)
+                return os.pread(file.fileno(), size, file_offset + offset)
         except FileNotFoundError:
             raise LogsGone(
                 f"the output of t{self._key[0]}, attempt {self._key[1]}, has been removed"
@@ -592,10 +600,10 @@ class OutputStore:
         self.client_timeout_s = client_timeout_s
         self._free_bytes = free_bytes
         self._limit = limit_bytes
-        self._kept_count = max_attempts
-        self._kept_bytes = max_bytes
+        self._max_attempts = max_attempts
+        self._max_bytes = max_bytes
         self._running: dict[AttemptKey, AttemptOutput] = {}
-        self._ended: OrderedDict[AttemptKey, Ended] = OrderedDict()  # in the order of `ended_ns`
+        self._ended: OrderedDict[AttemptKey, FinishedOutput] = OrderedDict()  # in the order of `ended_ns`
         self._silent: OrderedDict[AttemptKey, None] = (
             OrderedDict()
         )  # ended attempts that have written nothing
@@ -608,30 +616,30 @@ class OutputStore:
         If an attempt was still running when the node stopped, treat its output as if the attempt had ended just now.
         """
         self.directory.mkdir(0o700, parents=True, exist_ok=True)
-        found: dict[AttemptKey, dict[str, list[Segment]]] = {}
-        changed: dict[AttemptKey, int] = {}
-        complete: set[AttemptKey] = set()
+        recovered: dict[AttemptKey, dict[str, list[Segment]]] = {}
+        mtimes: dict[AttemptKey, int] = {}
+        finished: set[AttemptKey] = set()
         for entry in os.scandir(self.directory):
-            place = _parse_name(entry.name)
-            if place is not None:
-                key, stream, start = place
+            parsed = _parse_name(entry.name)
+            if parsed is not None:
+                key, stream, start = parsed
                 stat = entry.stat(follow_symlinks=False)
-                changed[key] = max(changed.get(key, 0), stat.st_mtime_ns)
+                mtimes[key] = max(mtimes.get(key, 0), stat.st_mtime_ns)
                 if not stat.st_mode & 0o200:
-                    complete.add(key)
-                found.setdefault(key, {}).setdefault(stream, []).append(Segment(start, stat.st_size))
-        self._latest_ns = max(changed.values(), default=0)
-        for key in sorted(found, key=lambda key: (key not in complete, changed[key])):
-            for segments in found[key].values():
+                    finished.add(key)
+                recovered.setdefault(key, {}).setdefault(stream, []).append(Segment(start, stat.st_size))
+        self._latest_ns = max(mtimes.values(), default=0)
+        for key in sorted(recovered, key=lambda key: (key not in finished, mtimes[key])):
+            for segments in recovered[key].values():
                 segments.sort(key=lambda segment: segment.start)
-            if key in complete:
-                self._ended[key] = Ended(found[key], changed[key])
-                self._total_bytes += _size_of(found[key])
-            elif any(len(segments) > 1 + _NEWEST for segments in found[key].values()):
-                self._running[key] = CompleteOutput(self, key, self._limit, found[key])
+            if key in finished:
+                self._ended[key] = FinishedOutput(recovered[key], mtimes[key])
+                self._total_bytes += _total_size(recovered[key])
+            elif any(len(segments) > 1 + _TAIL_SEGMENTS for segments in recovered[key].values()):
+                self._running[key] = CompleteOutput(self, key, self._limit, recovered[key])
             else:
-                self._add(key, found[key])
-        self._remove_oldest()
+                self._add(key, recovered[key])
+        self._evict_oldest()
 
     def begin(self, task_id: int, attempt: int, *, complete: bool = False) -> AttemptOutput:
         """Create the output of an attempt that is about to run."""
@@ -650,16 +658,16 @@ class OutputStore:
         key = (task_id, attempt)
         running = self._running.get(key)
         if running is not None:
-            kept = running.kept
+            segments = running.segments
         elif key in self._silent:
-            kept = {}
+            segments = {}
         elif key in self._ended:
-            kept = self._ended[key].kept
+            segments = self._ended[key].segments
         else:
             raise LogsGone(f"this node has no output of t{task_id}, attempt {attempt}")
-        return OutputReader(key, kept, partial(self.place, key), running)
+        return OutputReader(key, segments, partial(self.locate, key), running)
 
-    def place(self, key: AttemptKey, stream: str, start: int) -> tuple[Path, int]:
+    def locate(self, key: AttemptKey, stream: str, start: int) -> tuple[Path, int]:
         """Return the file of a segment, and its position in this file."""
         return self.path(key, stream, start), 0
 
@@ -685,7 +693,7 @@ class OutputStore:
     @property
     def unread(self) -> list[CompleteOutput]:
         """The complete outputs of ended attempts that their clients do not have yet. They are not copied until then."""
-        return [one for one in self._running.values() if isinstance(one, CompleteOutput) and one.ended]
+        return [item for item in self._running.values() if isinstance(item, CompleteOutput) and item.ended]
 
     def disk_is_nearly_full(self) -> bool:
         """Return whether the rest of the disk is needed for other things, such as the log."""
@@ -698,7 +706,7 @@ class OutputStore:
         """
         waiting = [output for output in self.unread if not output.has_reader]
         total_bytes = sum(output.unread_bytes for output in waiting)
-        while len(waiting) > MAX_UNREAD_OUTPUTS or total_bytes > UNREAD_COMPLETE * self.unread_limit_bytes:
+        while len(waiting) > MAX_UNREAD_OUTPUTS or total_bytes > UNREAD_FACTOR * self.unread_limit_bytes:
             oldest = waiting.pop(0)
             total_bytes -= oldest.unread_bytes
             oldest.drop_client()
@@ -708,62 +716,62 @@ class OutputStore:
         self._running.pop(output.key, None)
         if output.is_empty:  # thousands of attempts without output must not displace the output of others
             self._silent[output.key] = None
-            if len(self._silent) > self._kept_count:
+            if len(self._silent) > self._max_attempts:
                 self._silent.popitem(last=False)
             return
-        self._add(output.key, {stream: segments for stream, segments in output.kept.items() if segments})
+        self._add(output.key, {stream: segments for stream, segments in output.segments.items() if segments})
 
-    def _add(self, key: AttemptKey, kept: Kept) -> None:
+    def _add(self, key: AttemptKey, segment_map: SegmentMap) -> None:
         """Keep the output of an attempt that has ended, and make the last file of each stream read-only.
 
         These files get a later modification time than all others, even if the clock was set back. ``load`` sorts by
         these times. So the oldest output is removed first, also after a restart.
         """
         self._latest_ns = max(self._latest_ns + 1, time.time_ns())
-        for stream, segments in kept.items():
+        for stream, segments in segment_map.items():
             path = self.path(key, stream, segments[-1].start)
             with suppress(OSError):
                 os.utime(path, ns=(self._latest_ns, self._latest_ns))
                 os.chmod(path, 0o400)
-        self._ended[key] = Ended(kept, self._latest_ns)
-        self._total_bytes += _size_of(kept)
-        self._remove_oldest()
+        self._ended[key] = FinishedOutput(segment_map, self._latest_ns)
+        self._total_bytes += _total_size(segment_map)
+        self._evict_oldest()
 
     @property
     def latest_ended_ns(self) -> int:
         """The highest ``ended_ns`` of all output; 0 if there is none."""
         return self._ended[next(reversed(self._ended))].ended_ns if self._ended else 0
 
-    def ended_after(self, ended_ns: int) -> list[tuple[AttemptKey, Ended]]:
+    def ended_after(self, ended_ns: int) -> list[tuple[AttemptKey, FinishedOutput]]:
         """Return the output with a higher ``ended_ns`` than this, in the order in which the attempts ended."""
-        found = []
+        newer = []
         for key in reversed(self._ended):
             if self._ended[key].ended_ns <= ended_ns:
                 break
-            found.append((key, self._ended[key]))
-        return found[::-1]
+            newer.append((key, self._ended[key]))
+        return newer[::-1]
 
     def path(self, key: AttemptKey, stream: str, start: int) -> Path:
         """Return the file of a segment: ``t17.2.stdout`` for the first one, ``t17.2.stdout.524288`` for a later one."""
         name = f"t{key[0]}.{key[1]}.{stream}"
         return self.directory / (f"{name}.{start}" if start else name)
 
-    def _remove_oldest(self) -> None:
-        while self._ended and (len(self._ended) > self._kept_count or self._total_bytes > self._kept_bytes):
+    def _evict_oldest(self) -> None:
+        while self._ended and (len(self._ended) > self._max_attempts or self._total_bytes > self._max_bytes):
             self._remove(next(iter(self._ended)))
 
     def _remove(self, key: AttemptKey) -> None:
         ended = self._ended.pop(key, None)
         if ended is None:
             return
-        self._total_bytes -= _size_of(ended.kept)
-        for stream, segments in ended.kept.items():
+        self._total_bytes -= _total_size(ended.segments)
+        for stream, segments in ended.segments.items():
             for segment in segments:
                 self.path(key, stream, segment.start).unlink(missing_ok=True)
 
 
-def _size_of(kept: Kept) -> int:
-    return sum(segment.size for segments in kept.values() for segment in segments)
+def _total_size(segment_map: SegmentMap) -> int:
+    return sum(segment.size for segments in segment_map.values() for segment in segments)
 
 
 def _parse_name(name: str) -> tuple[AttemptKey, str, int] | None:
@@ -777,11 +785,11 @@ def _parse_name(name: str) -> tuple[AttemptKey, str, int] | None:
 
 def last_lines(stdout: bytes, stderr: bytes, limit: int) -> bytes:
     """Return the last lines of both streams, together at most `limit` bytes. Those of stderr come last."""
-    errors = _end_of(stderr, limit // 2 if stdout else limit)
-    return _end_of(stdout, limit - len(errors)) + errors
+    errors = _tail_lines(stderr, limit // 2 if stdout else limit)
+    return _tail_lines(stdout, limit - len(errors)) + errors
 
 
-def _end_of(data: bytes, limit: int) -> bytes:
+def _tail_lines(data: bytes, limit: int) -> bytes:
     """Return the last whole lines of some output that fit into the limit, or the end of a line that is longer."""
     if len(data) <= limit:
         return data

@@ -16,7 +16,7 @@ from raftd.transport.channels import CallerIdentity, LocalNode, hex_id
 
 log = logging.getLogger(__name__)
 
-REASONS_KEPT = 64
+MAX_LOGGED_REASONS = 64
 
 STALE_COPY_HINT = (
     "stop every raftd that uses this data directory or a copy of it: together, they may vote twice in an election. "
@@ -44,7 +44,7 @@ class LogOnce:
         """Log the message unless it has been logged before."""
         if reason in self._reasons:
             return
-        if len(self._reasons) >= REASONS_KEPT:
+        if len(self._reasons) >= MAX_LOGGED_REASONS:
             self._reasons.clear()
         self._reasons.add(reason)
         log.log(level, "%s", reason)
@@ -97,15 +97,15 @@ class Admission:
         if member and member != name:
             self.reject(f"{name} uses store {hex_id(store_id)}, which is the store of {member}")
 
-    def log_if_unknown(self, name: str, store_id: NodeId, known: NodeId) -> None:
-        """Log once if the sender's store belongs to no known member. ``known`` is that of the member of this name."""
+    def log_if_unknown(self, name: str, store_id: NodeId, member_store_id: NodeId) -> None:
+        """Log once if the sender's store belongs to no known member. ``member_store_id`` is that of the member of this name."""
         if self._stores.name_of(store_id):
             return
-        also = f"; the member of that name is store {hex_id(known)}" if known else ""
+        detail = f"; the member of that name is store {hex_id(member_store_id)}" if member_store_id else ""
         self._log.once(
-            logging.WARNING if known else logging.INFO,
+            logging.WARNING if member_store_id else logging.INFO,
             f"received a message from {name}, store {hex_id(store_id)}; as far as {self._local.name} "
-            f"knows, it is not a member{also}",
+            f"knows, it is not a member{detail}",
         )
 
     def reject(self, reason: str) -> Never:

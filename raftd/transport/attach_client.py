@@ -59,12 +59,12 @@ class GrpcAttachStream:
 class GrpcAttachTransport:
     """Connects the executor to leaders (``raftd.executor.config.GrpcAttachTransport``)."""
 
-    def __init__(self, caller: PeerClient) -> None:
-        self._caller = caller
+    def __init__(self, client: PeerClient) -> None:
+        self._client = client
 
     async def connect(self, leader_name: str, address: str) -> GrpcAttachStream:
         """Open a stream to the leader. Raises ``PeerUnreachable`` if it cannot be reached."""
-        leader, encryption = RemoteNode(leader_name, 0, address), self._caller.local.tls
-        check = partial(encryption.check_keys, *encryption.keys)
-        channel = await self._caller.open_connected(leader, bulk=False)
-        return GrpcAttachStream(channel, self._caller.metadata(leader), check)
+        leader, tls = RemoteNode(leader_name, 0, address), self._client.local.tls
+        check = partial(tls.check_keys, *tls.keys)
+        channel = await self._client.open_connected(leader, bulk=False)
+        return GrpcAttachStream(channel, self._client.metadata(leader), check)

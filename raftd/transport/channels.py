@@ -151,7 +151,7 @@ def channel_options(*, bulk: bool = False) -> list[tuple[str, int | str]]:
 
 
 def open_channel(
-    address: str, secured: TlsConfig, store_id: int = 0, *, bulk: bool = False
+    address: str, tls_config: TlsConfig, store_id: int = 0, *, bulk: bool = False
 ) -> grpc.aio.Channel:
     """Open a channel with a connection of its own, which the caller must close.
 
@@ -159,4 +159,4 @@ def open_channel(
         address, secured, store_id: see ``raftd.security.tls.open_channel``.
         bulk: see ``channel_options``.
     """
-    return tls.open_channel(address, channel_options(bulk=bulk), secured, store_id)
+    return tls.open_channel(address, channel_options(bulk=bulk), tls_config, store_id)

@@ -29,8 +29,8 @@ log = logging.getLogger(__name__)
 NO_LEADER_TIMEOUT_S = 1.0
 """Switch to another member if the current one names no usable leader for this long. An election takes less time."""
 
-FIRST_PAUSE_S = 0.05
-MAX_PAUSE_S = 0.5
+INITIAL_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 0.5
 """The longest pause between two rounds of asking all members."""
 
 Leader = tuple[str, str]
@@ -52,17 +52,17 @@ class LeaderDiscovery:
         reports: Callable[[RemoteNode], AsyncGenerator[MemberReport, None]],
         join: Callable[[], Sequence[str]],
         known: Iterable[Member],
-        remember: Callable[[Sequence[Member]], None],
+        persist: Callable[[Sequence[Member]], None],
     ) -> None:
         self._reports = reports
         self._join = join
         self._members = tuple(known)
-        self._remember = remember
+        self._persist = persist
         self._removed_stores: frozenset[int] = frozenset()
         self._leader: Leader | None = None
         self._term = 0
-        self._certain = False
-        self._uncertain_since_s = 0.0
+        self._is_confirmed = False
+        self._unconfirmed_at_s = 0.0
         self._changed = asyncio.Event()
         self._wake = asyncio.Event()
 
@@ -87,12 +87,12 @@ class LeaderDiscovery:
         The member that has named this leader may soon name a new one. If it does not, the worker asks another member.
         """
         if leader == self._leader:
-            self._mark_uncertain()
+            self._mark_unconfirmed()
 
     def report_success(self, leader: Leader) -> None:
         """Record that this leader has renewed this node's lease, which proves that it leads."""
-        if leader == self._leader and not self._certain:
-            self._mark_certain()
+        if leader == self._leader and not self._is_confirmed:
+            self._mark_confirmed()
 
     # --- raftd.rpc.server.LeaderStatus ----------------------------------------------------------------------
 
@@ -104,7 +104,7 @@ class LeaderDiscovery:
     @property
     def leader_name(self) -> str:
         """The leader's name; empty while it is not certain which node leads."""
-        return self._leader[0] if self._leader is not None and self._certain else ""
+        return self._leader[0] if self._leader is not None and self._is_confirmed else ""
 
     @property
     def leader_known(self) -> bool:
@@ -142,49 +142,49 @@ class LeaderDiscovery:
 
     async def run(self) -> None:
         """Listen to one member after another, until cancelled. Raises ``StoreRemoved`` if this worker must leave."""
-        pause = ExponentialBackoff(FIRST_PAUSE_S, MAX_PAUSE_S)
+        backoff = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
         idle_rounds = 0
         while True:
             idle_rounds += 1
-            for one in self._to_ask():
+            for remote in self._candidates():
                 # Skip a member that was removed while others were asked.
-                if one in self._to_ask() and await self._listen(one):
-                    pause.reset()
+                if remote in self._candidates() and await self._watch(remote):
+                    backoff.reset()
                     idle_rounds = 0
             if idle_rounds == 1:
-                asked = ", ".join(one.address for one in self._to_ask())
-                log.info("waiting, because none of %s answers and knows a leader", asked)
-            await asyncio.sleep(pause.next_delay() * random.uniform(0.5, 1.0))
+                addresses = ", ".join(remote.address for remote in self._candidates())
+                log.info("waiting, because none of %s answers and knows a leader", addresses)
+            await asyncio.sleep(backoff.next_delay() * random.uniform(0.5, 1.0))
 
-    def _to_ask(self) -> list[RemoteNode]:
+    def _candidates(self) -> list[RemoteNode]:
         """Return all members in random order, with the leader last.
 
         ``run`` listens to the first member that knows the leader. This should not be the leader itself: if the leader
         fails, another member must report the new one.
         """
-        found = [RemoteNode(member.name, member.store_id, member.address) for member in self._members]
-        known = {one.address for one in found}
-        random.shuffle(found)
-        found.sort(key=lambda one: self._leader is not None and one.name == self._leader[0])
-        return found + [RemoteNode("", 0, address) for address in self._join() if address not in known]
+        remotes = [RemoteNode(member.name, member.store_id, member.address) for member in self._members]
+        known = {remote.address for remote in remotes}
+        random.shuffle(remotes)
+        remotes.sort(key=lambda remote: self._leader is not None and remote.name == self._leader[0])
+        return remotes + [RemoteNode("", 0, address) for address in self._join() if address not in known]
 
-    async def _listen(self, remote: RemoteNode) -> bool:
+    async def _watch(self, remote: RemoteNode) -> bool:
         """Read the reports of one member until it fails or names no usable leader for ``NO_LEADER_TIMEOUT_S``.
 
         Return whether it has named a usable leader.
         """
-        self._uncertain_since_s = 0.0
-        self._mark_uncertain()
+        self._unconfirmed_at_s = 0.0
+        self._mark_unconfirmed()
         self._wake.clear()
-        was_certain = False
+        was_confirmed = False
         reader = asyncio.create_task(self._read(remote), name=f"ask {remote.name or remote.address}")
         reader.add_done_callback(lambda _: self._wake.set())
         loop = asyncio.get_running_loop()
         try:
             while not reader.done():
-                was_certain = was_certain or self._certain
+                was_confirmed = was_confirmed or self._is_confirmed
                 left_s = (
-                    None if self._certain else self._uncertain_since_s + NO_LEADER_TIMEOUT_S - loop.time()
+                    None if self._is_confirmed else self._unconfirmed_at_s + NO_LEADER_TIMEOUT_S - loop.time()
                 )
                 if left_s is not None and left_s <= 0:
                     break
@@ -197,13 +197,13 @@ class LeaderDiscovery:
         finally:
             reader.cancel()
             await asyncio.gather(reader, return_exceptions=True)
-            self._mark_uncertain()
+            self._mark_unconfirmed()
         if not reader.cancelled():
             reader.result()
-        return was_certain
+        return was_confirmed
 
     async def _read(self, remote: RemoteNode) -> None:
-        asked = f"{remote.name or 'the node'} at {remote.address}"
+        peer = f"{remote.name or 'the node'} at {remote.address}"
         try:
             async with aclosing(self._reports(remote)) as reports:
                 async for report in reports:
@@ -211,10 +211,10 @@ class LeaderDiscovery:
         except StoreRemoved:
             raise
         except RaftdError as error:
-            log.debug("%s did not name the leader: %s", asked, error.message)
+            log.debug("%s did not name the leader: %s", peer, error.message)
         except Exception:
             # A bug in the code for one member must not end the search. Log it, and try the next member.
-            log.exception("unexpected error while asking %s for the leader", asked)
+            log.exception("unexpected error while asking %s for the leader", peer)
 
     async def _handle(self, report: MemberReport) -> None:
         self._removed_stores = report.removed_stores
@@ -222,36 +222,36 @@ class LeaderDiscovery:
             self._members = report.members
             await self._save_members(report.members)
         if report.leader is None or report.term < self._term:
-            # This member may not know the new leader yet, or it may be cut off. ``_listen`` waits for a better
+            # This member may not know the new leader yet, or it may be cut off. ``_watch`` waits for a better
             # answer.
-            self._mark_uncertain()
+            self._mark_unconfirmed()
             return
         if report.term > self._term or report.leader != self._leader:
             log.info(
                 "%s is the leader of term %d, according to %s", report.leader[0], report.term, report.node
             )
             self._leader, self._term = report.leader, report.term
-        self._mark_certain()
+        self._mark_confirmed()
 
     async def _save_members(self, members: Sequence[Member]) -> None:
         try:
-            await asyncio.to_thread(self._remember, members)
+            await asyncio.to_thread(self._persist, members)
         except RaftdError as error:
             # The node can continue. Only after a restart it may need a new join file, to find the members.
             log.error("cannot store the list of members: %s", error.message)
 
-    def _mark_certain(self) -> None:
-        self._certain = True
+    def _mark_confirmed(self) -> None:
+        self._is_confirmed = True
         self._notify()
 
-    def _mark_uncertain(self) -> None:
+    def _mark_unconfirmed(self) -> None:
         """Record that another node may lead by now.
 
         ``NO_LEADER_TIMEOUT_S`` counts from the first such call. Further calls do not start it again.
         """
-        if self._certain or self._uncertain_since_s == 0.0:
-            self._uncertain_since_s = asyncio.get_running_loop().time()
-        self._certain = False
+        if self._is_confirmed or self._unconfirmed_at_s == 0.0:
+            self._unconfirmed_at_s = asyncio.get_running_loop().time()
+        self._is_confirmed = False
         self._notify()
 
     def _notify(self) -> None:

@@ -30,7 +30,7 @@ HAND_OVER_LOGS = "/raftd.v1.Scheduler/HandOverLogs"
 
 IDENTITY_TIMEOUT_S = 5.0
 
-HAND_OVER_STALL_S = 20.0
+HANDOFF_STALL_S = 20.0
 """A member reports after each batch of output. This is longer than it waits for the receiver of one."""
 
 
@@ -41,8 +41,8 @@ class GrpcMemberClient:
         remote: returns the node of a store id, or None if it is not known.
     """
 
-    def __init__(self, caller: PeerClient, remote: Callable[[NodeId], RemoteNode | None]) -> None:
-        self._caller = caller
+    def __init__(self, client: PeerClient, remote: Callable[[NodeId], RemoteNode | None]) -> None:
+        self._client = client
         self._remote = remote
 
     async def read_index(self, leader: NodeId, timeout_s: float) -> int:
@@ -53,8 +53,8 @@ class GrpcMemberClient:
             Unavailable: the leader refuses calls from this node.
             RaftdError: the other node is not the leader, or no quorum confirmed its leadership in time.
         """
-        answer = await self._ask(leader, READ_INDEX, consensus_pb2.ReadIndexRequest(), timeout_s)
-        return consensus_pb2.ReadIndexResponse.FromString(answer).index
+        data = await self._unary(leader, READ_INDEX, consensus_pb2.ReadIndexRequest(), timeout_s)
+        return consensus_pb2.ReadIndexResponse.FromString(data).index
 
     async def exchange(self, member: NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
         """Send the digest of this node to a member, and return that of the member.
@@ -63,8 +63,8 @@ class GrpcMemberClient:
             PeerUnreachable: the member cannot be reached.
             RaftdError: it refuses the call, or its version does not know it.
         """
-        answer = await self._ask(member, COMPARE_STATES, DIGEST.to_message(own), timeout_s)
-        return DIGEST.from_message(consensus_pb2.StateDigest.FromString(answer))
+        data = await self._unary(member, COMPARE_STATES, DIGEST.to_message(own), timeout_s)
+        return DIGEST.from_message(consensus_pb2.StateDigest.FromString(data))
 
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
         """Return if the node at this address belongs to this cluster and has this name and store.
@@ -82,16 +82,16 @@ class GrpcMemberClient:
         # Without a store id, the node must show the certificate of a member. A worker must never get the log.
         any_member = RemoteNode(remote.name, 0, remote.address)
         try:
-            answer = await self._caller.unary_on_new_connection(any_member, NODE_INFO, request, limit_s)
+            data = await self._client.unary_on_new_connection(any_member, NODE_INFO, request, limit_s)
         except PeerUnreachable as error:
             hint = error.try_ or f"start {remote.name} first: raftd run --join-file FILE"
             raise PeerUnreachable(error.message, try_=hint) from None
-        found = admin_pb2.NodeInfoResponse.FromString(answer)
-        wanted = (remote.name, hex_id(remote.store_id), hex_id(self._caller.local.cluster_id))
-        if (found.name, found.store_id, found.cluster_id) != wanted:
+        response = admin_pb2.NodeInfoResponse.FromString(data)
+        expected = (remote.name, hex_id(remote.store_id), hex_id(self._client.local.cluster_id))
+        if (response.name, response.store_id, response.cluster_id) != expected:
             raise WrongIdentity(
-                f"the node at {remote.address} is {found.name}, store {found.store_id} of cluster "
-                f"{found.cluster_id}, not {remote.name}, store {wanted[1]} of cluster {wanted[2]}",
+                f"the node at {remote.address} is {response.name}, store {response.store_id} of cluster "
+                f"{response.cluster_id}, not {remote.name}, store {expected[1]} of cluster {expected[2]}",
                 try_="check which data directory the node at this address uses",
             )
 
@@ -103,30 +103,30 @@ class GrpcMemberClient:
             voters=voters, wanted_count=wanted_count, is_repeated=is_repeated
         )
 
-        async def ask() -> int:
+        async def consume() -> int:
             last = b""
-            async for answer in self._caller.stream(
+            async for data in self._client.stream(
                 remote, HAND_OVER_LOGS, request.SerializeToString(), Purpose.LOGS, None
             ):
                 record_progress()
-                last = answer
+                last = data
             return scheduler_pb2.HandOverLogsResponse.FromString(last).lacking_count
 
         try:
-            return await with_stall_timeout(ask(), HAND_OVER_STALL_S)
+            return await with_stall_timeout(consume(), HANDOFF_STALL_S)
         except TimeoutError:
             raise PeerUnreachable(f"{remote.name} does not answer") from None
-        except RpcFailed as failed:
-            raise failed.error() from None
+        except RpcFailed as failure:
+            raise failure.error() from None
 
-    async def _ask(self, member: NodeId, method: str, request: Message, timeout_s: float) -> bytes:
+    async def _unary(self, member: NodeId, method: str, request: Message, timeout_s: float) -> bytes:
         remote = self._remote(member)
         if remote is None:
             raise PeerUnreachable(f"the address of store {member:016x} is not known")
         try:
-            return await self._caller.unary(remote, method, request.SerializeToString(), timeout_s)
-        except RpcFailed as failed:
-            raise failed.client_error(self._caller.local.name, remote.name) from None
+            return await self._client.unary(remote, method, request.SerializeToString(), timeout_s)
+        except RpcFailed as failure:
+            raise failure.client_error(self._client.local.name, remote.name) from None
 
 
 LATEST_START = "/raftd.v1.Consensus/GetLatestStart"
@@ -142,17 +142,17 @@ class StartReport:
     removed_stores: frozenset[int]
 
 
-async def fetch_latest_start(caller: PeerClient, remote: RemoteNode, timeout_s: float) -> StartReport:
+async def fetch_latest_start(client: PeerClient, remote: RemoteNode, timeout_s: float) -> StartReport:
     """Ask a member for the latest start of this node's store that it knows, and for the members.
 
     Raises:
         RaftdError: it does not answer, or refuses.
     """
-    request = consensus_pb2.LatestStartRequest(store_id=caller.local.store_id).SerializeToString()
-    answer = await caller.unary_on_new_connection(remote, LATEST_START, request, timeout_s)
-    found = consensus_pb2.LatestStartResponse.FromString(answer)
-    members = tuple(RemoteNode(one.name, one.store_id, one.address) for one in found.members)
-    return StartReport(found.incarnation, found.start, members, frozenset(found.removed_stores))
+    request = consensus_pb2.LatestStartRequest(store_id=client.local.store_id).SerializeToString()
+    data = await client.unary_on_new_connection(remote, LATEST_START, request, timeout_s)
+    response = consensus_pb2.LatestStartResponse.FromString(data)
+    members = tuple(RemoteNode(node.name, node.store_id, node.address) for node in response.members)
+    return StartReport(response.incarnation, response.start, members, frozenset(response.removed_stores))
 
 
 RPC_TIMEOUT_S = 5.0
@@ -177,22 +177,22 @@ class MemberReport:
     removed_stores: frozenset[int]
 
 
-async def watch_members(caller: PeerClient, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
+async def watch_members(client: PeerClient, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
     """Yield what a member knows about the leader and the members, at once and after every change.
 
     Raises:
         PeerUnreachable: no node answers there, or the network is cut (fault injection).
         RaftdError: the member refuses.
     """
-    keys = caller.local.tls.keys
-    async with await caller.open_connected(remote) as channel:
+    keys = client.local.tls.keys
+    async with await client.open_connected(remote) as channel:
         call = AdminStub(channel).WatchMembers(
-            admin_pb2.WatchMembersRequest(), metadata=caller.metadata(remote)
+            admin_pb2.WatchMembersRequest(), metadata=client.metadata(remote)
         )
         try:
             async for response in call:
-                caller.local.tls.check_keys(*keys)
-                yield _report(response)
+                client.local.tls.check_keys(*keys)
+                yield _decode_report(response)
         except grpc.aio.AioRpcError as error:
             raise wrap_rpc_error(error).error() from None
         finally:
@@ -210,9 +210,7 @@ class WorkerCredentials:
     trusted: bytes
 
 
-async def join_cluster(
-    address: str, encryption: TlsConfig, token: str, public_key: bytes
-) -> WorkerCredentials:
+async def join_cluster(address: str, tls: TlsConfig, token: str, public_key: bytes) -> WorkerCredentials:
     """Let a worker join with the token of its invitation. It has no certificate yet, so it calls like a client.
 
     Raises:
@@ -220,16 +218,16 @@ async def join_cluster(
         RaftdError: the member refuses.
     """
     request, metadata = admin_pb2.JoinRequest(public_key=public_key), (("authorization", f"Bearer {token}"),)
-    async with open_channel(address, encryption) as channel:
+    async with open_channel(address, tls) as channel:
         try:
-            answer = await AdminStub(channel).Join(request, metadata=metadata, timeout=RPC_TIMEOUT_S)
+            response = await AdminStub(channel).Join(request, metadata=metadata, timeout=RPC_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise wrap_rpc_error(error).error() from None
-    return WorkerCredentials(answer.certificate, answer.trusted)
+    return WorkerCredentials(response.certificate, response.trusted)
 
 
 async def renew_certificate(
-    caller: PeerClient, remote: RemoteNode, public_key: bytes, token: str
+    client: PeerClient, remote: RemoteNode, public_key: bytes, token: str
 ) -> WorkerCredentials:
     """Let a member sign a new certificate for this worker, which still has a valid one.
 
@@ -238,22 +236,22 @@ async def renew_certificate(
     """
     request = admin_pb2.JoinRequest(public_key=public_key, token=token)
     try:
-        answer = await caller.unary(remote, JOIN, request.SerializeToString(), RPC_TIMEOUT_S)
-    except RpcFailed as failed:
-        raise failed.error() from None
-    found = admin_pb2.JoinResponse.FromString(answer)
-    return WorkerCredentials(found.certificate, found.trusted)
+        data = await client.unary(remote, JOIN, request.SerializeToString(), RPC_TIMEOUT_S)
+    except RpcFailed as failure:
+        raise failure.error() from None
+    response = admin_pb2.JoinResponse.FromString(data)
+    return WorkerCredentials(response.certificate, response.trusted)
 
 
-def _report(response: admin_pb2.WatchMembersResponse) -> MemberReport:
-    said = response.members
+def _decode_report(response: admin_pb2.WatchMembersResponse) -> MemberReport:
+    membership = response.members
     return MemberReport(
         node=response.node,
         leader=(response.leader, response.leader_address) if response.leader else None,
         term=response.term,
         members=tuple(
             Member(member.name, int(member.store_id, 16), member.address, member.voter)
-            for member in said.members
+            for member in membership.members
         ),
-        removed_stores=frozenset(int(store, 16) for store in said.removed_stores),
+        removed_stores=frozenset(int(store, 16) for store in membership.removed_stores),
     )

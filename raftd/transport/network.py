@@ -38,7 +38,7 @@ PROBE_INTERVAL_S = 2.0
 """How often a node without a leader contacts its peers. This is longer than an election usually takes."""
 
 
-REFUSAL_PAUSES_S = (0.0, 0.005, 0.02, 0.05)
+EXIT_PROBE_DELAYS_S = (0.0, 0.005, 0.02, 0.05)
 """The pauses before each attempt to connect to a peer whose stream has ended."""
 
 
@@ -62,7 +62,7 @@ class Network:
         self._recorded: dict[NodeId, RemoteNode] = {}
         """The members as in the last call of `set_members`."""
         self._learned: OrderedDict[NodeId, RemoteNode] = OrderedDict()
-        self._leaving: dict[NodeId, asyncio.TimerHandle] = {}
+        self._linger_timers: dict[NodeId, asyncio.TimerHandle] = {}
         """For each removed peer, the timer that stops sending to it. Until then, its queued messages are still sent."""
         self._closing: set[asyncio.Task[None]] = set()
         self.on_unreachable: Callable[[NodeId], None] = lambda _: None
@@ -81,16 +81,16 @@ class Network:
         If a peer has moved, ``learn`` may have set its new address while ``members`` still contains the old one. So an
         address in ``members`` is used only if it has changed since the last call.
         """
-        wanted = {remote.store_id: remote for remote in members if remote.store_id != self._local.store_id}
-        recorded, self._recorded = self._recorded, dict(wanted)
-        for store_id, remote in wanted.items():
+        peers = {remote.store_id: remote for remote in members if remote.store_id != self._local.store_id}
+        recorded, self._recorded = self._recorded, dict(peers)
+        for store_id, remote in peers.items():
             if recorded.get(store_id) == remote:
-                wanted[store_id] = self._remotes[store_id]
-        before, self._remotes = self._remotes, wanted
+                peers[store_id] = self._remotes[store_id]
+        previous, self._remotes = self._remotes, peers
         loop = asyncio.get_running_loop()
-        for store_id in before.keys() - wanted.keys():
-            self._leaving[store_id] = loop.call_later(self._linger_s, self._end, store_id)
-        for store_id, remote in wanted.items():
+        for store_id in previous.keys() - peers.keys():
+            self._linger_timers[store_id] = loop.call_later(self._linger_s, self._close_sender, store_id)
+        for store_id, remote in peers.items():
             self._learned.pop(store_id, None)
             if self._ensure_sender(remote):
                 # Connect now. Otherwise a follower would connect to the other followers only when it asks for their
@@ -114,28 +114,28 @@ class Network:
         self._ensure_sender(remote)
         while len(self._learned) > MAX_LEARNED_PEERS:
             oldest, _ = self._learned.popitem(last=False)
-            self._end(oldest)
+            self._close_sender(oldest)
 
     def _ensure_sender(self, remote: RemoteNode) -> bool:
         """Make sure that there is a ``RaftSender`` for this peer and address. Return whether it is new."""
         store_id = remote.store_id
-        leaving = self._leaving.pop(store_id, None)
-        if leaving is not None:
-            leaving.cancel()
+        timer = self._linger_timers.pop(store_id, None)
+        if timer is not None:
+            timer.cancel()
         sender = self._senders.get(store_id)
         if sender is not None and sender.remote != remote:
-            self._end(store_id)
+            self._close_sender(store_id)
             sender = None
         if sender is not None:
             return False
         self._senders[store_id] = RaftSender(
-            self._local, self._incarnation, remote, self._faults, self._unreachable, self._refused
+            self._local, self._incarnation, remote, self._faults, self._on_unreachable, self._on_rejected
         )
         return True
 
-    def _end(self, store_id: NodeId) -> None:
+    def _close_sender(self, store_id: NodeId) -> None:
         """Close the ``RaftSender`` of this peer."""
-        self._leaving.pop(store_id, None)
+        self._linger_timers.pop(store_id, None)
         task = asyncio.ensure_future(self._senders.pop(store_id).close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
@@ -150,11 +150,11 @@ class Network:
             if sender is not None:
                 sender.send(group)
 
-    def _unreachable(self, store_id: NodeId) -> None:
+    def _on_unreachable(self, store_id: NodeId) -> None:
         # The senders get this method and not `on_unreachable` itself, because the node sets that attribute later.
         self.on_unreachable(store_id)
 
-    def _refused(self, store_id: NodeId, error: RaftdError) -> None:
+    def _on_rejected(self, store_id: NodeId, error: RaftdError) -> None:
         self.on_rejected(store_id, error)
 
     def connection_lost(self, store_id: NodeId) -> None:
@@ -165,16 +165,16 @@ class Network:
         """
         remote = self.remote(store_id)
         if remote is not None and not self._faults.drops_from(remote.name):
-            task = asyncio.ensure_future(self._check_ended(remote))
+            task = asyncio.ensure_future(self._probe_exit(remote))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 
-    async def _check_ended(self, remote: RemoteNode) -> None:
+    async def _probe_exit(self, remote: RemoteNode) -> None:
         # When a process ends, its connections may break a moment before its port is closed. So check the port several
         # times.
-        for pause_s in REFUSAL_PAUSES_S:
-            await asyncio.sleep(pause_s)
-            if await is_refused(remote.address):
+        for delay_s in EXIT_PROBE_DELAYS_S:
+            await asyncio.sleep(delay_s)
+            if await is_connection_refused(remote.address):
                 self.on_exited(remote.store_id)
                 return
 
@@ -207,16 +207,16 @@ class Network:
 
     async def close(self) -> None:
         """End every stream; returns when the last has ended."""
-        for leaving in self._leaving.values():
-            leaving.cancel()
+        for timer in self._linger_timers.values():
+            timer.cancel()
         for store_id in tuple(self._senders):
-            self._end(store_id)
-        # `_end` closes each ``RaftSender`` in an asyncio task. Wait for these tasks, because a ``RaftSender`` that is
+            self._close_sender(store_id)
+        # `_close_sender` closes each ``RaftSender`` in an asyncio task. Wait for these tasks, because a ``RaftSender`` that is
         # not closed tries to connect for ever.
         await asyncio.gather(*self._closing)
 
 
-async def is_refused(address: str) -> bool:
+async def is_connection_refused(address: str) -> bool:
     """Return whether the machine at ``host:port`` refuses a connection, because no process listens there."""
     loop = asyncio.get_running_loop()
     host, port = split_address(address)
@@ -225,10 +225,10 @@ async def is_refused(address: str) -> bool:
             try:
                 # If the host is an IP address, this call is enough. asyncio looks up names in a thread, which takes
                 # 10 ms on a busy machine.
-                found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+                targets = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
             except socket.gaierror:
-                found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            for family, kind, protocol, _, target in found:
+                targets = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            for family, kind, protocol, _, target in targets:
                 with socket.socket(family, kind, protocol) as connection:
                     connection.setblocking(False)
                     with suppress(ConnectionRefusedError):

@@ -40,7 +40,7 @@ class FaultTable:
         self._local = local
         self._file = file
         self._content = _NO_CUTS
-        self._problem = ""
+        self._last_error = ""
         self._cuts: frozenset[Cut] = frozenset()
         self._listeners: list[Callable[[], None]] = []
 
@@ -86,20 +86,20 @@ class FaultTable:
         if self._file is None:
             return self._cuts
         try:
-            content = _content_of(self._file)
+            content = _read_cuts_file(self._file)
             if content == self._content:
                 return self._cuts
             cuts = decode(content, list[Cut])
         except (OSError, ValueError) as error:
-            if str(error) != self._problem:
+            if str(error) != self._last_error:
                 log.warning("cannot read %s: %s; the cuts stay as they were", self._file, error)
-            self._problem = str(error)
+            self._last_error = str(error)
             return self._cuts
-        self._content, self._problem = content, ""
+        self._content, self._last_error = content, ""
         return frozenset(cut for cut in cuts if self._local in cut)
 
 
-def _content_of(file: Path) -> bytes:
+def _read_cuts_file(file: Path) -> bytes:
     try:
         return read_small(file)
     except FileNotFoundError:

@@ -63,107 +63,107 @@ class GrpcPeerBlobs:
         remote: returns the node of a name, or None.
     """
 
-    def __init__(self, caller: PeerClient, remote: Callable[[str], RemoteNode | None]) -> None:
-        self._caller = caller
+    def __init__(self, client: PeerClient, remote: Callable[[str], RemoteNode | None]) -> None:
+        self._client = client
         self._remote = remote
         self._pushes: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)
         self._pulls: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)
 
     async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
         """Send a group to a node. Return when that node has verified it and has it on disk."""
-        with self._pushes[node].join() as note:
-            await self._push(node, refs, pieces, note)
-            note()
+        with self._pushes[node].join() as progress:
+            await self._push(node, refs, pieces, progress)
+            progress()
 
     async def _push(
-        self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece], note: Callable[[], None]
+        self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece], progress: Callable[[], None]
     ) -> None:
-        remote = self._known(node)
-        channel = await self._caller.connect(remote, Purpose.BLOBS, CONNECT_TIMEOUT_S)
+        remote = self._resolve(node)
+        channel = await self._client.connect(remote, Purpose.BLOBS, CONNECT_TIMEOUT_S)
         first = await anext(pieces)
         try:
             if all(ref in first and len(first[ref]) == ref.size_bytes for ref in refs):
                 # For the other node this is a stream that ends after its first message. It takes half the CPU time of
                 # a stream that is written step by step.
-                ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(PUT_COPIES)
-                await ask(encode_piece(first).SerializeToString(), metadata=self._caller.metadata(remote))
+                rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(PUT_COPIES)
+                await rpc(encode_piece(first).SerializeToString(), metadata=self._client.metadata(remote))
                 await anext(pieces, None)  # the sender counts a piece when the next one is requested
             else:
-                call = BlobsStub(channel).PutCopies(metadata=self._caller.metadata(remote))
-                others = (encode_piece(piece) async for piece in pieces)
-                await upload(call, encode_piece(first, has_more=True), others, note)
+                call = BlobsStub(channel).PutCopies(metadata=self._client.metadata(remote))
+                rest = (encode_piece(piece) async for piece in pieces)
+                await upload(call, encode_piece(first, has_more=True), rest, progress)
         except grpc.aio.AioRpcError as error:
-            raise _failure(node, wrap_rpc_error(error)) from None
+            raise _typed_error(node, wrap_rpc_error(error)) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"{node} was lost before it had the blobs") from None
 
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
         """Yield those blobs of a group that a node has."""
         request = pb.GetCopiesRequest(digests=digests).SerializeToString()
-        async with aclosing(self._answers(node, GET_COPIES, request)) as answers:
-            with self._pulls[node].join() as note:
-                async for answer in answers:
-                    note()
-                    yield decode_piece(pb.Copies.FromString(answer))
+        async with aclosing(self._stream(node, GET_COPIES, request)) as responses:
+            with self._pulls[node].join() as progress:
+                async for data in responses:
+                    progress()
+                    yield decode_piece(pb.Copies.FromString(data))
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Let a member verify or fetch a group of blobs. Return by digest why that has failed."""
         request = pb.HoldRequest(
-            blobs=[pb.HeldBlob(blob=encode_ref(one.ref), holders=one.holders) for one in group]
+            blobs=[pb.HeldBlob(blob=encode_ref(blob.ref), holders=blob.holders) for blob in group]
         )
         failures: dict[str, str] = {}
-        async for answer in self._answers(node, HOLD, request.SerializeToString()):
+        async for data in self._stream(node, HOLD, request.SerializeToString()):
             record_progress()
-            failures.update(pb.HoldResponse.FromString(answer).failures)
+            failures.update(pb.HoldResponse.FromString(data).failures)
         return failures
 
-    async def _answers(self, node: str, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def _stream(self, node: str, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
         try:
             async with aclosing(
-                self._caller.stream(self._known(node), method, request, Purpose.BLOBS, None)
-            ) as answers:
-                async for answer in answers:
-                    yield answer
-        except RpcFailed as failed:
-            raise _failure(node, failed) from None
+                self._client.stream(self._resolve(node), method, request, Purpose.BLOBS, None)
+            ) as responses:
+                async for data in responses:
+                    yield data
+        except RpcFailed as failure:
+            raise _typed_error(node, failure) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"the connection to {node} was closed") from None
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
         """Let a member keep its copies for another while. Raises ``BlobNotFound`` if it lacks one."""
         request = pb.RenewCopiesRequest(blobs=map(encode_ref, refs))
-        await self._ask(node, RENEW_COPIES, request.SerializeToString(), timeout_s)
+        await self._unary(node, RENEW_COPIES, request.SerializeToString(), timeout_s)
 
     async def record(self, node: str, digest: str, timeout_s: float) -> BlobRecord:
         """Ask a node for the size and the holders of a blob. Raises ``BlobNotFound`` if the leader does not know it."""
-        answer = await self._ask(node, STAT, pb.StatBlobRequest(digest=digest).SerializeToString(), timeout_s)
-        found = pb.StatBlobResponse.FromString(answer)
-        return BlobRecord(decode_ref(found.blob), tuple(found.holders))
+        data = await self._unary(node, STAT, pb.StatBlobRequest(digest=digest).SerializeToString(), timeout_s)
+        response = pb.StatBlobResponse.FromString(data)
+        return BlobRecord(decode_ref(response.blob), tuple(response.holders))
 
     async def enter(
         self, node: str, ref: BlobRef, holders: Sequence[str], task_id: int, timeout_s: float
     ) -> Sequence[str]:
         """Let a node record which nodes hold a blob, or which task will store it. Return the next voters."""
         request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders, task_id=task_id)
-        answer = await self._ask(node, RECORD, request.SerializeToString(), timeout_s)
-        return tuple(pb.RecordBlobResponse.FromString(answer).next_voters)
+        data = await self._unary(node, RECORD, request.SerializeToString(), timeout_s)
+        return tuple(pb.RecordBlobResponse.FromString(data).next_voters)
 
-    async def _ask(self, node: str, method: str, request: bytes, timeout_s: float) -> bytes:
+    async def _unary(self, node: str, method: str, request: bytes, timeout_s: float) -> bytes:
         try:
-            return await self._caller.unary(self._known(node), method, request, timeout_s)
-        except RpcFailed as failed:
-            raise failed.error() from None
+            return await self._client.unary(self._resolve(node), method, request, timeout_s)
+        except RpcFailed as failure:
+            raise failure.error() from None
 
-    def _known(self, node: str) -> RemoteNode:
+    def _resolve(self, node: str) -> RemoteNode:
         remote = self._remote(node)
         if remote is None:
             raise PeerUnreachable(f"the cluster has no other node {node}")
         return remote
 
 
-def _failure(node: str, failed: RpcFailed) -> RaftdError:
+def _typed_error(node: str, failure: RpcFailed) -> RaftdError:
     """Return the typed error. Add the node's name if the connection was lost: gRPC's text does not contain the name."""
-    meant = failed.error()
-    if isinstance(meant, PeerUnreachable) and node not in meant.message:
-        return PeerUnreachable(f"{node} was lost: {meant.message}")
-    return meant
+    error = failure.error()
+    if isinstance(error, PeerUnreachable) and node not in error.message:
+        return PeerUnreachable(f"{node} was lost: {error.message}")
+    return error

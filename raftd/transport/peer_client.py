@@ -49,7 +49,7 @@ CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_MS / 1000
 IDLE_TIMEOUT_S = 60.0
 """A channel without a connection is closed if no call has used it for this long."""
 
-EXPLAIN_S = 0.5
+DIAGNOSE_TIMEOUT_S = 0.5
 """How long it may take to find out why a connection could not be opened."""
 
 
@@ -93,13 +93,13 @@ class RpcFailed(Exception):
         """Whether the other node refuses every call of this node."""
         return any(key == PEER_REFUSED_KEY for key, _ in self.trailing)
 
-    def client_error(self, local: str, asked: str) -> RaftdError:
-        """Return the error for a client of node ``local``, which has forwarded the request to node ``asked``.
+    def client_error(self, local: str, peer: str) -> RaftdError:
+        """Return the error for a client of node ``local``, which has forwarded the request to node ``remote``.
 
-        If ``asked`` refuses every call from ``local``, the error advises the client to ask another node.
+        If ``remote`` refuses every call from ``local``, the error advises the client to ask another node.
         """
         if self.peer_refused:
-            return Unavailable(f"{asked} refuses calls from {local}: {self.details}", try_="ask another node")
+            return Unavailable(f"{peer} refuses calls from {local}: {self.details}", try_="ask another node")
         return self.error()
 
     def error(self) -> RaftdError:
@@ -115,10 +115,10 @@ class RpcFailed(Exception):
 
 def wrap_rpc_error(error: grpc.aio.AioRpcError) -> RpcFailed:
     """Convert an error of gRPC. Keep only the trailing metadata that raftd defines."""
-    own = tuple(
+    trailing = tuple(
         (key, str(value)) for key, value in error.trailing_metadata() or () if key.startswith("raftd-")
     )
-    return RpcFailed(error.code(), error.details() or "", own)
+    return RpcFailed(error.code(), error.details() or "", trailing)
 
 
 class PeerClient:
@@ -129,52 +129,54 @@ class PeerClient:
         self._faults = faults
         self._channels: dict[tuple[Purpose, RemoteNode], tuple[grpc.aio.Channel, bytes, tuple[str, ...]]] = {}
         """For each purpose and node: the channel, and this node's certificate and signing keys when it was opened."""
-        self._used_s: dict[tuple[Purpose, RemoteNode], float] = {}
+        self._last_used_s: dict[tuple[Purpose, RemoteNode], float] = {}
         self._replaced: list[grpc.aio.Channel] = []
         """Channels of earlier signing keys. Closing them would cancel the tasks that wait for their last answers."""
 
     async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the shared channel for this purpose and node."""
-        own, keys = self.local.tls.identity, self.local.tls.keys
-        self._used_s[purpose, remote] = asyncio.get_running_loop().time()
+        identity, keys = self.local.tls.identity, self.local.tls.keys
+        self._last_used_s[purpose, remote] = asyncio.get_running_loop().time()
         if (purpose, remote) not in self._channels:
-            await self._close_unused()
-        kept = self._channels.get((purpose, remote))
-        if kept is not None and kept[2] != keys:
-            self._replaced.append(kept[0])
-            kept = None
+            await self._close_idle()
+        cached = self._channels.get((purpose, remote))
+        if cached is not None and cached[2] != keys:
+            self._replaced.append(cached[0])
+            cached = None
         # A channel keeps the certificate with which it was opened, and connects again with it, even if it has expired.
         # An open connection continues to work. After it was lost, no call is left that needs the old channel.
-        if kept is not None and (kept[1] == own or kept[0].get_state() is grpc.ChannelConnectivity.READY):
-            return kept[0]
-        opened = self.open(remote, bulk=purpose in (Purpose.BLOBS, Purpose.COMPLETE_OUTPUT))
-        self._channels[purpose, remote] = opened, own, keys
-        if kept is not None:
-            await kept[0].close()
-        return opened
+        if cached is not None and (
+            cached[1] == identity or cached[0].get_state() is grpc.ChannelConnectivity.READY
+        ):
+            return cached[0]
+        channel = self.open(remote, bulk=purpose in (Purpose.BLOBS, Purpose.COMPLETE_OUTPUT))
+        self._channels[purpose, remote] = channel, identity, keys
+        if cached is not None:
+            await cached[0].close()
+        return channel
 
-    async def _close_unused(self) -> None:
+    async def _close_idle(self) -> None:
         """Close the channels to nodes that are gone. Otherwise a member would keep some for each worker it ever had."""
-        before_s = asyncio.get_running_loop().time() - IDLE_TIMEOUT_S
+        cutoff_s = asyncio.get_running_loop().time() - IDLE_TIMEOUT_S
         for key in list(self._channels):
-            kept = self._channels.get(key)
+            cached = self._channels.get(key)
             if (
-                kept
-                and self._used_s[key] < before_s
-                and kept[0].get_state() is not grpc.ChannelConnectivity.READY
+                cached
+                and self._last_used_s[key] < cutoff_s
+                and cached[0].get_state() is not grpc.ChannelConnectivity.READY
             ):
-                del self._channels[key], self._used_s[key]
-                await kept[0].close()
+                del self._channels[key], self._last_used_s[key]
+                await cached[0].close()
 
     def open(self, remote: RemoteNode, *, bulk: bool = False) -> grpc.aio.Channel:
         """Open a channel for one use, which the caller must close. ``bulk``: see ``channel_options``."""
         return open_channel(remote.address, self.local.tls, remote.store_id, bulk=bulk)
 
-    def metadata(self, remote: RemoteNode, *more: tuple[str, str]) -> Metadata:
+    def metadata(self, remote: RemoteNode, *extra: tuple[str, str]) -> Metadata:
         """Return the metadata of a call to ``remote``."""
-        return (*rpc_metadata(self.local, remote), *more)
+        return (*rpc_metadata(self.local, remote), *extra)
 
-    def _refuse_if_cut(self, remote: RemoteNode) -> None:
+    def _check_partition(self, remote: RemoteNode) -> None:
         if self._faults.is_partitioned(remote.name):
             raise PeerUnreachable(
                 f"{self.local.name} cannot reach {remote.name}: the network between them is cut"
@@ -189,9 +191,9 @@ class PeerClient:
         Raises:
             PeerUnreachable: the node does not answer, or the network is cut. Nothing was sent.
         """
-        self._refuse_if_cut(remote)
+        self._check_partition(remote)
         channel = await self._channel(purpose, remote)
-        await self._until_connected(channel, remote, timeout)
+        await self._wait_connected(channel, remote, timeout)
         return channel
 
     async def open_connected(
@@ -202,16 +204,16 @@ class PeerClient:
         Args:
             bulk: see ``channel_options``.
         """
-        self._refuse_if_cut(remote)
+        self._check_partition(remote)
         channel = self.open(remote, bulk=bulk)
         try:
-            await self._until_connected(channel, remote, timeout)
+            await self._wait_connected(channel, remote, timeout)
         except BaseException:
             await channel.close()
             raise
         return channel
 
-    async def _until_connected(self, channel: grpc.aio.Channel, remote: RemoteNode, timeout: float) -> None:
+    async def _wait_connected(self, channel: grpc.aio.Channel, remote: RemoteNode, timeout: float) -> None:
         try:
             async with asyncio.timeout(min(timeout, CONNECT_TIMEOUT_S)):
                 while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
@@ -219,26 +221,26 @@ class PeerClient:
                         grpc.ChannelConnectivity.TRANSIENT_FAILURE,
                         grpc.ChannelConnectivity.SHUTDOWN,
                     ):
-                        raise await self._why_unreachable(channel, remote)
+                        raise await self._diagnose(channel, remote)
                     await channel.wait_for_state_change(state)
         except (TimeoutError, grpc.aio.UsageError):
-            raise self._unreachable(remote) from None
+            raise self._unreachable_error(remote) from None
 
-    async def _why_unreachable(self, channel: grpc.aio.Channel, remote: RemoteNode) -> PeerUnreachable:
+    async def _diagnose(self, channel: grpc.aio.Channel, remote: RemoteNode) -> PeerUnreachable:
         """Return the error for a channel that could not be connected, with the reason if it is the encryption."""
-        error = self._unreachable(remote)
+        error = self._unreachable_error(remote)
         try:
             # Only the error of a call says why there is no connection. The call fails at once.
             call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/")
-            await call(b"", timeout=EXPLAIN_S)
-        except grpc.aio.AioRpcError as failed:
-            if why := diagnose_tls_error(failed.details() or "", self.local.tls):
-                return PeerUnreachable(f"{error.message}: {remote.name} {why[0]}", try_=why[1])
+            await call(b"", timeout=DIAGNOSE_TIMEOUT_S)
+        except grpc.aio.AioRpcError as failure:
+            if diagnosis := diagnose_tls_error(failure.details() or "", self.local.tls):
+                return PeerUnreachable(f"{error.message}: {remote.name} {diagnosis[0]}", try_=diagnosis[1])
         except grpc.aio.UsageError:
             pass  # the channel is closed
         return error
 
-    def _unreachable(self, remote: RemoteNode) -> PeerUnreachable:
+    def _unreachable_error(self, remote: RemoteNode) -> PeerUnreachable:
         address = node_address(remote.address)
         return PeerUnreachable(f"{self.local.name} cannot reach {remote.name} at {address}")
 
@@ -266,7 +268,7 @@ class PeerClient:
                 after the request had been sent.
         """
         channel = await self.connect(remote, purpose, timeout)
-        return await self._ask(channel, remote, method, request, timeout, (CALLER_KEY, caller))
+        return await self._invoke(channel, remote, method, request, timeout, (CALLER_KEY, caller))
 
     async def unary_on_new_connection(
         self, remote: RemoteNode, method: str, request: bytes, timeout: float
@@ -278,25 +280,25 @@ class PeerClient:
         """
         async with await self.open_connected(remote, timeout) as channel:
             try:
-                return await self._ask(channel, remote, method, request, timeout)
-            except RpcFailed as failed:
-                raise failed.error() from None
+                return await self._invoke(channel, remote, method, request, timeout)
+            except RpcFailed as failure:
+                raise failure.error() from None
 
-    async def _ask(
+    async def _invoke(
         self,
         channel: grpc.aio.Channel,
         remote: RemoteNode,
         method: str,
         request: bytes,
         timeout: float,
-        *more: tuple[str, str],
+        *extra: tuple[str, str],
     ) -> bytes:
-        ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
+        rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
         try:
-            return await ask(
+            return await rpc(
                 request,
                 timeout=timeout,
-                metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name), *more),
+                metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name), *extra),
             )
         except grpc.aio.AioRpcError as error:
             raise wrap_rpc_error(error) from None
@@ -309,8 +311,8 @@ class PeerClient:
         """Send one request and yield the answers as bytes. Raises the errors of ``unary``."""
         keys = self.local.tls.keys
         channel = await self.connect(remote, purpose, CONNECT_TIMEOUT_S if timeout is None else timeout)
-        ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
-        call = ask(request, timeout=timeout, metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name)))
+        rpc: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
+        call = rpc(request, timeout=timeout, metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name)))
         try:
             async for response in call:
                 self.local.tls.check_keys(*keys)

@@ -42,8 +42,8 @@ gRPC's own limit counts bytes, and allows thousands of small batches. A node rea
 event loop. So without receipts, the replies of followers would wait for seconds on a busy leader, and leases would end.
 """
 
-BACKOFF_FIRST_S = 0.05
-BACKOFF_MAX_S = 0.5
+INITIAL_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 0.5
 
 _TRANSIENT = frozenset({grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED})
 """After one of these statuses, a new stream may succeed. Others mean that the peer refuses this node."""
@@ -94,13 +94,13 @@ class RaftSender:
         self._local = local
         self._faults = faults
         self._on_unreachable = on_unreachable
-        self._on_refused = on_rejected
+        self._on_rejected = on_rejected
         self._incarnation = incarnation
         self._queue: deque[tuple[pb.RaftMessage, int]] = deque()
         """The messages that wait, each with its size."""
         self._queued_bytes = 0
         self._batch_due = asyncio.Event()
-        self._last_end: tuple[grpc.StatusCode, str] | None = None
+        self._last_status: tuple[grpc.StatusCode, str] | None = None
         self._task = asyncio.create_task(self._run(), name=f"peer {remote.name}")
 
     def send(self, messages: Iterable[Message]) -> None:
@@ -127,24 +127,24 @@ class RaftSender:
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
-        pause = ExponentialBackoff(BACKOFF_FIRST_S, BACKOFF_MAX_S)
+        backoff = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
         while True:
             await self._batch_due.wait()
             # Use a new channel for each attempt. An old one would wait for gRPC's own pause before it connects again,
             # and would show the old certificate after a renewal.
             async with open_channel(self.remote.address, self._local.tls, self.remote.store_id) as channel:
-                end = await self._send_until_ended(channel)
+                status = await self._run_stream(channel)
                 was_connected, self.connected = self.connected, False
-            self._report(end, was_connected)
-            if was_connected and end.code in _TRANSIENT:
-                pause.reset()
+            self._on_stream_closed(status, was_connected)
+            if was_connected and status.code in _TRANSIENT:
+                backoff.reset()
             self._queue.clear()
             self._queued_bytes = 0
             self._batch_due.clear()
             self._on_unreachable(self.remote.store_id)
-            await asyncio.sleep(pause.next_delay())
+            await asyncio.sleep(backoff.next_delay())
 
-    async def _send_until_ended(self, channel: grpc.aio.Channel) -> RpcFailed:
+    async def _run_stream(self, channel: grpc.aio.Channel) -> RpcFailed:
         """Open a stream and send batches. Return the status with which the stream has ended."""
         keys = self._local.tls.keys
         stream = Stream(ConsensusStub(channel).Stream(metadata=rpc_metadata(self._local, self.remote)))
@@ -152,7 +152,7 @@ class RaftSender:
         stream.call.add_done_callback(lambda _: self._batch_due.set())
         try:
             known_start = (await stream.read()).known_start
-            self._note_connected()
+            self._on_connected()
             unacked_count = 0
             while True:
                 await self._batch_due.wait()
@@ -186,22 +186,22 @@ class RaftSender:
         self._queued_bytes -= batch_bytes
         return messages
 
-    def _note_connected(self) -> None:
+    def _on_connected(self) -> None:
         self.connected = True
         # After a refusal, the next stream is probably refused, too. Do not log "connected" before each refusal.
-        if self._last_end is not None and self._last_end[0] in _TRANSIENT:
+        if self._last_status is not None and self._last_status[0] in _TRANSIENT:
             log.info("connected to %s at %s", self.remote.name, self.remote.address)
-            self._last_end = None
+            self._last_status = None
 
-    def _report(self, end: RpcFailed, was_connected: bool) -> None:
+    def _on_stream_closed(self, status: RpcFailed, was_connected: bool) -> None:
         """Log why there is no stream, but only once for each reason. Pass a refusal on to the node."""
-        reason = _CONNECTION_LOST if end.code in _TRANSIENT else end.details
+        reason = _CONNECTION_LOST if status.code in _TRANSIENT else status.details
         # Do not log that a peer is unavailable if there was nothing to send: it has probably not started yet.
-        is_news = was_connected or self._queue or reason != _CONNECTION_LOST
-        if is_news and self._last_end != (end.code, reason):
-            self._last_end = (end.code, reason)
-            why = diagnose_tls_error(end.details, self._local.tls)
-            said = f"{self.remote.name} {why[0]}" if why else end.details or _CONNECTION_LOST
-            log.warning("no connection to %s at %s: %s", self.remote.name, self.remote.address, said)
-        if end.trailing:
-            self._on_refused(self.remote.store_id, end.error())
+        should_log = was_connected or self._queue or reason != _CONNECTION_LOST
+        if should_log and self._last_status != (status.code, reason):
+            self._last_status = (status.code, reason)
+            cause = diagnose_tls_error(status.details, self._local.tls)
+            details = f"{self.remote.name} {cause[0]}" if cause else status.details or _CONNECTION_LOST
+            log.warning("no connection to %s at %s: %s", self.remote.name, self.remote.address, details)
+        if status.trailing:
+            self._on_rejected(self.remote.store_id, status.error())

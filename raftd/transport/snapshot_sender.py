@@ -27,10 +27,10 @@ from raftd.wire.stream import StatusTracker
 CHUNK_BYTES = 256 * 1024
 """The largest chunk. Neither end keeps more of a snapshot in memory than this and gRPC's own buffers."""
 
-STALL_S = 10.0
+STALL_TIMEOUT_S = 10.0
 """If the receiver accepts no data for this long, the transfer fails. The Raft core may start another transfer."""
 
-FINISH_S = 120.0
+FINISH_TIMEOUT_S = 120.0
 """How long the receiver may take to sync and check the snapshot before it answers."""
 
 SnapshotCall: TypeAlias = "grpc.aio.StreamUnaryCall[pb.SnapshotChunk, pb.SnapshotReceived]"
@@ -48,13 +48,13 @@ class SnapshotSender:
 
     def __init__(
         self,
-        caller: PeerClient,
+        client: PeerClient,
         incarnation: Callable[[], int],
         remote: Callable[[NodeId], RemoteNode | None],
-        stall_s: float = STALL_S,
-        finish_s: float = FINISH_S,
+        stall_s: float = STALL_TIMEOUT_S,
+        finish_s: float = FINISH_TIMEOUT_S,
     ) -> None:
-        self._caller = caller
+        self._client = client
         self._incarnation = incarnation
         self._remote = remote
         self._stall_s = stall_s
@@ -71,7 +71,7 @@ class SnapshotSender:
         remote = self._remote(announcement.receiver)
         if remote is None:
             raise PeerUnreachable(f"the address of store {announcement.receiver:016x} is not known")
-        async with await self._caller.open_connected(remote) as channel:
+        async with await self._client.open_connected(remote) as channel:
             await self._send(channel, remote, announcement, chunks)
 
     async def _send(
@@ -81,14 +81,14 @@ class SnapshotSender:
         announcement: InstallSnapshot,
         chunks: AsyncIterator[bytes],
     ) -> None:
-        call: SnapshotCall = ConsensusStub(channel).InstallSnapshot(metadata=self._caller.metadata(remote))
-        ending = StatusTracker(call)
+        call: SnapshotCall = ConsensusStub(channel).InstallSnapshot(metadata=self._client.metadata(remote))
+        tracker = StatusTracker(call)
         try:
             await self._write_all(call, announcement, chunks)
             async with asyncio.timeout(self._finish_s):
                 await call
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.BaseError):
-            raise wrap_rpc_error(await ending.status()).error() from None
+            raise wrap_rpc_error(await tracker.status()).error() from None
         except TimeoutError:
             raise PeerUnreachable(f"{remote.name} stopped accepting a snapshot") from None
         finally:
@@ -97,7 +97,7 @@ class SnapshotSender:
     async def _write_all(
         self, call: SnapshotCall, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]
     ) -> None:
-        header = peer_header(self._caller.local, self._incarnation())
+        header = peer_header(self._client.local, self._incarnation())
         await self._write(
             call, pb.SnapshotChunk(header=header, announcement=ANNOUNCEMENT.to_message(announcement))
         )

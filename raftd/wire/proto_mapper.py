@@ -58,25 +58,25 @@ class _Field(NamedTuple):
         name: str = self.counterpart.name
         return name
 
-    def encoding(self, convert: Convert | None) -> str:
+    def encode_source(self, convert: Convert | None) -> str:
         """Return Python code that computes the message's field from the record ``value``; None leaves the field out."""
-        found, call = f"value.{self.name}", f"convert_{self.name}(found)"
+        access, call = f"value.{self.name}", f"convert_{self.name}(found)"
         has_presence = self.counterpart.has_presence
         if convert is None:
-            return found if has_presence else f"{found} or None"
-        return f"{call} if (found := {found}){' is not None' if has_presence else ''} else None"
+            return access if has_presence else f"{access} or None"
+        return f"{call} if (found := {access}){' is not None' if has_presence else ''} else None"
 
-    def decoding(self, convert: Convert | None) -> str:
+    def decode_source(self, convert: Convert | None) -> str:
         """Return Python code that computes the record's field from the message ``value``."""
-        found, default = f"value.{self.path}", f"default_{self.name}"
-        result = found if convert is None else f"convert_{self.name}({found})"
+        access, default = f"value.{self.path}", f"default_{self.name}"
+        result = access if convert is None else f"convert_{self.name}({access})"
         if self.default is NODEFAULT:
             return result
         if self.counterpart.has_presence:
             return f"{result} if value.HasField({self.path!r}) else {default}"
         if convert is None:
-            return f"{found} or {default}"
-        return f"convert_{self.name}(found) if (found := {found}) else {default}"
+            return f"{access} or {default}"
+        return f"convert_{self.name}(found) if (found := {access}) else {default}"
 
 
 class ProtoMapper(Generic[R, M]):
@@ -107,7 +107,7 @@ class ProtoMapper(Generic[R, M]):
     ) -> None:
         self.record = record
         self._message = message
-        self._renamed, self._apart, self._only_message = names or {}, set(only_record), only_message
+        self._renamed, self._only_record, self._only_message = names or {}, set(only_record), only_message
         self._functions: dict[tuple[str, ...], Convert] = {}
         _MAPPERS[record, message.DESCRIPTOR.full_name] = self
 
@@ -120,16 +120,16 @@ class ProtoMapper(Generic[R, M]):
         """
         paths = self._message.DESCRIPTOR.fields_by_name
         fields = []
-        for found in _fields_of(self.record):
-            if found.name in self._apart:
+        for info in _record_fields(self.record):
+            if info.name in self._only_record:
                 continue
-            path = self._renamed.get(found.name, found.name.rstrip("_"))
+            path = self._renamed.get(info.name, info.name.rstrip("_"))
             if path not in paths:
                 raise TypeError(
-                    f"{self.record.__name__}.{found.name} has no counterpart in {self._message.__name__}"
+                    f"{self.record.__name__}.{info.name} has no counterpart in {self._message.__name__}"
                 )
-            default = None if found.required and NoneType in get_args(found.type) else found.default
-            fields.append(_Field(found.name, found.type, paths[path], default))
+            default = None if info.required and NoneType in get_args(info.type) else info.default
+            fields.append(_Field(info.name, info.type, paths[path], default))
         if self._only_message is not None:
             missing = set(paths) - {field.path for field in fields} - {*self._only_message}
             if missing:
@@ -141,27 +141,27 @@ class ProtoMapper(Generic[R, M]):
         """The names of those fields of the message that the record also has."""
         return frozenset(field.path for field in self.fields)
 
-    def to_message(self, value: R, **given: Any) -> M:
-        """Return the message for a record. Values in ``given`` replace those of the record."""
-        message: M = self.function("message", *given)(value, *given.values())
+    def to_message(self, value: R, **overrides: Any) -> M:
+        """Return the message for a record. Values in ``overrides`` replace those of the record."""
+        message: M = self.function("message", *overrides)(value, *overrides.values())
         return message
 
-    def values(self, value: R, **given: Any) -> dict[str, Any]:
+    def values(self, value: R, **overrides: Any) -> dict[str, Any]:
         """Return the fields that ``to_message`` would set, as a dict. The caller can add fields of other records."""
-        fields: dict[str, Any] = self.function("dict", *given)(value, *given.values())
+        fields: dict[str, Any] = self.function("dict", *overrides)(value, *overrides.values())
         return fields
 
-    def from_message(self, message: M, **given: Any) -> R:
-        """Return the record for a message. Values in ``given`` replace those of the message.
+    def from_message(self, message: M, **overrides: Any) -> R:
+        """Return the record for a message. Values in ``overrides`` replace those of the message.
 
         Raises:
             InvalidRequest: an id is malformed.
             UnknownFormat: this version does not know a value of an enum.
         """
-        record: R = self.function("record", *given)(message, *given.values())
+        record: R = self.function("record", *overrides)(message, *overrides.values())
         return record
 
-    def function(self, made: str, *given: str) -> Convert:
+    def function(self, target: str, *overrides: str) -> Convert:
         """Return a compiled function that converts a value.
 
         A loop over the fields would take 1.5 times as long. Conversions are a tenth of a leader's CPU time.
@@ -170,23 +170,23 @@ class ProtoMapper(Generic[R, M]):
             made: what the compiled function returns: ``record``, ``message``, or ``dict`` for the message's fields.
             given: names of fields whose values are further arguments of the compiled function.
         """
-        function = self._functions.get((made, *given))
+        function = self._functions.get((target, *overrides))
         if function is None:
-            encodes = made != "record"
+            encodes = target != "record"
             names: dict[str, Any] = {"record": self.record, "message": self._message}
-            fields = {name: name for name in given}
+            fields = {name: name for name in overrides}
             for field in self.fields:
                 name = field.path if encodes else field.name
-                if name not in given:
-                    convert = _converter_of_field(field, names, encodes=encodes)
-                    fields[name] = field.encoding(convert) if encodes else field.decoding(convert)
+                if name not in overrides:
+                    convert = _lazy_converter(field, names, encodes=encodes)
+                    fields[name] = field.encode_source(convert) if encodes else field.decode_source(convert)
                     names[f"convert_{field.name}"], names[f"default_{field.name}"] = convert, field.default
             arguments = ", ".join(
                 f"**{{{name!r}: {expression}}}" if iskeyword(name) else f"{name}={expression}"
                 for name, expression in fields.items()
             )
-            source = f"lambda {', '.join(('value', *given))}: {made}({arguments})"
-            function = self._functions[made, *given] = eval(source, names)
+            source = f"lambda {', '.join(('value', *overrides))}: {target}({arguments})"
+            function = self._functions[target, *overrides] = eval(source, names)
         return function
 
 
@@ -202,22 +202,22 @@ def validate_mappers() -> int:
     """
     compared: set[ProtoMapper[Any, Any]] = set()
     # The converters of inner records add further mirrors.
-    while new := [mirror for mirror in _MAPPERS.values() if mirror not in compared]:
+    while new := [mapper for mapper in _MAPPERS.values() if mapper not in compared]:
         compared.update(new)
-        for field in (field for mirror in new for field in mirror.fields):
+        for field in (field for mapper in new for field in mapper.fields):
             for encodes in (True, False):
                 _converter(field.type, field.counterpart, encodes=encodes)
-    return sum(len(mirror.fields) for mirror in compared)
+    return sum(len(mapper.fields) for mapper in compared)
 
 
-def _fields_of(record: type[Any]) -> Iterable[structs.FieldInfo]:
+def _record_fields(record: type[Any]) -> Iterable[structs.FieldInfo]:
     """Return the fields of a record or a dataclass. The defaults of a dataclass are not used."""
     if issubclass(record, Struct):
         return structs.fields(record)
     return [structs.FieldInfo(name, name, kind) for name, kind in get_type_hints(record).items()]
 
 
-def _converter_of_field(field: _Field, names: dict[str, Any], *, encodes: bool) -> Convert | None:
+def _lazy_converter(field: _Field, names: dict[str, Any], *, encodes: bool) -> Convert | None:
     """Return the same as `_converter`, but compile the conversion of an inner message only when it is first used.
 
     Most inner messages are absent from the few messages that a short command converts.
@@ -245,43 +245,43 @@ def _converter(kind: Any, field: Any, *, encodes: bool) -> Convert | None:
         kind: the type of the record's field.
         field: the descriptor of the message's field.
     """
-    origin, parts = get_origin(kind), get_args(kind)
+    origin, args = get_origin(kind), get_args(kind)
     if origin is Annotated:
         letter = (kind.__metadata__[0].extra or {}).get("letter")
         if letter is None:
             return None
         return (lambda number: f"{letter}{number}") if encodes else (lambda text: parse_id(text, letter))
     if origin in (Union, UnionType):
-        parts = tuple(part for part in parts if part is not NoneType)
-        if len(parts) > 1:
-            return _oneof_converter(parts, field, encodes=encodes)
-        return _converter(parts[0], field, encodes=encodes)
-    if origin is tuple and get_origin(parts[0]) is tuple:  # tuple[tuple[str, X], ...]
-        convert = _map_converter(get_args(parts[0])[1], field, encodes=encodes)
+        args = tuple(arg for arg in args if arg is not NoneType)
+        if len(args) > 1:
+            return _oneof_converter(args, field, encodes=encodes)
+        return _converter(args[0], field, encodes=encodes)
+    if origin is tuple and get_origin(args[0]) is tuple:  # tuple[tuple[str, X], ...]
+        convert = _map_converter(get_args(args[0])[1], field, encodes=encodes)
         if convert is dict and not encodes:  # `dict` would call the slow method `keys` of the map
-            return lambda found: tuple([(name, found[name]) for name in sorted(found)])
-        return convert if encodes else lambda found: tuple(sorted(convert(found).items()))
+            return lambda items: tuple([(name, items[name]) for name in sorted(items)])
+        return convert if encodes else lambda items: tuple(sorted(convert(items).items()))
     if origin is tuple:
-        one = _converter(parts[0], field, encodes=encodes)
-        if one is None:
+        element = _converter(args[0], field, encodes=encodes)
+        if element is None:
             return None if encodes else tuple
         return (
-            (lambda values: [one(value) for value in values])
+            (lambda values: [element(value) for value in values])
             if encodes
-            else (lambda found: tuple([one(value) for value in found]))
+            else (lambda items: tuple([element(value) for value in items]))
         )
     if origin is not None:  # Mapping[str, X]
-        return _map_converter(parts[1], field, encodes=encodes)
+        return _map_converter(args[1], field, encodes=encodes)
     if issubclass(kind, Struct) or is_dataclass(kind):
-        return _mirror_of(kind, _class_of(field)).function("message" if encodes else "record")
+        return _get_mapper(kind, _message_class(field)).function("message" if encodes else "record")
     return _enum_converter(kind, field, encodes=encodes) if issubclass(kind, Enum) else None
 
 
-def _mirror_of(record: type[Any], message: type[Message]) -> ProtoMapper[Any, Any]:
+def _get_mapper(record: type[Any], message: type[Message]) -> ProtoMapper[Any, Any]:
     return _MAPPERS.get((record, message.DESCRIPTOR.full_name)) or ProtoMapper(record, message)
 
 
-def _class_of(field: Any) -> type[Message]:
+def _message_class(field: Any) -> type[Message]:
     if field.message_type is None:
         raise TypeError(f"{field.full_name} is not a message")
     return GetMessageClass(field.message_type)
@@ -295,65 +295,65 @@ def _map_converter(kind: Any, field: Any, *, encodes: bool) -> Convert:
     """
     convert = _converter(kind, field.message_type.fields_by_name["value"], encodes=encodes)
     return (
-        dict if convert is None else lambda found: {name: convert(one) for name, one in dict(found).items()}
+        dict if convert is None else lambda items: {name: convert(item) for name, item in dict(items).items()}
     )
 
 
-class _Members(dict[Any, Any]):
+class _EnumLookup(dict[Any, Any]):
     """The members of an enum, by number or name. For a value that does not exist, return UNKNOWN if the enum has it."""
 
     def __init__(self, enum: type[Enum], members: Mapping[Any, Enum]) -> None:
         super().__init__(members)
         self._enum = enum
 
-    def __missing__(self, found: object) -> Enum:
+    def __missing__(self, key: object) -> Enum:
         if "UNKNOWN" in self._enum.__members__:
             return self._enum["UNKNOWN"]
-        raise UnknownFormat(f"this version does not know the {self._enum.__name__} {found!r}")
+        raise UnknownFormat(f"this version does not know the {self._enum.__name__} {key!r}")
 
 
 def _enum_converter(enum: type[Enum], field: Any, *, encodes: bool) -> Convert:
     if field.enum_type is None:
         if encodes:
             return lambda member: member.name.lower()
-        return _Members(enum, {member.name.lower(): member for member in enum}).__getitem__
+        return _EnumLookup(enum, {member.name.lower(): member for member in enum}).__getitem__
     # The values of a protobuf enum start with its name, such as TASK_STATE_PENDING.
     prefix = "".join(f"_{char}" if char.isupper() else char for char in field.enum_type.name)[1:].upper()
     numbers = {name: value.number for name, value in field.enum_type.values_by_name.items()}
     known = {
         numbers[f"{prefix}_{member.name}"]: member for member in enum if f"{prefix}_{member.name}" in numbers
     }
-    unnamed = set(numbers.values()) - set(known) - {0}
-    if unnamed:
-        raise TypeError(f"{enum.__name__} lacks {sorted(unnamed)} of {field.enum_type.name}")
+    unmapped = set(numbers.values()) - set(known) - {0}
+    if unmapped:
+        raise TypeError(f"{enum.__name__} lacks {sorted(unmapped)} of {field.enum_type.name}")
     return (
         {member: number for number, member in known.items()}.__getitem__
         if encodes
-        else _Members(enum, known).__getitem__
+        else _EnumLookup(enum, known).__getitem__
     )
 
 
-def _oneof_converter(parts: tuple[Any, ...], field: Any, *, encodes: bool) -> Convert:
+def _oneof_converter(args: tuple[Any, ...], field: Any, *, encodes: bool) -> Convert:
     """Return the function that converts values of a union type to or from a message with a oneof of the same types."""
-    message = _class_of(field)
+    message = _message_class(field)
     (oneof,) = message.DESCRIPTOR.oneofs
-    ways: dict[type, tuple[str, Convert | None]] = {}
-    back: dict[str, Convert | None] = {}
-    for part in parts:
-        path = next(one for one in oneof.fields if (one.message_type is not None) == issubclass(part, Struct))
-        convert = _converter(part, path, encodes=encodes)
-        ways[part] = path.name, convert
-        back[path.name] = convert
+    encoders: dict[type, tuple[str, Convert | None]] = {}
+    decoders: dict[str, Convert | None] = {}
+    for arg in args:
+        path = next(arm for arm in oneof.fields if (arm.message_type is not None) == issubclass(arg, Struct))
+        convert = _converter(arg, path, encodes=encodes)
+        encoders[arg] = path.name, convert
+        decoders[path.name] = convert
 
     def to_message(value: Any) -> Message:
-        name, encode = ways[type(value)]
+        name, encode = encoders[type(value)]
         return message(**{name: value if encode is None else encode(value)})
 
-    def from_message(found: Any) -> Any:
-        name = found.WhichOneof(oneof.name)
-        decode = back.get(name)
+    def from_message(value: Any) -> Any:
+        name = value.WhichOneof(oneof.name)
+        decode = decoders.get(name)
         return (
-            None if name is None else getattr(found, name) if decode is None else decode(getattr(found, name))
+            None if name is None else getattr(value, name) if decode is None else decode(getattr(value, name))
         )
 
     return to_message if encodes else from_message
@@ -367,6 +367,6 @@ def parse_id(text: str, letter: str) -> int:
     """
     digits = text.removeprefix(letter)
     if not digits.isdecimal() or len(digits) > 18:
-        what = "task" if letter == "t" else "job"
-        raise InvalidRequest(f"{text!r} is not a {what} id", try_=f"ids look like {letter}17")
+        noun = "task" if letter == "t" else "job"
+        raise InvalidRequest(f"{text!r} is not a {noun} id", try_=f"ids look like {letter}17")
     return int(digits)

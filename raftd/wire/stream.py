@@ -27,7 +27,7 @@ MAX_MESSAGE_BYTES = 8 * 1024 * 1024
 WRITE_FAILED = "Internal error from Core"
 """gRPC's text for a failed write. The status code does not identify it: other nodes also use INTERNAL."""
 
-STATUS_PAUSES_S = (0.0, 0.001, 0.004, 0.02, 0.1, 0.9)
+STATUS_POLL_DELAYS_S = (0.0, 0.001, 0.004, 0.02, 0.1, 0.9)
 """The pauses before each attempt to read the node's status, after a write has failed."""
 
 
@@ -42,12 +42,12 @@ class StatusTracker:
     def __init__(self, call: grpc.aio.Call) -> None:
         self._call = call
         self._first: AioRpcError | None = None
-        call.add_done_callback(self._note_first)
+        call.add_done_callback(self._record_first)
 
     async def status(self) -> AioRpcError:
         """Wait for the end of the call and return its status, which may be OK."""
-        for pause_s in STATUS_PAUSES_S:
-            await asyncio.sleep(pause_s)
+        for delay_s in STATUS_POLL_DELAYS_S:
+            await asyncio.sleep(delay_s)
             last = await self._read_status()
             for status in (self._first, last):
                 if status is not None and status.details() != WRITE_FAILED:
@@ -55,15 +55,15 @@ class StatusTracker:
         none = grpc.aio.Metadata()
         return AioRpcError(grpc.StatusCode.UNAVAILABLE, none, none, "the connection was lost during a write")
 
-    def _note_first(self, _: object) -> None:
-        reading = self._read_status()
+    def _record_first(self, _: object) -> None:
+        coroutine = self._read_status()
         try:
             # The call has ended, so the coroutine returns at its first step. StopIteration contains its result.
-            reading.send(None)
-        except StopIteration as read:
-            self._first = self._first or read.value
+            coroutine.send(None)
+        except StopIteration as stop:
+            self._first = self._first or stop.value
         finally:
-            reading.close()
+            coroutine.close()
 
     async def _read_status(self) -> AioRpcError:
         call = self._call
@@ -81,30 +81,30 @@ class Stream(Generic[Request, Response]):
 
     def __init__(self, call: grpc.aio.StreamStreamCall[Request, Response]) -> None:
         self.call = call
-        self._end = StatusTracker(call)
+        self._tracker = StatusTracker(call)
 
     async def write(self, message: Request) -> None:
         """Send a message. Wait while the node has no room for it."""
         try:
-            with _keeping_cancellation():
+            with _preserve_cancellation():
                 await self.call.write(message)
         except (AioRpcError, asyncio.InvalidStateError):
-            raise await self._end.status() from None
+            raise await self._tracker.status() from None
 
     async def read(self) -> Response:
         """Return the next message of the node."""
-        with suppress(AioRpcError), _keeping_cancellation():
+        with suppress(AioRpcError), _preserve_cancellation():
             message = await self.call.read()
             if message is not grpc.aio.EOF:
                 return cast("Response", message)
-        raise await self._end.status()
+        raise await self._tracker.status()
 
 
 async def upload(
     call: grpc.aio.StreamStreamCall[Request, Any],
     first: Request,
-    others: AsyncIterator[Request] | None,
-    on_answer: Callable[[], None],
+    rest: AsyncIterator[Request] | None,
+    on_response: Callable[[], None],
 ) -> None:
     """Send a blob, and read the node's reports of progress meanwhile. Raises ``AioRpcError`` unless the status is OK.
 
@@ -117,13 +117,13 @@ async def upload(
         while True:
             if (await stream.read()).accepted:
                 accepted.set()
-            on_answer()
+            on_response()
 
     async def write() -> None:
         await stream.write(first)
-        if others is not None:
+        if rest is not None:
             await accepted.wait()
-            async for message in others:
+            async for message in rest:
                 await stream.write(message)
         with suppress(grpc.aio.InternalError):  # the call has ended, and ``read`` gets the reason
             await call.done_writing()
@@ -145,7 +145,7 @@ async def upload(
 
 
 @contextmanager
-def _keeping_cancellation() -> Iterator[None]:
+def _preserve_cancellation() -> Iterator[None]:
     """Raise ``CancelledError`` if this task was cancelled within the block.
 
     gRPC drops a cancellation that arrives while the call starts. If the call has failed at the same time, it raises
@@ -153,11 +153,11 @@ def _keeping_cancellation() -> Iterator[None]:
     """
     task = asyncio.current_task()
     assert task is not None
-    before = task.cancelling()
+    cancel_count = task.cancelling()
     try:
         yield
     finally:
-        if task.cancelling() > before:
+        if task.cancelling() > cancel_count:
             raise asyncio.CancelledError
 
 

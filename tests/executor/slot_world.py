@@ -358,8 +358,8 @@ class RecordingPort(SlotPort):
     def continue_slot(self, slot: int) -> None:
         self._world.processes[slot].proceed()
 
-    def set_added(self, slot: int, wanted: bool) -> None:
-        self._world.ask("add slot" if wanted else "remove slot", slot)
+    def set_added(self, slot: int, enabled: bool) -> None:
+        self._world.ask("add slot" if enabled else "remove slot", slot)
 
     def capture_output(self, attempt: AttemptState) -> None:
         """Do nothing: these attempts have no output."""

@@ -482,7 +482,7 @@ async def test_task_can_be_stopped_while_a_blob_is_stored(tmp_path: Path) -> Non
         await eventually(lambda: rig.store.puts, WAIT_S, "the store to be asked")
         rig.leader.stop(token(1))
         assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
-        transfers = rig.executor._pool._results._transfers
+        transfers = rig.executor._pool._blobs._transfers
         await eventually(lambda: not transfers, WAIT_S, "the retries for the stopped attempt to end")
         assert rig.store.refusals, "the store still refuses"
         rig.store.refusals = []

@@ -311,10 +311,10 @@ class Supervisor:
         if process is not None:
             self.later(self.random.random() * 0.03 + self.late_s, self._end, process, ExitCause.KILLED)
 
-    def set_added(self, index: int, wanted: bool) -> None:
+    def set_added(self, index: int, enabled: bool) -> None:
         if not self._is_connected():
             return
-        if not wanted:
+        if not enabled:
             self._wanted.discard(index)
             if index in self._slots:
                 self._end(self._slots[index], ExitCause.KILLED)

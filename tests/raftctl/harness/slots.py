@@ -33,7 +33,7 @@ class PlayedSlots(SlotPool):
 
     def request(self, task_id: int) -> RunRequest:
         """Return what the process of a running task would get."""
-        return self._request_for(self.running[task_id], self.core.deadline_ms)
+        return self._build_request(self.running[task_id], self.core.deadline_ms)
 
     def write(self, task_id: int, stream: str, data: bytes) -> None:
         """Let a running task write to ``stdout`` or ``stderr``."""
@@ -54,7 +54,7 @@ class PlayedSlots(SlotPool):
         if self.core.sent_count(attempt.assignment.slot):
             return False  # these slots have no queue, so there is never anything to take back
         self.running[attempt.assignment.task_id] = attempt
-        self._soon(self.on_begin, self._request_for(attempt, deadline_ms))
+        self._soon(self.on_begin, self._build_request(attempt, deadline_ms))
         return True
 
     def take_back(self, slot: int) -> Collection[str]:
@@ -74,8 +74,8 @@ class PlayedSlots(SlotPool):
     def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
         """Do nothing: no supervisor kills attempts."""
 
-    def set_added(self, slot: int, wanted: bool) -> None:
-        if wanted:
+    def set_added(self, slot: int, enabled: bool) -> None:
+        if enabled:
             self._soon(self.core.on_slot_ready, slot)
         else:
             self._soon(self.core.on_slot_exited, slot, AttemptOutcome.CRASHED, "its slot's process ended")
@@ -112,8 +112,8 @@ class PlayedExecutor(Executor):
             self.slots.on_slot_ready(slot)
 
     async def stop(self, grace_ms: int, leave: Callable[[], Awaitable[None]] | None = None) -> None:
-        if self._attaching is not None:
-            self._attaching.cancel()
-            await asyncio.wait([self._attaching])
+        if self._attach_task is not None:
+            self._attach_task.cancel()
+            await asyncio.wait([self._attach_task])
         self.slots.discard(self.slots.tokens())  # this closes the files of their output
         await super().stop(0)
