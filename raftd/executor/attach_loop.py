@@ -188,9 +188,7 @@ class AttachLoop:
         self.shut_down()
         if left_ms := self._attempts.grace_left_ms:
             tasks = ", ".join(f"t{attempt.task_id}" for attempt in self._attempts.running())
-            log.info(
-                "waiting up to %.0f s for %s to end; a second signal ends the wait", left_ms / 1000, tasks
-            )
+            log.info("waiting up to %.0f s for %s to finish; signal again to stop now", left_ms / 1000, tasks)
             await _race(self._wait_until(lambda: self._attempts.is_empty), asyncio.sleep(left_ms / 1000))
 
     async def leave(self, limit_ms: int) -> None:
@@ -240,7 +238,7 @@ class AttachLoop:
         The order matters: when the cluster sees the new incarnation, it may start the same tasks on other nodes.
         """
         log.warning(
-            "node %s kills its attempts and registers again (incarnation %d has ended): %s",
+            "node %s lost incarnation %d; killing its attempts and re-registering: %s",
             self._config.name,
             self.incarnation,
             reason,
@@ -259,9 +257,7 @@ class AttachLoop:
                 return await self._next_incarnation()
             except DiskFull as error:
                 if not logged:
-                    log.error(
-                        "node %s runs no tasks until its disk has space: %s", self._config.name, error.message
-                    )
+                    log.error("disk full; node %s cannot run tasks: %s", self._config.name, error.message)
                 logged = True
                 await asyncio.sleep(self._config.reconnect_max_ms / 1000)
 
@@ -284,7 +280,7 @@ class AttachLoop:
                 self._log_failure(leader, error)
                 self._leaders.report_failure(leader)
             except Exception:  # after a bug in one session, log it and open the next session
-                log.exception("the stream to %s has failed", leader[0])
+                log.exception("Attach stream to %s failed", leader[0])
             if self._leaders.leader() != leader:
                 backoff.reset()
                 continue
@@ -476,7 +472,7 @@ class AttachLoop:
             welcome.desired, self._attempts.tokens(), self._unrecorded.keys(), self._attempts.is_stale
         )
         for token in plan.kill:
-            log.info("killing attempt %s: the leader does not list it for this node", token)
+            log.info("killing attempt %s: no longer assigned to this node", token)
         self._attempts.discard(plan.kill)
         for token, reason in plan.stop:
             self._attempts.stop(token, reason)

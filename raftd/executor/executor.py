@@ -129,7 +129,7 @@ class Executor:
                 kill_after_ms = min(self.config.node.stop_grace_ms, max(0, grace_ms - SHUTDOWN_MARGIN_MS))
                 await self.attach.leave(kill_after_ms)
         except TimeoutError:
-            log.warning("node %s stops before it could report the ends of all attempts", self.config.name)
+            log.warning("node %s is shutting down with unreported attempts", self.config.name)
         if leave is not None:
             await leave()
         for task in (self._attach_task, self._stall_task):
@@ -150,9 +150,7 @@ class Executor:
             self.attach.release_lease()
             await asyncio.wait((self._attach_task,), timeout=_RELEASE_TIMEOUT_S)
         if self.is_attaching:
-            log.warning(
-                "no leader has recorded that %s has stopped, so it will count as lost", self.config.name
-            )
+            log.warning("no leader acknowledged the shutdown; %s will be declared lost", self.config.name)
 
     def _on_attach_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or (error := task.exception()) is None:
@@ -161,7 +159,7 @@ class Executor:
         if isinstance(error, OldCopy | StoreTwice | NameTaken | StoreRemoved | StorageError | VersionTooOld):
             self._fatal(error)
         else:
-            log.critical("the executor has failed and runs no more tasks: %s", error, exc_info=error)
+            log.critical("executor failed; this node can no longer run tasks: %s", error, exc_info=error)
 
     def end_interpreters(self, program: str) -> bool:
         """See ``SlotPool.end_interpreters``."""

@@ -399,7 +399,7 @@ async def _retry(work: Callable[[], Awaitable[T]], action: str, timeout_s: float
             deadline = min(deadline, loop.time() + timeout_s)  # a slow transfer must not use up the timeout
             if not error.retryable or loop.time() + delay_s > deadline:
                 raise
-            log.warning("%s failed and is retried: %s", action, error.message)
+            log.warning("%s failed, retrying: %s", action, error.message)
         await asyncio.sleep(delay_s)
 
 

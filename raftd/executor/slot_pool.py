@@ -201,7 +201,7 @@ class SlotPool(SlotPort):
                 ended_count += 1
                 self._enrich_report(link, frame)
                 if not self.core.on_report(link.slot, frame):
-                    log.error("slot %d reports the end of %s, which it does not run", link.slot, frame.token)
+                    log.error("slot %d reported on unexpected attempt %s", link.slot, frame.token)
             else:
                 self._on_frame(link, frame)
         return ended_count > 1 and self.core.sent_count(link.slot) >= _COALESCE_THRESHOLD

@@ -188,7 +188,7 @@ class SupervisorClient:
                 await asyncio.to_thread(self._reap)
             if self._stopping.is_set():
                 return
-            log.error("the supervisor has died with all its slots; starting a new one")
+            log.error("supervisor and all slots died; restarting")
             if loop.time() - started_at > _STABLE_UPTIME_S:
                 backoff.reset()
             await asyncio.sleep(backoff.next_delay())
@@ -242,7 +242,7 @@ class SupervisorClient:
         except BlockingIOError:
             # The socket is full of unread records, so the supervisor is suspended or hangs. It would not kill the slots
             # when the lease ends. So kill its parent, the guard: this ends the supervisor and all slots.
-            log.error("the supervisor does not respond; killing it")
+            log.error("supervisor is unresponsive; killing it")
             if self._process is not None:
                 self._process.kill()
         except OSError:

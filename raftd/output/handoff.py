@@ -50,7 +50,7 @@ class OutputHandoff:
                 try:
                     incomplete = await self._send(voter, await asyncio.to_thread(batch.read))
                 except (RaftdError, RpcFailed, OSError) as error:
-                    log.warning("cannot hand over output to %s: %s", voter.name, error)
+                    log.warning("cannot hand off task output to %s: %s", voter.name, error)
                     break
                 is_stored.update({key: key not in incomplete for key in keys})
         yield pb.HandOverLogsResponse(

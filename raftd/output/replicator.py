@@ -147,7 +147,7 @@ class OutputReplicator:
                 if not nodes:
                     return
         except OSError as error:  # for example too many open files
-            log.warning("cannot read output to copy it to other nodes: %s", error)
+            log.warning("cannot read task output for replication: %s", error)
             for node in nodes:
                 self._schedule_retry(node)
         finally:
@@ -165,7 +165,7 @@ class OutputReplicator:
             self._schedule_retry(node)
             if not isinstance(error, PeerUnreachable) and self._failures.get(node.store_id) != error.message:
                 self._failures[node.store_id] = error.message
-                log.warning("%s has no copy of the latest output of this node: %s", node.name, error.message)
+                log.warning("cannot replicate task output to %s: %s", node.name, error.message)
             return False
         self._failures.pop(node.store_id, None)
         return True

@@ -104,8 +104,8 @@ class Admission:
         detail = f"; the member of that name is store {hex_id(member_store_id)}" if member_store_id else ""
         self._log.once(
             logging.WARNING if member_store_id else logging.INFO,
-            f"received a message from {name}, store {hex_id(store_id)}; as far as {self._local.name} "
-            f"knows, it is not a member{detail}",
+            f"received a message from {name}, store {hex_id(store_id)}, "
+            f"which {self._local.name} does not know as a member{detail}",
         )
 
     def reject(self, reason: str) -> Never:
@@ -117,5 +117,5 @@ class Admission:
         self._raise(OldCopy(reason, try_=STALE_COPY_HINT))
 
     def _raise(self, error: RaftdError) -> Never:
-        self._log.once(logging.ERROR, f"refused a peer: {error.message}")
+        self._log.once(logging.ERROR, f"rejected peer: {error.message}")
         raise error

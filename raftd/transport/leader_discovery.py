@@ -153,7 +153,7 @@ class LeaderDiscovery:
                     idle_rounds = 0
             if idle_rounds == 1:
                 addresses = ", ".join(remote.address for remote in self._candidates())
-                log.info("waiting, because none of %s answers and knows a leader", addresses)
+                log.info("no leader found through %s; retrying", addresses)
             await asyncio.sleep(backoff.next_delay() * random.uniform(0.5, 1.0))
 
     def _candidates(self) -> list[RemoteNode]:
@@ -211,10 +211,10 @@ class LeaderDiscovery:
         except StoreRemoved:
             raise
         except RaftdError as error:
-            log.debug("%s did not name the leader: %s", peer, error.message)
+            log.debug("leader discovery through %s failed: %s", peer, error.message)
         except Exception:
             # A bug in the code for one member must not end the search. Log it, and try the next member.
-            log.exception("unexpected error while asking %s for the leader", peer)
+            log.exception("unexpected error in leader discovery through %s", peer)
 
     async def _handle(self, report: MemberReport) -> None:
         self._removed_stores = report.removed_stores
@@ -238,7 +238,7 @@ class LeaderDiscovery:
             await asyncio.to_thread(self._persist, members)
         except RaftdError as error:
             # The node can continue. Only after a restart it may need a new join file, to find the members.
-            log.error("cannot store the list of members: %s", error.message)
+            log.error("cannot persist the member list: %s", error.message)
 
     def _mark_confirmed(self) -> None:
         self._is_confirmed = True

@@ -29,7 +29,7 @@ class FaultTable:
     """The cuts (simulated network failures) from and to this node.
 
     Every lookup reads the file, so a change holds as soon as it is written. This takes a few microseconds. A missing
-    file means that nothing is cut. While the file cannot be read, the cuts stay as they were.
+    file means that nothing is cut. While the file cannot be read, keeping the current partitions.
 
     Args:
         local: the name of this node.
@@ -92,7 +92,7 @@ class FaultTable:
             cuts = decode(content, list[Cut])
         except (OSError, ValueError) as error:
             if str(error) != self._last_error:
-                log.warning("cannot read %s: %s; the cuts stay as they were", self._file, error)
+                log.warning("cannot read %s: %s; keeping the current partitions", self._file, error)
             self._last_error = str(error)
             return self._cuts
         self._content, self._last_error = content, ""

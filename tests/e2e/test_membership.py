@@ -122,7 +122,7 @@ def test_a_killed_node_is_replaced_and_its_store_is_refused(
         said = tmp_path / "said"
         by_hand(made, Path(done["data_dir"]) / "data", said, known["address"])
         says(said, f"{old}, store {known['store_id']}, was removed from cluster {known['cluster_id']}")
-        says(made.directory / leader / "raftd.log", f"refused a peer: {old}, store {known['store_id']}")
+        says(made.directory / leader / "raftd.log", f"rejected peer: {old}, store {known['store_id']}")
         writer.go_on(5)
         assert leads(made)[0] == leader
     writer.check_kept()

@@ -299,7 +299,7 @@ async def test_full_disk_delays_the_next_incarnation_and_is_logged_once(
         await eventually(lambda: s.incarnations.refused > 2, WAIT_S, "several tries")
         assert len(s.one.hellos) == hellos
         assert [record.message for record in caplog.records if "no room" in record.message] == [
-            "node n5 runs no tasks until its disk has space: no room for the next incarnation"
+            "disk full; node n5 cannot run tasks: no room for the next incarnation"
         ]
         s.incarnations.refusal = None
         await eventually(lambda: len(s.one.hellos) > hellos, WAIT_S, "another Hello")

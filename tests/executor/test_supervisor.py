@@ -467,7 +467,7 @@ async def test_a_supervisor_that_reads_no_records_is_replaced(
         client = rig.executor.supervisor
         old = {client.pid, *children(client.pid, process_table())}
         os.kill(client.pid, signal.SIGSTOP)
-        while "the supervisor does not respond" not in caplog.text:
+        while "supervisor is unresponsive" not in caplog.text:
             client.set_lease(boottime_ms() + 600_000)
         await eventually(lambda: gone(old) and client.pid not in {0, *old}, WAIT_S, "another supervisor")
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
