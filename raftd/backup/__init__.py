@@ -1,7 +1,7 @@
-"""Backups: their file, how a member makes one, and how one becomes a new cluster.
+"""Backup, restore and disaster recovery.
 
-``recover`` also makes one from what is left after a majority of the disks is lost. Snapshots, which a running cluster
-needs for itself, do not belong here but in ``raftd.node`` and ``raftd.storage``.
+A backup is created by a running member, or by ``recover`` from the surviving disks after a permanent loss of quorum. It
+is always restored into a new cluster. Raft snapshots are handled by ``raftd.node`` and ``raftd.storage``.
 
-Read ``archive`` first, then ``create`` and ``restore``.
+Start with ``archive``, then ``create`` and ``restore``.
 """

@@ -1,15 +1,15 @@
-"""The format of backups: a tar archive that ends with a checksum of everything before it.
+"""The backup format: a tar archive with a trailing checksum.
 
 ::
 
-    about.json          what is in the backup (``About``)
-    state/N             the tasks, jobs and settings: a snapshot (``raftd.codec.snapshot``), cut into parts
-    one-machine         an empty member, if a local cluster has made the backup
-    blobs/DIGEST        the inputs and results of tasks
-    missing             the digests of the blobs that no node could send, one on each line
-    sha256              the SHA-256 of all bytes before this member, in hex
+    about.json          the manifest (``About``)
+    state/N             tasks, jobs and settings: a snapshot (``raftd.codec.snapshot``), split into parts
+    one-machine         an empty marker, present in backups of a local cluster
+    blobs/DIGEST        task inputs and results
+    missing             the digests of the blobs that were unavailable, one per line
+    sha256              the hex SHA-256 of everything before this member
 
-``tar --list`` shows the members. A backup can be written and read in one pass, so its size is not limited by memory.
+``tar --list`` shows the members. Backups are streamed in a single pass, so they can be larger than memory.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ CHECKSUM = "sha256"
 CHUNK_BYTES = 256 * 1024
 
 MAX_DATA_BYTES = 64 * 1024 * 1024
-"""The limit for members that are read into memory as a whole."""
+"""The maximum size of a member that is read into memory in one piece."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=10**14)]
-"""A count or a time. In Unix milliseconds, the limit is in the year 5138."""
+"""A count or timestamp. In Unix milliseconds, the upper bound is in the year 5138."""
 
 _ACCEPT_LOSS = "+accept-loss"
-"""Follows the checksum in a join file. A 0.4.0 node, which cannot skip corrupt records, then rejects the backup."""
+"""A checksum suffix in join files. It makes 0.4.0 nodes, which cannot skip corrupt records, reject the backup."""
 
 _BLOCK_BYTES = tarfile.BLOCKSIZE
 _END = bytes(2 * _BLOCK_BYTES)
@@ -57,16 +57,16 @@ _END = bytes(2 * _BLOCK_BYTES)
 
 @dataclass(frozen=True, slots=True)
 class About:
-    """What is in a backup.
+    """A backup's manifest.
 
     Attributes:
-        cluster_id: the cluster that made the backup, as 16 hex digits.
-        epoch: the epoch of its fencing tokens.
-        index: the last log entry whose effect is in the backup.
-        made_at_ms: the time on the clock of the node that made it, in Unix milliseconds.
-        version: the version of raftd that made it.
+        cluster_id: the source cluster, as 16 hex digits.
+        epoch: its fencing token epoch.
+        index: the last log entry reflected in the backup.
+        made_at_ms: the creation time by the creating node's clock, in Unix milliseconds.
+        version: the raftd version that created it.
         pending, running, succeeded, failed, cancelled: the number of tasks in each state.
-        without_results: whether the results of ended tasks were left out.
+        without_results: whether the results of finished tasks were omitted.
     """
 
     cluster_id: str
@@ -83,7 +83,7 @@ class About:
 
 
 class _VersionInfo(msgspec.Struct):
-    """The keys of ``about.json`` that every format has."""
+    """The manifest fields that are common to all formats."""
 
     format: _Number
     version: Annotated[str, msgspec.Meta(pattern=r"^[!-~]{1,64}\Z")]
@@ -91,13 +91,13 @@ class _VersionInfo(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """A backup that was read completely and has the right checksum.
+    """The summary of a backup whose checksum has been verified.
 
     Attributes:
-        blob_count: how many inputs and results it contains.
-        missing_count: how many inputs and results no node could send when the backup was made.
-        one_machine: whether a local cluster has made it. Then its programs need the directories of that machine.
-        checksum: the checksum in the file. Two files with the same checksum contain the same.
+        blob_count: the number of inputs and results it contains.
+        missing_count: the number that were unavailable when it was created.
+        one_machine: whether it comes from a local cluster, whose programs depend on that machine's directories.
+        checksum: the SHA-256 that identifies its contents.
         lost_task_count: the number of corrupt task records; only ``restore.check_restorable`` counts them.
     """
 
@@ -111,7 +111,7 @@ class Checked:
 
 
 def encode_header(name: str, size_bytes: int) -> bytes:
-    """Return what comes before the data of a member."""
+    """Return a member's tar header."""
     member = tarfile.TarInfo(name)
     member.size = size_bytes
     member.mode = 0o600
@@ -119,31 +119,31 @@ def encode_header(name: str, size_bytes: int) -> bytes:
 
 
 def padding(size_bytes: int) -> bytes:
-    """Return what comes after the data of a member."""
+    """Return the padding that aligns a member's data to the tar block size."""
     return bytes(-size_bytes % _BLOCK_BYTES)
 
 
 def encode_member(name: str, data: bytes) -> bytes:
-    """Return a whole member."""
+    """Return a member's header, data and padding."""
     return encode_header(name, len(data)) + data + padding(len(data))
 
 
 def encode_about(about: About) -> bytes:
-    """Return the first member of a backup."""
+    """Encode the manifest, which is the first member."""
     return encode_member(ABOUT, json.dumps({"format": BASE_FORMAT, **asdict(about)}).encode())
 
 
 def encode_end(checksum: str) -> bytes:
-    """Return the end of a backup. ``checksum`` is the SHA-256 of everything before it, in hex."""
+    """Encode the trailer. ``checksum`` is the hex SHA-256 of everything before it."""
     return encode_member(CHECKSUM, checksum.encode()) + _END
 
 
 class ArchiveMember:
-    """A member of a backup that is being read. Its data can be read once, and only before the next member.
+    """A member of a streamed backup. Its data can be read only once, before advancing to the next member.
 
     Attributes:
-        folder: ``blobs`` for the member ``blobs/DIGEST``; for other members, the whole name.
-        name: ``DIGEST`` for that member; for other members, empty.
+        folder: the first path component, such as ``blobs`` in ``blobs/DIGEST``.
+        name: the rest of the path, if any.
     """
 
     def __init__(self, reader: _Reader, name: str, size_bytes: int) -> None:
@@ -153,14 +153,14 @@ class ArchiveMember:
         self._remaining_bytes = size_bytes
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the data that was not read yet, in small pieces. Raises ``StorageError``."""
+        """Yield the remaining data in chunks. Raises ``StorageError``."""
         while self._remaining_bytes:
             chunk = self._reader.read(min(self._remaining_bytes, CHUNK_BYTES))
             self._remaining_bytes -= len(chunk)
             yield chunk
 
     def data(self) -> bytes:
-        """Return all data. Raises ``StorageError``."""
+        """Read the data into memory. Raises ``StorageError``."""
         if self.size_bytes > MAX_DATA_BYTES:
             raise corrupt_error(self._reader.path, f"its member {self.folder!r} has {self.size_bytes} bytes")
         return b"".join(self.chunks())
@@ -183,7 +183,7 @@ class _Reader:
                     raise corrupt_error(self.path, "its checksum is wrong")
                 return
             yield member
-            for _ in member.chunks():  # skip what the caller did not read, but include it in the checksum
+            for _ in member.chunks():  # drain unread data, which the checksum also covers
                 pass
             self.read(len(padding(member.size_bytes)))
 
@@ -197,7 +197,7 @@ class _Reader:
         return ArchiveMember(self, member.name, member.size)
 
     def read(self, size_bytes: int) -> bytes:
-        """Return exactly this many bytes."""
+        """Read exactly ``size_bytes``."""
         data = self._file.read(size_bytes)
         if len(data) < size_bytes:
             raise corrupt_error(self.path, "its end is missing")
@@ -206,12 +206,12 @@ class _Reader:
 
 
 def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
-    """Yield the members of a backup, without the checksum.
+    """Yield a backup's members, except for the checksum.
 
-    The backup is intact only if the iteration ends without an error. So do not use anything from it before that.
+    The checksum is verified last, so do not trust any data until the iteration has completed.
 
     Raises:
-        StorageError: the file is not a backup, or is damaged.
+        StorageError: the file is corrupt or not a backup.
         UnknownFormat: it is too old or too new for this version.
         OSError: the file cannot be read.
     """
@@ -225,10 +225,10 @@ def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
 
 
 def decode_about(path: Path, member: ArchiveMember) -> About:
-    """Return what is in a backup. ``member`` is its first member.
+    """Decode the manifest from a backup's first member.
 
     Raises:
-        StorageError: the file is damaged.
+        StorageError: the file is corrupt.
         UnknownFormat: it is too old or too new for this version.
     """
     try:
@@ -240,7 +240,7 @@ def decode_about(path: Path, member: ArchiveMember) -> About:
 
 
 def check_backup(path: Path) -> Checked:
-    """Read a whole backup, and return what is in it. Raises the errors of ``read_backup``."""
+    """Verify a backup's checksum and return its summary. Raises like ``read_backup``."""
     members = read_backup(path)
     about = decode_about(path, next(members))
     blob_count = missing_count = 0
@@ -257,7 +257,7 @@ def check_backup(path: Path) -> Checked:
 
 
 def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
-    """Raise ``Rejected`` with this advice if the path exists, unless it is a backup of this cluster.
+    """Raise ``Rejected`` with the hint ``try_`` if the path exists and is not a backup of this cluster.
 
     Args:
         cluster_id: 16 hex digits.
@@ -275,26 +275,25 @@ def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
 
 @contextmanager
 def create_backup(path: Path) -> Iterator[BinaryIO]:
-    """Open a new file that gets this name at the end of the ``with`` block. After an error it is deleted.
+    """Open a temporary file that atomically replaces ``path`` on success, and is deleted on error.
 
-    Only its owner can read the file, because it may contain passwords. Call ``finish_backup`` at the end.
-
+    It is readable only by its owner, because it may contain passwords. Call ``finish_backup`` before leaving the block.
     Raises ``OSError``.
     """
-    if path.exists() and not path.is_file():  # the rename at the end would fail, or would replace /dev/null
+    if path.exists() and not path.is_file():  # the final rename would fail, or replace /dev/null
         raise OSError(errno.EISDIR if path.is_dir() else errno.EINVAL, "not a regular file", str(path))
     with replacing(path, mode=0o600, durable=True) as file:
         yield file
 
 
 def finish_backup(file: BinaryIO) -> Checked:
-    """Check what was written to a new backup. Raises the errors of ``read_backup``."""
+    """Flush and verify a newly written backup. Raises like ``read_backup``."""
     file.flush()
     return check_backup(Path(file.name))
 
 
 def read_checksum(path: Path) -> str:
-    """Return the checksum at the end of a backup, without checking it. Raises ``OSError``."""
+    """Return a backup's stored checksum without verifying it. Raises ``OSError``."""
     length = len(encode_end("0" * 64))
     with open_input(path) as file:
         file.seek(max(file.seek(0, 2) - length + _BLOCK_BYTES, 0))
@@ -302,7 +301,7 @@ def read_checksum(path: Path) -> str:
 
 
 def corrupt_error(path: Path, detail: str) -> StorageError:
-    """Return the error for a file that cannot be used."""
+    """Return the error for a corrupt or truncated backup."""
     return StorageError(
         f"{path} is not a complete backup: {detail}", try_="copy the file again, or use another backup"
     )
@@ -310,13 +309,12 @@ def corrupt_error(path: Path, detail: str) -> StorageError:
 
 @dataclass(frozen=True, slots=True)
 class RestoreSource:
-    """The backup from which a cluster is made. It must be the same for all founding members.
+    """The backup that a cluster is bootstrapped from. All initial members must use the same one.
 
     Attributes:
-        epoch: when the new cluster was planned, in Unix milliseconds. Fencing tokens begin with it, so those of two
-            clusters that were made from one file differ.
-        checksum: the checksum of the backup, in hex.
-        path: the backup.
+        epoch: when the new cluster was planned, in Unix milliseconds. It prefixes fencing tokens, so two clusters
+            restored from the same backup issue different ones.
+        checksum: the expected checksum, in hex.
         accept_loss: whether to skip corrupt task records instead of rejecting the backup.
     """
 
@@ -327,13 +325,9 @@ class RestoreSource:
 
     @classmethod
     def parse(cls, text: str, directory: Path) -> RestoreSource:
-        """Parse ``EPOCH:CHECKSUM[+accept-loss]:FILE``.
+        """Parse ``EPOCH:CHECKSUM[+accept-loss]:FILE``. Raises ``ConfigError`` if it is malformed.
 
-        Args:
-            directory: the directory of the join file that contains the word, and of the backup.
-
-        Raises:
-            ConfigError: the word has another form.
+        ``FILE`` is resolved against ``directory``, which is where the join file is.
         """
         epoch, _, rest = text.partition(":")
         checksum, _, path = rest.partition(":")
@@ -347,10 +341,10 @@ class RestoreSource:
         return f"{self.epoch}:{self.checksum}{_ACCEPT_LOSS if self.accept_loss else ''}:{self.path}"
 
     def members(self) -> Iterator[ArchiveMember]:
-        """Yield the members of the backup, as ``read_backup`` does.
+        """Like ``read_backup``, but first check that this is the expected backup.
 
         Raises:
-            StorageError: the file is missing or damaged, or is another backup.
+            StorageError: the file is missing, corrupt or a different backup.
             UnknownFormat: it is too old or too new for this version.
         """
         hint = (

@@ -1,7 +1,7 @@
-"""Make a backup of the cluster on one member, while the cluster works.
+"""Online backups, created by a single member.
 
-The state is frozen when the backup begins, and does not change while it is sent. Inputs and results are read from this
-node, or from others that have them. ``raftd.backup.archive`` defines the format.
+The state is frozen up front, so the backup is a consistent point-in-time image. Blobs are read locally or fetched from
+their holders. ``raftd.backup.archive`` defines the format.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from raftd.scheduler.state.replicated import FrozenState, State
 from raftd.scheduler.state.tables import as_task
 
 STATE_PART_BYTES = 1024 * 1024
-"""The size of the parts of the state. The format needs the size of a part before its data."""
+"""The state is streamed in parts of about this size, because tar needs a member's size before its data."""
 
 
 OpenGroup: TypeAlias = Callable[[Sequence[BlobRecord]], Awaitable[Sequence[BlobReader]]]
-"""Opens those blobs of a group that can be read (``raftd.blobs.cluster.Blobs.open_group``)."""
+"""Opens the available blobs of a group (``raftd.blobs.cluster.ClusterBlobs.open_group``)."""
 
 
 class BackupCreator:
-    """Makes backups on one member.
+    """Creates backups on a member.
 
     Args:
         state: returns the applied state.
-        refresh: waits until this node has applied all entries that are committed now. Raises ``RaftdError``.
+        refresh: a read barrier: waits until all currently committed entries are applied. Raises ``RaftdError``.
         one_machine: whether this is a local cluster.
     """
 
@@ -62,19 +62,19 @@ class BackupCreator:
     async def create(
         self, *, allow_missing: bool = False, without_results: bool = False
     ) -> AsyncGenerator[bytes, None]:
-        """Yield a backup that contains everything that was acknowledged before this call.
+        """Stream a backup that reflects every write acknowledged before this call.
 
-        Environments can contain passwords, so it has only those of tasks that have not ended.
+        Runtime environments can contain passwords, so they are included only for unfinished tasks.
 
         Args:
-            allow_missing: whether to go on if no node can send an input or a result.
-            without_results: whether to leave out the blobs that ended tasks have returned, except those that other
-                tasks may still need, and those with names. Results in the records of tasks are always included.
+            allow_missing: skip unavailable blobs instead of failing.
+            without_results: omit the result blobs of finished tasks, unless they are named or other tasks may still
+                need them. Inline results are always included.
 
         Raises:
-            BlobNotFound: no node can send some of the inputs and results, and the cluster has not deleted them.
-            DiskFull: this node has no space for copies of inputs and results that only other nodes have.
-            RaftdError: no leader answered in time.
+            BlobNotFound: some blobs are unavailable, although the cluster has not deleted them.
+            DiskFull: this node has no space to cache remote blobs.
+            RaftdError: no leader responded in time.
         """
         await self._refresh()
         state = self._state()
@@ -109,8 +109,7 @@ class BackupCreator:
         async with aclosing(self._encode_blobs(frozen, missing)) as blobs:
             async for chunk in blobs:
                 yield chunk
-        # During a long backup, a busy cluster deletes inputs and results that it does not need any more. Do not fail
-        # because of them: the same would happen to the next backup.
+        # A busy cluster garbage-collects blobs during a long backup. Tolerate that, or every retry would fail too.
         needed = list(filter(None, map(self._state().blob, missing)))
         if needed and not allow_missing:
             lost_count = sum(not record.holders for record in needed)
@@ -122,9 +121,9 @@ class BackupCreator:
         yield archive.encode_member(archive.MISSING, "".join(f"{digest}\n" for digest in missing).encode())
 
     async def _encode_blobs(self, frozen: FrozenState, missing: list[str]) -> AsyncGenerator[bytes, None]:
-        """Yield all blobs. Add the digests of those that no node can send to ``missing``."""
-        # The small ones come first. The inputs of tasks that end meanwhile are among them, and the nodes keep these
-        # only for another minute (``raftd.node.blob_gc``).
+        """Encode all blobs, appending the digests of unavailable ones to ``missing``."""
+        # Small blobs go first. They include the inputs of tasks that finish during the backup, which are retained for
+        # only another minute (``raftd.node.blob_gc``).
         for group in split_groups(_blob_records(frozen)):
             readers = await self._open_group(group)
             readable = {reader.ref for reader in readers}
@@ -156,17 +155,15 @@ def _summarize(state: State, *, without_results: bool) -> About:
 
 
 def _without_tokens(frozen: FrozenState) -> FrozenState:
-    """Remove the invitations: they contain digests of tokens. The state has no other secrets of the cluster."""
+    """Strip the invitations, whose token digests are the only cluster secrets in the state."""
     return replace(frozen, head=replace_record(frozen.head, invitations=()))
 
 
 async def _without_results(state: State, frozen: FrozenState) -> FrozenState:
-    """Remove the records of blobs to which only the results of ended tasks refer.
+    """Strip the blobs that are referenced only as results of finished tasks.
 
-    Keep the files of a job that has not ended if other tasks depend on it: they may get these files.
-
-    Args:
-        state: the state, which must not have changed since it was frozen.
+    The output files of an unfinished job are kept if it has dependents, which may receive them as inputs. ``state``
+    must not have changed since it was frozen.
     """
     indexes = state.indexes
     needed_jobs = {job_id for job_id in indexes.unfinished_jobs if indexes.has_dependents(state.jobs[job_id])}
@@ -190,7 +187,7 @@ async def _rechunk(slices: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
     part = bytearray()
     for data in slices:
         part += data
-        await asyncio.sleep(0)  # encoding a slice takes a few milliseconds, so let the node do other work
+        await asyncio.sleep(0)  # encoding a slice takes a few milliseconds, so yield to the event loop
         if len(part) >= STATE_PART_BYTES:
             yield bytes(part)
             part.clear()

@@ -1,12 +1,12 @@
-"""Put the logs of the remaining nodes together, after a majority of the disks is lost.
+"""Merging the surviving logs after a permanent loss of quorum.
 
-First, entries that contradict a commit index or a snapshot are left out. Of the other logs, the one that would win an
-election gives the last entry: highest last term, then highest index. That alone would not be enough. The paper shows
-that the winner has all committed entries only if it has won against a majority (§5.4, figure 8).
+Entries that contradict a commit index or a snapshot are discarded first. The most up-to-date remaining log (highest
+last term, then highest index) determines the last entry. That election rule alone would not be enough: the winner is
+guaranteed to have all committed entries only if it was compared with a majority (paper, §5.4 and figure 8).
 
-Going back from the last entry, a damaged entry may be taken from another log only if that log contains the same later
-entry: then everything before it is equal, too (§5.3). Never join logs by index alone. A leader that was cut off has
-entries that were replaced later.
+Walking backwards from there, a corrupt entry may be taken from another log only if the two logs share a later entry
+(the Log Matching Property, §5.3). Never merge by index alone: a partitioned leader has entries that were later
+overwritten.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from raftd.raft.types import Entry
 
 @dataclass(frozen=True, slots=True)
 class MergedLog:
-    """What to apply to get the latest state.
+    """The snapshot and entries to replay for the latest recoverable state.
 
     Attributes:
-        base: the entry whose snapshot to begin with; ``START`` for the empty state.
+        base: the last entry of the snapshot to start from; ``START`` for the empty state.
         entries: the entries after it, in order.
-        lost_index: the last entry that is missing or damaged in all logs, and without which later entries cannot be
-            applied; 0 if there is none. Then ``entries`` ends before it.
-        end_index: the last entry that any of the logs is known to have had.
+        lost_index: the last entry that is missing or corrupt in every log and blocks the replay of later ones; 0 if
+            there is none. ``entries`` stops before it.
+        end_index: the last entry that any log is known to have contained.
     """
 
     base: EntryId
@@ -38,7 +38,7 @@ class MergedLog:
 
     @property
     def last(self) -> EntryId:
-        """The last entry whose effect can be restored."""
+        """The last recoverable entry."""
         return EntryId(self.entries[-1].term, self.entries[-1].index) if self.entries else self.base
 
     def ids(self) -> set[EntryId]:
@@ -47,27 +47,27 @@ class MergedLog:
 
 
 def merge_logs(logs: Sequence[SalvagedLog], snapshots: Collection[EntryId]) -> MergedLog:
-    """Return the log that would win an election, of those that can contain all committed entries.
+    """Return the most up-to-date log that is consistent with all known commits.
 
     Args:
-        logs: the logs of the remaining nodes, at least one.
-        snapshots: the last entries of the intact snapshots. Snapshots contain only committed entries.
+        logs: the surviving logs; at least one.
+        snapshots: the last entry of each intact snapshot. Snapshots contain only committed entries.
     """
     graph = _EntryGraph(logs, snapshots)
     last = max([*graph.committed.values(), *(log.last for log in logs if graph.is_viable(log.last))])
     base, entries = graph.path_to(last)
     if base in graph.roots:
         return MergedLog(base, entries, 0, last.index)
-    # The entries after the damage cannot be applied. What is left of the logs are earlier states of them, so the same
-    # rule finds the one with all committed entries. Leave out entries that were replaced in all logs. Their term can be
-    # higher than that of the entries that have replaced them, and that can be committed (figure 8 of the paper).
+    # Nothing past the gap can be replayed. Each replayable prefix is an earlier state of its log, so the same rule
+    # finds the one with all committed entries. Exclude entries that were overwritten in every log: they can have a
+    # higher term than their replacements, which may be committed (paper, figure 8).
     candidates = graph.roots | set(filter(graph.is_viable, _surviving_entries(logs)))
     best = max(key for key in graph.replayable() if key.index < base.index and key in candidates)
     return MergedLog(*graph.path_to(best), base.index, last.index)
 
 
 def _surviving_entries(logs: Sequence[SalvagedLog]) -> set[EntryId]:
-    """Return the intact entries that were not replaced in at least one of the logs."""
+    """Return the intact entries that at least one log has not overwritten."""
     return {
         key
         for log in logs
@@ -77,7 +77,7 @@ def _surviving_entries(logs: Sequence[SalvagedLog]) -> set[EntryId]:
 
 
 class _EntryGraph:
-    """All intact entries of all logs, and their order."""
+    """The intact entries of all logs, linked to their predecessors."""
 
     def __init__(self, logs: Sequence[SalvagedLog], snapshots: Collection[EntryId]) -> None:
         self.roots = {START, *snapshots}
@@ -92,29 +92,29 @@ class _EntryGraph:
             if previous is not None:
                 self._predecessors.setdefault(key, previous)
         self._last_committed = {key.term: key.index for key in sorted(self.committed.values())}
-        """For each term, the highest index of an entry that is known to be committed."""
+        """The highest index known to be committed in each term."""
         self._term_bounds = [*self._last_committed.items()]
-        """Terms and indexes: no committed entry up to this index has a higher term."""
-        # If the entry at the commit index of a log is damaged, its term is at most that of the last entry.
+        """(Term, index) pairs: no committed entry up to that index has a higher term."""
+        # Even if the entry at a log's commit index is corrupt, the log's last term is an upper bound for its term.
         self._term_bounds += [(log.last.term, log.commit_index) for log in logs if not log.is_truncated]
         self._first_conflict: dict[int, int] = {}
-        """For each term, the lowest index of an entry that is impossible, or follows an impossible one."""
+        """The lowest index in each term whose entry, or its predecessor, is not viable."""
         for key in sorted(self._entries, key=lambda key: key.index):
             if not (self.is_viable(key) and self.is_viable(self._predecessor(key) or key)):
                 self._first_conflict.setdefault(key.term, key.index)
 
     def is_viable(self, key: EntryId) -> bool:
-        """Return whether an entry can be in one log with all committed entries, as far as that is known."""
-        # A leader never replaces its own entries. So if one of them is impossible, its later ones are, too.
+        """Return whether an entry can share a log with all entries known to be committed."""
+        # A leader never overwrites its own entries, so a conflict also rules out the rest of its term.
         if key.term in self._first_conflict and key.index >= self._first_conflict[key.term]:
             return False
-        # In a log, the terms never decrease.
+        # Terms never decrease within a log.
         if any(key.index <= index and key.term > term for term, index in self._term_bounds):
             return False
         return not any(key.index >= index and key.term < term for term, index in self._last_committed.items())
 
     def path_to(self, last: EntryId) -> tuple[EntryId, tuple[Entry, ...]]:
-        """Return the entries up to ``last``, and what is before them: a snapshot, or an entry that is damaged."""
+        """Walk back from ``last``. Return where the walk stopped (a root or a lost entry) and the entries after it."""
         entries: list[Entry] = []
         key = last
         while key not in self.roots and key in self._entries:
@@ -123,7 +123,7 @@ class _EntryGraph:
         return key, tuple(reversed(entries))
 
     def replayable(self) -> set[EntryId]:
-        """Return all entries up to which nothing is missing."""
+        """Return all entries that are reachable from a root without a gap."""
         result = set(self.roots)
         for key in sorted(self._entries, key=lambda key: key.index):
             if self._predecessor(key) in result:
@@ -131,10 +131,10 @@ class _EntryGraph:
         return result
 
     def _predecessor(self, key: EntryId) -> EntryId | None:
-        """Return the entry before this one in every log that contains this one; None if that is not known."""
+        """Return an entry's predecessor, which is the same in every log, or None if it is unknown."""
         if key in self._predecessors:
             return self._predecessors[key]
-        # A leader never replaces its own entries. So an entry of the same leader must be the one.
+        # A leader never overwrites its own entries, so a preceding entry of the same term must be the predecessor.
         same_leader = EntryId(key.term, key.index - 1)
         if same_leader in self._entries or same_leader in self.roots:
             return same_leader

@@ -1,8 +1,8 @@
-"""Make a backup from what is left of a cluster after a majority of its disks is lost. Nothing on the disks is changed.
+"""Disaster recovery: build a backup from the surviving data directories after a permanent loss of quorum.
 
-``raftd.backup.log_merge`` puts the logs together. The result is applied to the newest intact snapshot, and becomes a
-backup like that of a running cluster (``raftd.backup.create``). A new cluster can be made from it. If an entry cannot be
-applied, the backup has the state before this entry.
+The directories are not modified. Their logs are merged (``raftd.backup.log_merge``) and replayed on top of the newest
+intact snapshot. The result is written as an ordinary backup (``raftd.backup.create``), which can be restored into a new
+cluster. Replay stops before an entry that fails to apply.
 """
 
 from __future__ import annotations
@@ -44,28 +44,27 @@ from raftd.storage.identity import Identity, read_identity
 from raftd.storage.snapshot_files import MAX_BLOCK_BYTES, open_snapshot
 
 MAX_LISTED = 20
-"""How many tasks, blobs or entries to name. ``-o json`` has all of them."""
+"""The maximum number of tasks, blobs or entries in the text report. ``-o json`` lists all of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What was recovered, and what is missing.
+    """A recovery report.
 
     Attributes:
-        index: the last entry that was recovered.
-        last_date_ms: when it was written, by the clock of the leader, in Unix milliseconds.
-        commit_index: the entries up to this one are known to be committed.
-        end_index: the last entry that any of the logs is known to have had.
-        failure: why the entry after ``index`` cannot be applied; empty if there is no such entry.
-        left_out: what this entry and the later ones contain, by index.
-        lost_nodes: the members whose directories were not given.
-        unusable: the members that cannot start from the given directories, and why. If a directory is a copy, its node
-            may still start from the original.
-        other_logs: the members whose logs end with other entries, which may be the right ones; and the tasks that each
-            of these directories alone gives.
-        tasks_without_files: the ids of tasks whose inputs or results are missing.
-        missing_names: the names of missing blobs, for those that users have named.
-        backup: what is in the backup; None after a dry run.
+        index: the last recovered entry.
+        last_date_ms: its timestamp by the leader's clock, in Unix milliseconds.
+        commit_index: the highest index known to be committed.
+        end_index: the last entry that any log is known to have contained.
+        failure: the error from applying the entry after ``index``, if any.
+        left_out: summaries of that entry and all later ones, by index.
+        lost_nodes: the members whose directories were not provided.
+        unusable: the members that cannot start from their directories, with reasons. If a directory is a copy, the
+            original may still be usable.
+        other_logs: the members whose logs diverge but could be correct, with the task counts that each would yield.
+        tasks_without_files: the ids of tasks with missing inputs or results.
+        missing_names: the user-assigned names of missing blobs.
+        backup: the summary of the written backup; None after a dry run.
     """
 
     index: int
@@ -89,7 +88,7 @@ class Recovery:
         return {**fields, **asdict(self.counts), "text": self.text()}
 
     def text(self) -> str:
-        """Say what is certain and what is not."""
+        """Return the human-readable report."""
         at = datetime.fromtimestamp(self.last_date_ms / 1000, UTC).astimezone()
         headline = f"All entries up to {self.index:,} are here; the last is from {at:%Y-%m-%d %H:%M:%S}."
         lines = [
@@ -97,7 +96,7 @@ class Recovery:
             f"{_describe_counts(self.counts)}.",
         ]
         if self.failure:
-            # Each start of the members that has failed has added a no-op.
+            # Hide the no-op that each failed restart appended.
             rows = [f"  {index}: {summary}" for index, summary in self.left_out.items() if summary != NO_OP]
             lines.append(f"warning: {self.failure}. It is left out, with all later entries:")
             lines += rows[:MAX_LISTED]
@@ -146,18 +145,18 @@ def _abbreviate(names: Sequence[str]) -> str:
 def recover(
     directories: Sequence[Path], into: Path | None, *, accept_loss: bool = False, force: bool = False
 ) -> Recovery:
-    """Write a backup with the latest state that the data directories of a cluster still contain.
+    """Write a backup of the latest state that can be recovered from a cluster's data directories.
 
     Args:
-        directories: the data directories that are left, of members and workers. Their nodes must be stopped.
-        into: the backup; None to write nothing.
-        accept_loss: whether to go on if an entry is damaged or missing in all logs, or cannot be applied. Then all
-            later entries are lost.
-        force: whether to go on if the directories seem to be enough for a normal start.
+        directories: the surviving member and worker directories. Their nodes must be stopped.
+        into: the backup path; None for a dry run.
+        accept_loss: continue if an entry is corrupt or missing in every log, or fails to apply. All later entries are
+            lost.
+        force: continue even if a normal restart appears to be possible.
 
     Raises:
-        ConfigError, WrongIdentity: the directories do not fit together.
-        StorageError: a normal start is enough, something is lost, or a directory cannot be read.
+        ConfigError, WrongIdentity: the directories are not a valid set.
+        StorageError: recovery is unnecessary, would lose data, or cannot read a directory.
         UnknownFormat: the directories are too old or too new for this version.
     """
     try:
@@ -174,9 +173,7 @@ def _recover(
     identities: dict[str, Identity] = {}
     for directory in map(str, directories):
         check_initialised(fs, directory)
-        identities[directory] = read_identity(
-            fs, directory
-        )  # refuses other formats before a lock writes anything
+        identities[directory] = read_identity(fs, directory)  # reject unknown formats before locking
     with ExitStack() as locks:
         for directory in identities:
             if fs.exists(f"{directory}/{LOCK_FILE}"):
@@ -229,7 +226,7 @@ def _recover(
 
 
 def _check_identities(identities: Mapping[str, Identity]) -> None:
-    """Refuse directories of different clusters, and copies of the same one."""
+    """Reject directories from different clusters, and multiple copies of one store."""
     seen: dict[int, str] = {}
     first, *_ = identities.items()
     for path, identity in identities.items():
@@ -248,7 +245,7 @@ def _check_identities(identities: Mapping[str, Identity]) -> None:
 
 
 def _merge(stores: list[SalvagedStore], accept_loss: bool) -> MergedLog:
-    """Return what to apply. Use snapshots of a node whose state was wrong only if nothing else is left."""
+    """Merge the logs, using the snapshots of diverged nodes only as a last resort."""
     logs = [store.log for store in stores]
     merged = merge_logs(logs, [key for store in stores if not store.has_diverged for key in store.snapshots])
     diverged = [store for store in stores if store.has_diverged and store.snapshots]
@@ -265,20 +262,20 @@ def _merge(stores: list[SalvagedStore], accept_loss: bool) -> MergedLog:
 def _find_divergent(
     fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: MergedLog, commit_index: int
 ) -> dict[str, queries.TaskCounts]:
-    """Return ``Recovery.other_logs``."""
+    """Compute ``Recovery.other_logs``."""
     counts = {}
     for store in stores:
         own = merge_logs([store.log], store.snapshots)
         shared = max((key.index for key in own.ids() & merged.ids()), default=own.last.index)
-        # Entries that differ from committed ones are wrong, unless this log has committed them, too. That can happen
-        # after an old copy of a directory has voted.
+        # Entries that conflict with committed ones are invalid, unless this log also committed them, which is possible
+        # if a stale copy of a directory has voted.
         if shared < own.last.index and not store.log.commit_index <= shared < commit_index:
             counts[store.identity.name] = queries.counts(_apply(fs, [store], own, own.last.index)[0].state)
     return counts
 
 
 def _find_unusable(stores: Sequence[SalvagedStore], committed: InitialState) -> dict[str, str]:
-    """Return the members that cannot start from these directories, and why."""
+    """Compute ``Recovery.unusable``."""
     reasons = {store.identity.name: store.start_error for store in stores if store.start_error}
     for store, other in permutations(stores, 2):
         if (
@@ -299,7 +296,7 @@ def _find_unusable(stores: Sequence[SalvagedStore], committed: InitialState) -> 
 def _check_majority(
     stores: Sequence[SalvagedStore], unusable: Container[str], configuration: Configuration
 ) -> None:
-    """Refuse a recovery if the nodes can elect a leader: they know more than any backup."""
+    """Reject the recovery if the usable nodes form a quorum: restarting them preserves more than any backup."""
     identities = [store.identity for store in stores]
     usable = {node.store_id: node.name for node in identities if node.name not in unusable}
     if has_quorum(configuration, usable):
@@ -311,7 +308,7 @@ def _check_majority(
 
 
 def _check_loss(stores: Sequence[SalvagedStore], merged: MergedLog, failure: EntryFailed | None) -> None:
-    """Stop if something is lost that these disks had."""
+    """Raise ``StorageError`` if the recovery would lose entries that these disks once held."""
     if failure is not None:
         raise StorageError(
             f"{failure.message}. So entries {failure.index:,} to {merged.end_index:,} cannot be recovered",
@@ -337,16 +334,16 @@ def _check_loss(stores: Sequence[SalvagedStore], merged: MergedLog, failure: Ent
 def _apply(
     fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: MergedLog, index: int
 ) -> tuple[InitialState, EntryFailed | None]:
-    """Return the state after the entry with this index. If an entry fails, return the state before it, and why."""
+    """Replay the log up to ``index``. If an entry fails, return the state before it along with the error."""
     try:
         return replay_committed(_load_base(fs, stores, merged), merged.entries, index), None
     except EntryFailed as failure:
-        # The entry may have changed a part of the state before it failed. So begin again.
+        # The failed entry may have been partially applied, so replay from scratch.
         return replay_committed(_load_base(fs, stores, merged), merged.entries, failure.index - 1), failure
 
 
 def _load_base(fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: MergedLog) -> InitialState:
-    """Return the state and the members before the chosen entries."""
+    """Load the state and configuration at ``merged.base``."""
     state, configuration = State(), Configuration(())
     trusted_first = sorted(stores, key=lambda store: store.has_diverged)
     path = next(
@@ -363,7 +360,7 @@ def _load_base(fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: M
 
 
 def _summarize(entry: Entry) -> str:
-    """Return the commands in an entry, and whose work they submit."""
+    """Summarize an entry's commands, including the titles and owners of submissions."""
     try:
         parts = [summarize_entry(entry)]
         commands = decode_batch(entry.data).commands if entry.type is EntryType.NORMAL and entry.data else ()
@@ -378,17 +375,17 @@ def _summarize(entry: Entry) -> str:
 
 
 class _OfflineBlobs:
-    """Reads inputs and results from the data directories.
+    """Reads blobs from the data directories of stopped nodes.
 
     Attributes:
-        missing: the keys of the blobs that none of the directories has.
+        missing: the keys of the requested blobs that no directory contains.
     """
 
     def __init__(self, fs: SalvageFileSystem, directories: Sequence[Path]) -> None:
         self._directories = [directory / BLOBS_DIRECTORY for directory in directories]
         self._packs: list[PackStore] = []
         for directory in self._directories:
-            with suppress(StorageError):  # the tasks are more important than blobs that cannot be read
+            with suppress(StorageError):  # unreadable blobs must not prevent recovering the tasks
                 self._packs.append(PackStore(fs, f"{directory}/packs", read_only=True))
         self.missing: set[int] = set()
 
@@ -400,7 +397,7 @@ class _OfflineBlobs:
         for packs in self._packs:
             for data in packs.read([ref.digest]).values():
                 return BlobReader(ref, data)
-        # A copy that a node has fetched for its own use is a file, even if it is small.
+        # Cached copies are files, even if they are small.
         for directory in self._directories:
             if (download := open_offline(directory, ref.digest)) is not None:
                 return BlobReader(ref, download=download)
@@ -409,7 +406,7 @@ class _OfflineBlobs:
 
 
 async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -> Checked | None:
-    """Write the backup and return what is in it; or only read everything for it, to find what is missing."""
+    """Write the backup and return its summary. A dry run still reads everything, to detect missing blobs."""
     creator = BackupCreator(lambda: state, _skip_refresh, blobs.open_group, one_machine=False)
     async with aclosing(creator.create(allow_missing=True)) as chunks:
         if into is None:
@@ -429,11 +426,11 @@ async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -
 
 
 async def _skip_refresh() -> None:
-    """Do not wait: the state does not change any more."""
+    """Do nothing: the recovered state is final, so it needs no read barrier."""
 
 
 def _tasks_without_files(state: State, missing: set[int]) -> tuple[str, ...]:
-    """Return the ids of the tasks that need any of these blobs."""
+    """Return the ids of the tasks that reference a missing blob."""
     if not missing:
         return ()
     return tuple(

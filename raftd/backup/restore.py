@@ -1,8 +1,8 @@
-"""Create the store of a founding node from a backup.
+"""Restoring a backup into the stores of a new cluster's initial members.
 
-All members of the new cluster read the same file, and compute the same first state from it. Each writes this state as a
-snapshot, before its store is complete. So no member can vote without the backup: otherwise, two empty members could
-elect a leader, and the tasks in the backup would be lost.
+Every member derives the same initial state from the same file, and writes it as a snapshot before its store is
+complete. No member can therefore vote without the backup. Otherwise two empty members could elect a leader, and the
+restored tasks would be lost.
 """
 
 from __future__ import annotations
@@ -36,27 +36,25 @@ from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
 from raftd.storage.snapshot_files import open_snapshots
 
 _Blobs = Iterable[tuple[str, int, Iterable[bytes]]]
-"""The digest, the size and the pieces of each blob."""
+"""(Digest, size, chunks) for each blob."""
 
 
 def restore_backup(
     fs: FileSystem, data_dir: Path, source: RestoreSource, genesis: Genesis, term: int
 ) -> None:
-    """Write the blobs and the first snapshot of a founding member. All of it is durable on return.
+    """Durably write an initial member's blobs and first snapshot.
 
     Args:
-        fs: the file system.
         data_dir: the data directory, which has no identity yet.
-        source: the backup.
-        genesis: the id and the members of the new cluster.
-        term: the term of the snapshot.
+        genesis: the new cluster's id and members.
+        term: the snapshot's term.
 
     Raises:
-        StorageError: the backup is missing or damaged, is not the expected one, or the disk has failed.
+        StorageError: the backup is missing, corrupt or not the expected one, or the disk has failed.
         UnknownFormat: the backup is too old or too new for this version.
         OSError: a file cannot be written.
     """
-    # Delete what an interrupted creation has left. Otherwise, each further try would need more space on the disk.
+    # Clean up after an interrupted restore, so that retries do not leak disk space.
     for name in (BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY):
         with suppress(FileNotFoundError):
             shutil.rmtree(data_dir / name)
@@ -66,10 +64,11 @@ def restore_backup(
 
 
 def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.Checked:
-    """Return what is in a backup, after doing in memory all that a founding member does with it.
+    """Validate a backup by restoring it in memory, and return its summary.
 
-    Anybody can give a file the right checksum, so ``archive.check_backup`` alone does not show that it can be used.
-    Raises the errors of ``archive.read_backup``. Corrupt task records raise ``StorageError`` unless ``accept_loss``.
+    Anyone can produce a valid checksum, so ``archive.check_backup`` alone does not prove that a backup is usable.
+
+    Raises like ``archive.read_backup``. Corrupt task records raise ``StorageError`` unless ``accept_loss`` is set.
     """
     summary = archive.check_backup(path)
     genesis = Genesis(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
@@ -80,7 +79,7 @@ def check_restorable(path: Path, *, accept_loss: bool = False) -> archive.Checke
             raise ValueError("its log index is not valid")
     except (UnknownFormat, MemoryError):
         raise
-    except Exception as error:  # records that contradict each other can fail anywhere in the state machine
+    except Exception as error:  # inconsistent records can fail anywhere in the state machine
         raise archive.corrupt_error(path, f"its contents cannot be restored: {str(error)!r:.200}") from error
     _check_loss(source, lost_count)
     return replace(summary, lost_task_count=lost_count)
@@ -120,7 +119,7 @@ def _initial_state(
 
 
 def _check_blobs(blobs: _Blobs) -> set[str]:
-    """Return the digests of blobs. Raises ``InvalidRequest`` if one is too large, or has other contents."""
+    """Verify blobs and return their digests. Raises ``InvalidRequest`` if one is oversized or corrupt."""
     digests: set[str] = set()
     for digest, size_bytes, chunks in blobs:
         check_size(size_bytes, DEFAULT_MAX_BLOB_BYTES)
@@ -133,7 +132,7 @@ def _check_blobs(blobs: _Blobs) -> set[str]:
 
 
 def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
-    """Store blobs on this node. Return their digests."""
+    """Store blobs locally and return their digests."""
     directory = data_dir / BLOBS_DIRECTORY
     disk, packs = DiskBlobs(directory), PackStore(fs, str(directory / "packs"))
     stored: set[str] = set()
@@ -163,10 +162,7 @@ def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
 
 
 def _write_snapshot(fs: FileSystem, data_dir: Path, state: FrozenState, term: int) -> None:
-    """Write the state as if another node had sent it.
-
-    The log is empty. When the node starts, it sees that the log ends before the snapshot, and continues after it.
-    """
+    """Write the state as a received snapshot, so that the node installs it over its empty log at startup."""
     genesis = state.head.genesis
     voters = tuple(member.store_id for member in genesis.members if member.voter)
     snapshots = open_snapshots(fs, str(data_dir / SNAPSHOT_DIRECTORY), genesis.cluster_id)

@@ -1,10 +1,8 @@
-"""Read what is left of the log of a node that is stopped. Nothing is changed on the disk.
+"""Read-only salvage of a stopped node's possibly corrupt log.
 
-A node refuses a log with damage (``raftd.storage.replay``), because other nodes can send it everything. If a majority
-of the disks is lost, they cannot. Then this module reads everything that is intact, also after damage, and ``choice``
-puts the logs of several nodes together.
-
-If one flipped bit explains the damage of a record, the bit is corrected.
+Normally a corrupt log is rejected (``raftd.storage.replay``), because peers can resend everything. After a permanent
+loss of quorum they cannot, so this module extracts every intact record, including those past the corruption, and
+corrects single-bit errors. ``log_merge`` then combines the results from several nodes.
 """
 
 from __future__ import annotations
@@ -35,9 +33,9 @@ from raftd.storage.wal import LogEnd, check_end, read_mark
 
 @dataclass(frozen=True, slots=True, order=True)
 class EntryId:
-    """Identifies an entry in all logs of a cluster. The log with the highest last id wins an election (paper, §5.4.1).
+    """Identifies an entry across a cluster's logs. Ids are ordered by the up-to-date rule (paper, §5.4.1).
 
-    If two logs contain an entry with the same id, then all entries before it are equal, too (§5.3).
+    Two logs that share an entry id are identical up to that entry (the Log Matching Property, §5.3).
     """
 
     term: int
@@ -45,11 +43,11 @@ class EntryId:
 
 
 START = EntryId(0, 0)
-"""What is before entry 1."""
+"""The predecessor of entry 1."""
 
 
 class SalvagedEntry(NamedTuple):
-    """An intact entry, and the id of the entry before it; None if that one is damaged."""
+    """An intact entry and its predecessor's id, which is None if it was lost to corruption."""
 
     entry: Entry
     previous: EntryId | None
@@ -57,18 +55,18 @@ class SalvagedEntry(NamedTuple):
 
 @dataclass(slots=True)
 class SalvagedLog:
-    """What is left of one log.
+    """Everything that could be salvaged from one log.
 
     Attributes:
-        last: the last entry that the log is known to have had. The entry itself may be damaged.
-        entries: the intact entries, also those that were replaced later.
-        corrected: entries in which a flipped bit was corrected. An intact copy in another log is better.
-        replaced: those of the entries that a later leader has replaced.
-        committed: entries that are known to be committed, by index.
+        last: the last entry that the log is known to have contained. The entry itself may be corrupt.
+        entries: the intact entries, including overwritten ones.
+        corrected: entries that needed a single-bit correction. An intact copy in another log takes precedence.
+        replaced: the entries that a later leader overwrote.
+        committed: entries known to be committed, by index.
         commit_index: the highest commit index in the log.
-        intact: the log as a node would read it when it starts; None if the log is damaged.
-        damage: what the damage is; empty if there is none.
-        is_truncated: whether there may have been further entries after ``last``.
+        intact: the result of a normal replay; None if the log is corrupt.
+        corruption: the error message from that replay, if any.
+        is_truncated: whether entries after ``last`` may have been lost.
     """
 
     last: EntryId = START
@@ -85,7 +83,7 @@ class SalvagedLog:
 def salvage_log(
     fs: FileSystem, directory: str, *, cluster_id: int, store_id: int, mark_path: str
 ) -> SalvagedLog:
-    """Read the log in a directory, as far as it is intact. The arguments are those of ``wal.open_log``."""
+    """Read the intact parts of a log. See ``wal.open_log`` for the arguments."""
     try:
         mark = read_mark(fs, mark_path)
     except OSError:
@@ -114,20 +112,20 @@ def _from_intact(log: RecoveredLog) -> SalvagedLog:
 
 
 class _Reader:
-    """Reads the segments of one damaged log."""
+    """Scans the segments of a corrupt log."""
 
     def __init__(self, fs: FileSystem, directory: str, ids: tuple[int, int]) -> None:
         self._fs = fs
         self._directory = directory
         self._ids = ids
         self._surviving: list[EntryId] = []
-        """The intact entries that were not replaced, in order."""
+        """The intact entries that have not been overwritten, in order."""
         self._terms = {0: 0}
-        """The terms of the entries in the log, by index, as far as they are known. Those after the last are old."""
+        """The known terms, by index. Those past the last entry are stale."""
         self.log = SalvagedLog()
 
     def read_all(self, mark: LogEnd | None) -> None:
-        """Read all segments. ``mark`` is where the log ended when the node last acknowledged something."""
+        """Read all segments. ``mark`` is the end mark, which reveals a lost tail."""
         end, seal_chain, is_sealed = LogEnd(0, 0, 0), 0, False
         for name in list_names(self._fs, self._directory):
             if (numbers := parse_segment_name(name)) is None:
@@ -139,7 +137,7 @@ class _Reader:
             if header is None or (header.sequence, header.previous_chain) != (end.sequence + 1, seal_chain):
                 self._mark_gap()
             if header is not None:
-                # The header says which entry was the last one when this segment was created.
+                # The header identifies the log's last entry at the time of the rollover.
                 self._set_last(EntryId(header.previous_term, first_index - 1))
             offset, seal_chain, is_sealed = self._read_records(raw, chain)
             end = LogEnd(sequence, offset, self.log.last.index)
@@ -149,7 +147,7 @@ class _Reader:
             self._mark_gap()
 
     def _read_header(self, raw: bytes) -> tuple[SegmentHeader | None, int | None, bytes]:
-        """Return the header of a segment, its checksum, and the segment, perhaps with a corrected bit."""
+        """Return the header, its checksum and the segment, correcting a single-bit error if necessary."""
         for segment in (raw, correct_header(raw)):
             try:
                 header, chain = decode_header(segment or b"")
@@ -160,7 +158,7 @@ class _Reader:
         return None, None, raw
 
     def _read_records(self, raw: bytes, header_chain: int | None) -> tuple[int, int, bool]:
-        """Read the records of a segment. Return where they end, the checksum of the seal, and whether there is one."""
+        """Read a segment's records. Return the end offset, the seal's checksum and whether the seal is present."""
         cursor = find_record(raw, SECTOR_BYTES) if header_chain is None else (SECTOR_BYTES, 1, header_chain)
         while cursor is not None:
             offset, number, chain = cursor
@@ -182,7 +180,7 @@ class _Reader:
         return len(raw), 0, False
 
     def _apply(self, record: WalRecord, entries: list[SalvagedEntry]) -> None:
-        """Add the content of a record; its entries are added to ``entries``."""
+        """Apply a record, appending its entries to ``entries``."""
         if record.base is not None:
             index, term = record.base
             self._set_last(EntryId(term, index))
@@ -198,7 +196,7 @@ class _Reader:
                 self.log.committed[commit_index] = EntryId(self._terms[commit_index], commit_index)
 
     def _append(self, key: EntryId) -> None:
-        """Note an entry. It replaces all entries from its index on."""
+        """Append an entry, overwriting all entries from its index on."""
         while self._surviving and self._surviving[-1].index >= key.index:
             self.log.replaced.add(self._surviving.pop())
         self._surviving.append(key)
@@ -206,18 +204,17 @@ class _Reader:
         self._set_last(key)
 
     def _set_last(self, last: EntryId) -> None:
-        """Note which entry is the last one now."""
         self._terms[last.index] = last.term
         self.log.last, self.log.is_truncated = last, False
 
     def _mark_gap(self) -> None:
-        """Note that something is missing here. It may have replaced any of the entries before it."""
+        """Record a gap. The lost records may have overwritten any earlier entry."""
         self._terms = {0: 0}
         self.log.is_truncated = True
 
 
 def list_names(fs: FileSystem, directory: str) -> list[str]:
-    """Return the names in a directory, sorted; none if it is missing or cannot be read."""
+    """Return a sorted directory listing, or an empty list if the directory is missing or unreadable."""
     try:
         return fs.listdir(directory)
     except OSError:

@@ -1,4 +1,4 @@
-"""Read what is left of the data directory of a member that is stopped. Nothing is changed on the disk."""
+"""Read-only salvage of a stopped member's data directory."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from raftd.storage.start_history import StartHistory
 
 @dataclass(frozen=True, slots=True)
 class SalvagedStore:
-    """What is left of the store of one member.
+    """Everything that could be salvaged from one member's store.
 
     Attributes:
-        snapshots: the paths of the intact snapshots, by the last entry that each of them contains.
-        start_error: why a node does not start from this directory; empty if it does.
-        has_diverged: whether the node has ended because its state was wrong. Then its snapshots can be wrong, too;
-            its log is as good as any other.
-        is_moved: whether the directory is a copy from which the node starts only with ``--moved``.
-        starts: the starts that the directory knows; None if they cannot be used.
+        snapshots: the paths of the intact snapshots, keyed by their last entry.
+        start_error: why a node cannot start from this directory; empty if it can.
+        has_diverged: whether the node exited because its state diverged. If so, its snapshots are suspect, but its log
+            is as reliable as any other.
+        is_moved: whether the directory is a copy that requires ``--moved``.
+        starts: the start history; None if it is unusable.
     """
 
     path: str
@@ -39,7 +39,7 @@ class SalvagedStore:
 
 
 def salvage_store(fs: FileSystem, path: str, identity: Identity) -> SalvagedStore:
-    """Read the log and the snapshots in a data directory, as far as they are intact."""
+    """Read the intact parts of a data directory's log and snapshots."""
     snapshots: dict[EntryId, str] = {}
     newest: Snapshot | None = None
     received, reason = False, ""
@@ -55,7 +55,7 @@ def salvage_store(fs: FileSystem, path: str, identity: Identity) -> SalvagedStor
                 reader.close()
             snapshots[EntryId(newest.term, newest.index)] = file
         except StorageError as error:
-            reason = error.message  # only damage of the last snapshot matters, because it is the newest one
+            reason = error.message  # only the newest snapshot, which sorts last, can prevent startup
     log = salvage_log(
         fs,
         f"{path}/{LOG_DIRECTORY}",

@@ -1,8 +1,7 @@
-"""Blobs: bytes that are too large for the log, stored under their digest on several nodes.
+"""Replicated, content-addressed storage for data that is too large for the log.
 
-Which blobs exist and which nodes hold them is replicated state, in ``raftd.scheduler.rules.blob_records``. When to
-copy or delete one is decided in ``raftd.leader.blob_repair``, ``raftd.leader.decommission`` and
-``raftd.node.blob_gc``.
+Blob metadata is part of the replicated state (``raftd.scheduler.rules.blob_records``). The policies for repair and
+deletion are in ``raftd.leader.blob_repair``, ``raftd.leader.decommission`` and ``raftd.node.blob_gc``.
 
-Read ``cluster`` first, then ``local``.
+Start with ``cluster``, then ``local``.
 """

@@ -1,17 +1,17 @@
-"""The blobs of the whole cluster, as one node stores, reads and copies them. Members and workers do this alike.
+"""Cluster-wide blob access for members and workers: replication, fetching and repair.
 
-The *directory* is the replicated list of all blobs and of the nodes that have a copy, the *holders*. Blobs travel
-between nodes in groups, and a large blob is a group of one (``raftd.blobs.local``).
+The *directory* is the replicated list of all blobs and their *holders*, the nodes that store a replica. Blobs are
+transferred in groups; a large blob is a group of one (``raftd.blobs.local``).
 
 An attempt stores a blob in three steps:
 
-1. The log records that the attempt needs the blob (``Task.stored``). From then on, no node deletes a copy of it until
-   the attempt has ended. No time is involved: the node may be cut off or paused for any time after each step.
-2. A majority of the voters writes the blob to disk.
-3. The log records these holders. From then on, the leader replaces the copies of holders that leave the cluster.
+1. Log the intent (``Task.stored``), which protects all replicas from garbage collection until the attempt finishes.
+   This makes no timing assumptions: the node may be partitioned or paused indefinitely after any step.
+2. Write the blob to disk on a quorum.
+3. Log the holders. From then on, the leader re-replicates the blob when a holder leaves the cluster.
 
-All other callers skip the first step. The copies are renewed during the second one (``raftd.blobs.quorum_write``), and the
-caller must record the holders right after it (``raftd.node.blob_gc``).
+Other callers skip step 1. Their replicas are kept alive by renewals during step 2 (``raftd.blobs.quorum_write``), and
+they must record the holders immediately afterwards (``raftd.node.blob_gc``).
 """
 
 from __future__ import annotations
@@ -67,20 +67,20 @@ T = TypeVar("T")
 DEFAULT_TIMEOUTS = TransferTimeouts()
 
 STALL_COOLDOWN_S = 10.0
-"""If a transfer to a node has stalled, prefer other nodes for this long."""
+"""How long a node is deprioritized after a transfer to it stalls."""
 
 MAX_CONCURRENT_BATCHES = 2
-"""How many batches are stored at the same time: one can be on its way while another one is written."""
+"""The pipeline depth: one batch can be in transit while another is written to disk."""
 
 
 class PeerBlobs(Protocol):
-    """The blobs on other nodes, by node name. All methods raise ``RaftdError``, and note their progress."""
+    """Blob RPCs to other nodes, addressed by name. All methods report progress and may raise ``RaftdError``."""
 
     async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
-        """Send a group to a node. Wait until that node has verified, pinned and synced it."""
+        """Send a group, and wait until the node has verified, pinned and synced it."""
 
     def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
-        """Yield those blobs of a group that a node has. Yield empty pieces while it verifies a file."""
+        """Stream the requested blobs that the node has. Empty chunks are keepalives while it verifies a file."""
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Call ``ClusterBlobs.hold`` on a member."""
@@ -90,40 +90,40 @@ class PeerBlobs(Protocol):
 
 
 class BlobDirectory(Protocol):
-    """The directory, as this node knows it."""
+    """This node's view of the blob directory and the cluster membership."""
 
     def record(self, digest: str) -> BlobRecord | None:
-        """Return what this node knows about a blob; None if it does not know the blob. The leader may know more."""
+        """Return a blob's local, possibly stale record, or None if it is unknown."""
 
     async def latest_record(self, digest: str) -> BlobRecord | None:
-        """Return what the leader knows about a blob. Raises a retryable ``RaftdError`` if it does not answer."""
+        """Fetch a blob's record from the leader. Raises a retryable ``RaftdError`` if it is unreachable."""
 
     def voters(self) -> Sequence[str]:
         """Return the names of the voters."""
 
     def next_voters(self) -> Sequence[str]:
-        """Return the names of the voters after the changes that the leader prepares; without any, the present ones."""
+        """Return the voters after any pending membership changes."""
 
     def members(self) -> Sequence[str]:
-        """Return the names of the voters and the learners."""
+        """Return the names of all voters and learners."""
 
     def is_up(self, node: str) -> bool:
-        """Return whether a node can probably be reached. Such nodes are tried first."""
+        """Return whether a node is believed to be reachable. Such nodes are tried first."""
 
 
 RecordHolders: TypeAlias = Callable[[BlobRef, Sequence[str], int], Awaitable[None]]
-"""Records in the log which nodes have a blob, or that the running attempt of the task with this id will store it.
+"""Logs a blob's holders, or that the given task's running attempt intends to store it.
 
-After a ``RaftdError`` it is not known whether this has happened. It is safe to try again.
+After a ``RaftdError`` the outcome is unknown, but it is safe to retry.
 """
 
 DropReplicas: TypeAlias = Callable[[Sequence[str]], Awaitable[None]]
-"""Records in the log that this member does not have the blobs with these digests. Raises ``RaftdError``."""
+"""Removes this member from the holders of the given digests, through the log. Raises ``RaftdError``."""
 
 
 @dataclass(slots=True)
 class _Batch:
-    """Small blobs of several callers that are stored together."""
+    """Small blobs from concurrent callers, coalesced into one quorum write."""
 
     write: MonitoredTask[tuple[str, ...]] = field(init=False)
     blobs: list[Blob] = field(default_factory=list)
@@ -132,7 +132,7 @@ class _Batch:
 
 @dataclass(slots=True)
 class _Flight:
-    """The transfer of a blob to this node, which all callers that need the blob share."""
+    """An in-flight fetch, shared by all callers that need the blob."""
 
     transfer: MonitoredTask[None]
     waiter_count: int = 0
@@ -140,18 +140,18 @@ class _Flight:
 
 @dataclass(slots=True, eq=False)
 class _Upload:
-    """A blob that an attempt is storing, and how many of its bytes were sent to each node."""
+    """The per-node progress of a blob that an attempt is storing."""
 
     size_bytes: int
     sent_bytes: Counter[str] = field(default_factory=Counter)
 
 
 class ClusterBlobs:
-    """Stores blobs on a majority of the voters, and reads them from any node that has them.
+    """Writes blobs to a quorum, and reads them from any holder.
 
     Args:
-        name: the name of this node.
-        drop: None for a worker. It can disappear at any time, so it is never a holder, and may evict all its copies.
+        name: this node's name.
+        drop: None for a worker. Workers are ephemeral, so they are never holders and may evict any blob.
     """
 
     def __init__(
@@ -172,7 +172,7 @@ class ClusterBlobs:
         self._drop = drop
         self._timeouts = timeouts
         self._uploads: dict[_Upload, int] = {}
-        """What the attempts on this node are storing, each with the id of its task."""
+        """Maps each upload in progress to its task id."""
         self._open_batch: _Batch | None = None
         self._batch_permits = asyncio.Semaphore(MAX_CONCURRENT_BATCHES)
         self._write_count = 0
@@ -182,21 +182,21 @@ class ClusterBlobs:
     # --- storing --------------------------------------------------------------------------------------------------
 
     async def store(self, contents: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
-        """Store blobs. Return their references, in the same order, and the holders. Raises like ``replicate``."""
+        """Store blobs. Return their references, in order, and their holders. Raises like ``replicate``."""
         blobs = [await self.local.ingest(data) for data in contents]
         return [blob.ref for blob in blobs], await self.replicate(blobs)
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
-        """Store a blob of a task's running attempt, and add it to the directory.
+        """Store a blob for a task's running attempt, and add it to the directory.
 
         Raises:
-            RaftdError: too few voters could be reached, or there is no leader. It is safe to try again.
+            RaftdError: there is no quorum or no leader. It is safe to retry.
         """
         return await self._publish(await self.local.ingest(data), task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
-        """Store a file in the same way. Also raises ``OSError`` if it cannot be read, or is not a regular file."""
-        # A device or a pipe might never end.
+        """Like ``put``, but for a file. Also raises ``OSError`` unless it is a readable regular file."""
+        # A device or pipe might never reach EOF.
         if not stat.S_ISREG(mode := (await asyncio.to_thread(path.stat)).st_mode):
             raise OSError(errno.EINVAL, f"it is not a regular file (mode {mode:o})", str(path))
         with await asyncio.to_thread(path.open, "rb") as file:
@@ -205,7 +205,7 @@ class ClusterBlobs:
         return await self._publish(blob, task_id)
 
     async def _publish(self, blob: Blob, task_id: int) -> BlobRef:
-        """Take the three steps."""
+        """Log the intent, replicate the blob and log its holders."""
         upload = _Upload(blob.ref.size_bytes)
         self._uploads[upload] = task_id
         try:
@@ -218,7 +218,7 @@ class ClusterBlobs:
         return blob.ref
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:
-        """Return how many bytes of what a task is storing were sent to a majority, and how many there are in all."""
+        """Return the bytes sent to a quorum and the total bytes of a task's current uploads."""
         quorum = quorum_size(self.directory.voters())
         uploads = [upload for upload, owner in self._uploads.items() if owner == task_id]
         sent = [sorted(upload.sent_bytes.values()) for upload in uploads]
@@ -228,20 +228,20 @@ class ClusterBlobs:
     async def replicate(
         self, blobs: Sequence[Blob], sent_bytes: Counter[str] | None = None
     ) -> tuple[str, ...]:
-        """Store blobs on a majority of the voters. Return the names of the nodes that have all of them.
+        """Write blobs to a quorum. Return the nodes that store all of them.
 
-        While some small blobs are being stored, further ones collect in a batch. So everything that arrives within a
-        few milliseconds shares one call to each holder, and one fsync.
+        Small blobs are batched while earlier writes are in flight, so those that arrive within a few milliseconds share
+        one RPC and one fsync per holder.
 
         Args:
-            sent_bytes: counts how much of a large blob was sent to each node.
+            sent_bytes: updated with a large blob's per-node progress.
 
         Raises:
-            NotEnoughReplicas: too few voters have stored them. It is safe to try again.
-            DiskFull: the disks of too many voters are full.
+            NotEnoughReplicas: no quorum stored them. It is safe to retry.
+            DiskFull: too many voters are out of disk space.
         """
         if not all(is_small(blob.ref) for blob in blobs):
-            # In a batch, a large blob would delay the small ones, and could not be cancelled.
+            # A batched large blob would delay the small ones and could not be cancelled.
             return await self._push_quorum(
                 blobs, Counter() if sent_bytes is None else sent_bytes, self._timeouts.stall_s
             )
@@ -272,9 +272,9 @@ class ClusterBlobs:
         return await self._write_quorum([blob.ref for blob in blobs], push, sent_bytes, stall_s)
 
     async def replicate_existing(self, ref: BlobRef) -> tuple[str, ...]:
-        """Let a majority of the voters hold a blob that the cluster seems to have, so that a client need not send it.
+        """Deduplicate an upload by replicating the cluster's existing copy of the blob to a quorum.
 
-        Return the holders; none if the client must send it.
+        Return the holders, or an empty tuple if the client must upload the data.
         """
         record = self.directory.record(ref.digest) or BlobRecord(ref, ())
         if record.ref != ref or not (record.holders or self.local.stat(ref.digest)):
@@ -299,7 +299,7 @@ class ClusterBlobs:
     ) -> tuple[str, ...]:
         voters, next_voters = self.directory.voters(), self.directory.next_voters()
         if sum(map(self._is_healthy, next_voters)) < quorum_size(next_voters):
-            next_voters = voters  # otherwise each store would wait for a node that is down
+            next_voters = voters  # otherwise every write would wait for a node that is down
         candidates = self._rank_nodes(list(dict.fromkeys((*voters, *next_voters))), preferred)
         write = QuorumWrite(store, partial(self.renew_on, refs=refs), candidates, sent_bytes, self._timeouts)
         with self.local.protect(refs):
@@ -314,12 +314,12 @@ class ClusterBlobs:
         raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), counted, write.failures)
 
     def _is_healthy(self, name: str) -> bool:
-        """Return whether a node will probably answer."""
+        """Return whether a node is likely to respond."""
         in_cooldown = self._cooldown_until_s.get(name, 0.0) > asyncio.get_running_loop().time()
         return name == self._name or (self.directory.is_up(name) and not in_cooldown)
 
     def _rank_nodes(self, names: Sequence[str], preferred: Collection[str]) -> list[str]:
-        """Sort nodes for a round. Among equally good ones, each round begins with another."""
+        """Order the candidates for a quorum write, breaking ties round-robin."""
         self._write_count += 1
         first = self._write_count % max(len(names), 1)
         return sorted(
@@ -346,7 +346,7 @@ class ClusterBlobs:
         sent_bytes[name] = sum(blob.ref.size_bytes for blob in blobs)
 
     async def renew_on(self, name: str, refs: Sequence[BlobRef]) -> None:
-        """Let a member keep its new copies for another while. Raises ``BlobNotFound``, ``Unavailable``."""
+        """Extend the GC grace period of a member's new replicas. Raises ``BlobNotFound``, ``Unavailable``."""
         for first in range(0, len(refs), GROUP_COUNT):
             if name == self._name:
                 await self.local.renew(refs[first : first + GROUP_COUNT])
@@ -356,14 +356,14 @@ class ClusterBlobs:
     # --- verifying and repairing ----------------------------------------------------------------------------------
 
     async def hold(self, group: Sequence[BlobRecord]) -> dict[str, str]:
-        """Verify this member's copies of a group of blobs, fetch those that it lacks, and pin all of them.
+        """Verify this member's replicas of a group, fetch the missing ones, and pin them all.
 
-        If it is recorded as the holder of a blob and cannot get a copy, it takes itself off the holders.
+        If the member cannot recover a replica that it is recorded as holding, it removes itself from the holders.
 
         Returns:
-            By digest, why this has failed.
+            An error message for each digest that failed.
         """
-        # A member that is not a holder often has a good copy, because a task has read the blob there.
+        # Non-holders often have an intact cached copy, because a task has read the blob there.
         others = list(filter(self.directory.is_up, self.directory.members()))
         missing = {record.ref: replace(record, holders=(*record.holders, *others)) for record in group}
         try:
@@ -380,7 +380,7 @@ class ClusterBlobs:
                 len(lost),
                 next(iter(errors.values())),
             )
-            with suppress(RaftdError):  # there is no leader; the next cleanup tries again
+            with suppress(RaftdError):  # no leader; the next GC pass retries
                 await self._drop(lost)
         return {ref.digest: error.message for ref, error in errors.items()}
 
@@ -391,13 +391,13 @@ class ClusterBlobs:
             return {}
         blobs, errors = await self._pull(group)
         await self.local.write(blobs)
-        # Read them back, as ``pin`` does for a file. Otherwise a disk that can only write would stay a holder.
+        # Read them back, as ``pin`` does for files, so that a node whose reads fail does not remain a holder.
         readable = {ref for ref, _ in await self.local.load(ref.digest for ref, _ in blobs)}
         return errors | {ref: BlobUnreadable(ref.digest) for ref, _ in blobs if ref not in readable}
 
     async def hold_on(self, name: str, group: Sequence[BlobRecord]) -> dict[str, str]:
-        """Call ``hold`` on any member. Raises ``RaftdError`` if it does not answer, or makes no progress."""
-        timeout_s = 2 * self._timeouts.timeout_s  # the member may itself wait for a holder that has stalled
+        """Run ``hold`` on any member. Raises ``RaftdError`` if it is unreachable or stalls."""
+        timeout_s = 2 * self._timeouts.timeout_s  # the member may itself be waiting for a stalled holder
         try:
             return await with_stall_timeout(
                 self.hold(group) if name == self._name else self._peers.hold(name, group), timeout_s
@@ -406,7 +406,7 @@ class ClusterBlobs:
             raise PeerUnreachable(f"{name} made no progress for {timeout_s:g} s") from None
 
     async def unreachable_members(self) -> dict[str, str]:
-        """Ask all other members. Return the error for each that does not answer, by name."""
+        """Probe all other members. Return an error message for each unreachable one, by name."""
         errors = {}
 
         async def probe(name: str) -> None:
@@ -419,10 +419,10 @@ class ClusterBlobs:
         await asyncio.gather(*(probe(name) for name in self.directory.members() if name != self._name))
         return errors
 
-    # --- reading many blobs ---------------------------------------------------------------------------------------
+    # --- bulk reads -----------------------------------------------------------------------------------------------
 
     async def read(self, digests: Collection[str]) -> dict[str, bytes]:
-        """Return the bytes of small blobs, by digest. Leave out what cannot be read now."""
+        """Return the contents of small blobs by digest, omitting any that are unavailable."""
         blobs = await self.local.load(digests)
         missing = set(digests).difference(blob.ref.digest for blob in blobs)
         for group in split_groups(filter(None, map(self.directory.record, sorted(missing)))):
@@ -430,29 +430,29 @@ class ClusterBlobs:
         return {ref.digest: data for ref, data in blobs if data is not None}
 
     async def open_group(self, group: Sequence[BlobRecord]) -> list[BlobReader]:
-        """Open a group of blobs, even if the directory no longer lists them. Leave out what cannot be read now.
+        """Open a group of blobs, even if the directory no longer lists them. Unavailable ones are omitted.
 
         Raises:
-            DiskFull: this node has no space for its copy of a large blob.
+            DiskFull: this node has no space to cache a large blob.
         """
-        # The holders may have changed since the caller got these records.
+        # The caller's records may have stale holders.
         group = [self.directory.record(record.ref.digest) or record for record in group]
-        with suppress(BlobNotFound):  # the file on this node was damaged, and counts as missing now
+        with suppress(BlobNotFound):  # the local file was bad and is now treated as missing
             return [await self.local.open(blob) for blob in (await self._load(group))[0]]
         return [await self.local.open(blob) for blob in (await self._pull(group))[0]]
 
     async def _load(self, group: Sequence[BlobRecord]) -> tuple[list[Blob], dict[BlobRef, RaftdError]]:
-        """Like ``_pull``, but look on this node first."""
+        """Like ``_pull``, but prefer local copies."""
         local = await self.local.load(record.ref.digest for record in group)
         refs = {blob.ref for blob in local}
         pulled, errors = await self._pull([record for record in group if record.ref not in refs])
         return local + pulled, errors
 
     async def _pull(self, group: Sequence[BlobRecord]) -> tuple[list[Blob], dict[BlobRef, RaftdError]]:
-        """Get a group of blobs from their other holders. Return those that have arrived, and why the others have not.
+        """Fetch a group from remote holders. Return the blobs received, and an error for each of the rest.
 
         Raises:
-            DiskFull: this node has no space for a large blob. Another holder would not help.
+            DiskFull: this node has no space for a large blob, so trying another holder would not help.
         """
         blobs: list[Blob] = []
         missing: dict[BlobRef, dict[str, RaftdError]] = {record.ref: {} for record in group}
@@ -464,7 +464,7 @@ class ClusterBlobs:
                 continue
             failure: RaftdError = BlobNotFound("it has no copy")
             try:
-                # If the connection of this node is slow, all holders seem to stall. So the last one gets more time.
+                # If our own link is slow, every holder appears to stall, so give the last one more time.
                 timeout_s = self._timeouts.timeout_s if name == names[-1] else self._timeouts.stall_s
                 blobs += await self._pull_from(name, records, timeout_s)
             except DiskFull:
@@ -479,7 +479,7 @@ class ClusterBlobs:
         return blobs, {ref: _fetch_error(ref, failures) for ref, failures in missing.items()}
 
     async def _pull_from(self, name: str, group: Sequence[BlobRecord], timeout_s: float) -> list[Blob]:
-        """Raises ``PeerUnreachable`` if the other node stops sending, and ``BlobNotFound``."""
+        """Fetch a group from one node. Raises ``PeerUnreachable`` if it stalls, or ``BlobNotFound``."""
 
         async def pulled() -> AsyncGenerator[Chunk, None]:
             try:
@@ -487,7 +487,7 @@ class ClusterBlobs:
                     async for chunk in chunks:
                         yield chunk
             except RaftdError as error:
-                # If the disk of that node has failed, for example, another holder can still send the blobs.
+                # Convert remote errors, such as a disk failure, so that the caller fails over to another holder.
                 raise (PeerUnreachable if error.retryable else BlobNotFound)(error.message) from error
 
         async def receive() -> list[Blob]:
@@ -499,14 +499,14 @@ class ClusterBlobs:
         except TimeoutError:
             raise PeerUnreachable(f"{name} sent nothing for {timeout_s:.3g} s") from None
 
-    # --- keeping one blob on this node ----------------------------------------------------------------------------
+    # --- fetching a single blob -----------------------------------------------------------------------------------
 
     async def fetch(self, digest: str) -> Path:
-        """Return the path of a copy on this node that was just verified. Raises like ``ensure``."""
+        """Return the path of a freshly verified local copy. Raises like ``ensure``."""
         return await self._ensure_verified(digest, self.local.path)
 
     async def open(self, digest: str) -> BlobReader:
-        """Open a copy on this node that was just verified. Raises like ``ensure``."""
+        """Open a freshly verified local copy. Raises like ``ensure``."""
         return await self._ensure_verified(digest, self._open_local)
 
     async def _open_local(self, digest: str) -> BlobReader:
@@ -519,22 +519,22 @@ class ClusterBlobs:
         try:
             return await verify(digest)
         except BlobNotFound:
-            # The copy on this node was damaged, and counts as missing now.
+            # The local copy was bad and is now treated as missing, so fetch it again.
             await self.ensure(digest)
             return await verify(digest)
 
     async def ensure(self, digest: str) -> None:
-        """Copy a blob to this node if it is not here. Concurrent calls for one blob share one transfer.
+        """Fetch a blob unless it is already local. Concurrent calls for the same blob share one transfer.
 
-        Raises ``BlobNotFound`` if no node has the blob, ``PeerUnreachable`` if a node that may have it does not
-        respond, ``BadDigest``, ``DiskFull``, ``StorageError``.
+        Raises ``BlobNotFound`` if no node has the blob, and ``PeerUnreachable`` if a possible holder is unreachable.
+        Also raises ``BadDigest``, ``DiskFull``, ``StorageError``.
         """
         await self.local.retry_unreadable([digest])
         if self.local.stat(digest) is None:
             await self._single_flight(digest, partial(self._locate_and_fetch, digest))
 
     async def _single_flight(self, digest: str, transfer: Callable[[], Coroutine[None, None, None]]) -> None:
-        """Wait for the transfer of a blob to this node. Start it unless another caller has done so."""
+        """Join the in-flight transfer of a blob, or start one."""
         flight = self._flights.get(digest)
         if flight is None:
             flight = self._flights[digest] = _Flight(MonitoredTask(transfer()))
@@ -547,7 +547,7 @@ class ClusterBlobs:
         finally:
             flight.waiter_count -= 1
             if not flight.waiter_count and not flight.transfer.task.done():
-                # All requests for this blob were cancelled, so cancel the transfer. A later request starts a new one.
+                # The last waiter was cancelled. Abort the transfer; a later request starts a new one.
                 self._remove_flight(digest, flight)
                 flight.transfer.task.cancel()
 
@@ -556,10 +556,10 @@ class ClusterBlobs:
             del self._flights[digest]
 
     async def _locate_and_fetch(self, digest: str) -> None:
-        """Copy a blob from a node that has it.
+        """Look up a blob's holders and fetch it.
 
-        This node may not know the latest record of the blob: an attempt can start before this node has applied the
-        entry that records its input. So ask the leader before raising ``BlobNotFound``.
+        The local record may be stale, because an attempt can start before this node has applied the entry that records
+        its input. The leader is therefore consulted before raising ``BlobNotFound``.
         """
         if (cached := self.directory.record(digest)) is not None:
             with suppress(BlobNotFound):
@@ -575,8 +575,7 @@ class ClusterBlobs:
         blobs, errors = await self._pull([record])
         if errors:
             raise errors[record.ref]
-        # If the record lists this node, the cluster relies on this node's replica, which was lost or damaged. So pin
-        # the new copy: it must not be evicted like a cached one.
+        # If this node is a recorded holder, the new copy replaces a lost or corrupt replica and must not be evicted.
         await self.local.write(blobs, pinned=self._name in record.holders)
 
 
@@ -587,7 +586,7 @@ def _fetch_error(ref: BlobRef, failures: dict[str, RaftdError]) -> RaftdError:
 
 
 async def _read_frames(file: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:
-    """Yield this many bytes of a file, even if the file grows meanwhile."""
+    """Yield the first ``size_bytes`` of a file, even if it grows in the meantime."""
     while size_bytes > 0 and (frame := await asyncio.to_thread(file.read, min(MAX_FRAME_BYTES, size_bytes))):
         yield frame
         size_bytes -= len(frame)

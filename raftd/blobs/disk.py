@@ -1,22 +1,21 @@
-"""Blobs in files of their own: store, verify, read and evict them. Small ones are in ``packs`` instead.
+"""File-per-blob storage with verification and an LRU cache. Small replicas are stored in ``packs`` instead.
 
-These functions block; see ``local`` for coroutines.
+This module blocks on disk I/O; ``local`` is the async interface.
 
 ::
 
     BLOBS/pinned/DIGEST      replicas that the cluster relies on; never evicted
-    BLOBS/cache/DIGEST       copies for local use; if they need too much space, the least recently used are deleted
-    BLOBS/temp/N             uploads in progress; removed at startup
-    BLOBS/quarantine/DIGEST  corrupt copies, kept for inspection until the next start, or until the disk is full
+    BLOBS/cache/DIGEST       copies for local use; evicted in LRU order
+    BLOBS/temp/N             uploads in progress; deleted at startup
+    BLOBS/quarantine/DIGEST  corrupt files, kept for inspection until the next startup or until the disk is full
 
-The directory of a file says whether the blob is pinned, so this is known after a restart. An upload is verified and
-synced before its file gets its final name, and is acknowledged after the directory was synced too. A blob is verified
-again each time before it is read.
+A file's directory encodes whether it is pinned, so pins survive restarts. An upload is verified and synced, renamed
+into place, and acknowledged only after a directory fsync. Blobs are verified again before every read.
 
-A file is *corrupt* if its bytes have the wrong digest, and *unreadable* if reading it fails. A read error may be
-transient, so an unreadable file stays where it is. ``stat`` hides it until it has been verified again.
+A file is *corrupt* if it does not match its digest, and *unreadable* if reading it fails. Read errors may be transient,
+so an unreadable file stays in place, but ``stat`` hides it until it has been verified again.
 
-A cached copy that gets pinned also keeps its old name until the next start: a task may be about to open that path.
+Pinning a cached file leaves a hard link at its old path until the next startup, as a task may be about to open it.
 """
 
 from __future__ import annotations
@@ -59,16 +58,16 @@ log = logging.getLogger(__name__)
 
 DEFAULT_CACHE_BYTES = 1024**3
 HEADROOM_BYTES = 64 * 1024 * 1024
-"""Blobs leave this much space on the disk free for the log. Without space for its log, a node cannot work."""
+"""Disk space reserved for the log, without which the node cannot make progress."""
 SYNC_INTERVAL_BYTES = 16 * 1024 * 1024
-"""An upload is synced in steps of this size. One fsync of gigabytes would show no progress for minutes."""
+"""Uploads are synced incrementally, because a single fsync of gigabytes would look like a stall for minutes."""
 EVICTION_GRACE_MS = 60_000
-"""A cached copy that was used more recently than this is not evicted: a task may be about to open its path."""
+"""How long a cached file is exempt from eviction after use, because a task may be about to open it."""
 
 
 @dataclass(frozen=True, slots=True)
 class BlobStat:
-    """A blob on this node."""
+    """The metadata of a local blob."""
 
     ref: BlobRef
     pinned: bool
@@ -87,7 +86,7 @@ def _monotonic_ms() -> int:
 
 
 def sync_fd(fd: int) -> None:
-    """Write a file's bytes to the medium. On macOS fsync only reaches the drive's cache, so F_FULLFSYNC is used."""
+    """Flush a file to stable storage. macOS needs F_FULLFSYNC, because its fsync stops at the drive's cache."""
     if sys.platform == "darwin":
         fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
     else:
@@ -95,7 +94,7 @@ def sync_fd(fd: int) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable."""
+    """Make a directory's entries durable."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -109,7 +108,7 @@ DISK_FULL_HINT = (
 
 
 def storage_error(action: str, error: OSError) -> StorageError | Unavailable:
-    """Return the error of this project for a failed disk operation."""
+    """Convert an I/O error to a ``RaftdError``."""
     if is_exhausted(error):
         return Unavailable(
             f"{action} failed: {error.strerror}",
@@ -121,10 +120,7 @@ def storage_error(action: str, error: OSError) -> StorageError | Unavailable:
 
 
 def write_error(action: str, error: OSError) -> StorageError | Unavailable:
-    """Return the error of this project for a failed write.
-
-    It is ``DiskFull`` if the disk is full, so that the caller can use another node.
-    """
+    """Like ``storage_error``, but return ``DiskFull`` for a full disk, so that the caller can try another node."""
     if _is_disk_full(error):
         return DiskFull(f"{action} failed: {error.strerror}", try_=DISK_FULL_HINT)
     return storage_error(action, error)
@@ -135,17 +131,16 @@ def _is_disk_full(error: OSError) -> bool:
 
 
 class Upload:
-    """Receives one blob. Call ``commit`` or ``abort`` at the end. Several threads can use it.
+    """An incoming blob. Finish it with ``commit`` or ``abort``. Thread-safe.
 
     Args:
-        path: the temporary file, created here.
-        publish: function that moves the synced file to its final place. Its arguments are the path, the reference, and
-            whether the blob is pinned.
-        sync: writes a file descriptor's bytes to the medium.
-        check_space: raises ``DiskFull`` unless this many further bytes may be written.
+        path: the temporary file to create.
+        publish: called with (path, ref, pinned) to move the synced file into place.
+        sync: flushes a file descriptor to stable storage.
+        check_space: raises ``DiskFull`` unless that many more bytes may be written.
         digest: the expected digest, if known.
         size_bytes: the expected size, if known.
-        limit_bytes: the largest allowed size.
+        limit_bytes: the maximum size.
     """
 
     def __init__(
@@ -173,9 +168,9 @@ class Upload:
         self.received_bytes = 0
 
     def write(self, frame: bytes) -> None:
-        """Append a frame (a piece of the blob).
+        """Append a frame.
 
-        Raises ``ContentMismatch`` if the blob is longer than announced, ``PayloadTooLarge``, ``DiskFull``,
+        Raises ``ContentMismatch`` if the blob exceeds its declared size. Also raises ``PayloadTooLarge``, ``DiskFull``,
         ``StorageError``.
         """
         with self._lock:
@@ -187,7 +182,7 @@ class Upload:
                 raise ContentMismatch(f"received more than the announced {self._expected_bytes} bytes")
             self._hash.update(frame)
             view = memoryview(frame)
-            self._check_space(len(frame))  # other uploads may have taken the space since this one began
+            self._check_space(len(frame))  # concurrent uploads may have used up the space
             try:
                 while view:
                     view = view[os.write(self._fd, view) :]
@@ -199,10 +194,7 @@ class Upload:
             record_progress()
 
     def commit(self, *, pinned: bool) -> BlobRef:
-        """Verify the blob and store it durably.
-
-        Raises ``ContentMismatch``, ``DiskFull``, ``StorageError``.
-        """
+        """Verify the blob and store it durably. Raises ``ContentMismatch``, ``DiskFull``, ``StorageError``."""
         with self._lock:
             if self._fd is None:
                 raise ValueError("the upload has ended")
@@ -229,17 +221,16 @@ class Upload:
 
 
 class DiskBlobs:
-    """The blobs of one data directory. Any thread may use it.
+    """A data directory's blob files. Thread-safe.
 
     Args:
         path: the ``blobs`` directory, created if necessary. Only one process may use it.
-        cache_limit_bytes: the largest total size of the copies that are not pinned. Above it, the least recently used
-            ones are deleted.
-        max_blob_bytes: the largest blob that this node accepts.
-        sync: writes a file descriptor's bytes to the medium.
-        clock_ms: returns monotonic milliseconds, to know which copies were used recently.
-        headroom_bytes: how much of the disk must stay free.
-        free_bytes: returns the free space of the disk.
+        cache_limit_bytes: the maximum total size of unpinned files.
+        max_blob_bytes: the maximum size of one blob.
+        sync: flushes a file descriptor to stable storage.
+        clock_ms: the monotonic clock for last-use times.
+        headroom_bytes: the disk space to keep free.
+        free_bytes: returns the free disk space.
         open_file: opens a blob file for unbuffered reading.
     """
 
@@ -259,7 +250,7 @@ class DiskBlobs:
         self._free_bytes = free_bytes
         self._spare_bytes = headroom_bytes
         self.bad_replica_count = 0
-        """How many corrupt, unreadable or missing files were found."""
+        """The number of corrupt, unreadable or missing files detected."""
         self.max_blob_bytes = max_blob_bytes
         self._sync = sync
         self._cache_limit_bytes = cache_limit_bytes
@@ -269,14 +260,14 @@ class DiskBlobs:
         self._temp = path / "temp"
         self._quarantine = path / "quarantine"
         self._lock = threading.RLock()
-        """Held during disk operations, which can take long. So the event loop must not wait for this lock."""
+        """Held across slow disk I/O, so the event loop must never acquire it."""
         self._files: dict[str, _FileInfo] = {}
-        """The blobs on this node, by digest. Reading it needs no lock: it changes one entry at a time."""
+        """The local files by digest. Every update is a single atomic dict operation, so readers need no lock."""
         self._cached: dict[str, None] = {}
         """Unpinned blobs, least recently used first."""
         self.cached_bytes = 0
         self._latest_ns = 0
-        """The latest modification time of all blob files."""
+        """The highest mtime of any blob file."""
         self._upload_count = 0
         try:
             self._load(path)
@@ -286,11 +277,7 @@ class DiskBlobs:
     # Storing blobs.
 
     def begin(self, *, digest: str | None = None, size_bytes: int | None = None) -> Upload:
-        """Start an upload.
-
-        Args:
-            digest: the expected digest, if known.
-            size_bytes: the expected size, if known.
+        """Start an upload, given its expected digest and size if known.
 
         Raises ``BadDigest``, ``PayloadTooLarge``, ``DiskFull``, ``StorageError``.
         """
@@ -312,16 +299,16 @@ class DiskBlobs:
             raise write_error("storing a blob", error) from error
 
     def check_upload(self, digest: str | None, size_bytes: int | None) -> None:
-        """Raise the error with which ``begin`` would refuse an upload."""
+        """Run the admission checks of ``begin`` without starting an upload."""
         if digest is not None:
             check_digest(digest)
         if size_bytes is not None:
             self._check_space(size_bytes, check_size(size_bytes, self.max_blob_bytes))
 
     def _check_space(self, size_bytes: int | None, write_bytes: int) -> None:
-        """Raise ``DiskFull`` unless a blob of this size may write further bytes. First delete what is not needed."""
-        # A small file is the cached input of a task, such as its environment. Tasks should still start when large blobs
-        # have filled the disk, so it may use half of the reserve.
+        """Ensure space for ``write_bytes`` more of a blob, evicting files if necessary, or raise ``DiskFull``."""
+        # Small files are cached task inputs, such as runtime environments. They may use half the headroom, so that
+        # tasks can still start when large blobs have filled the disk.
         is_small = size_bytes is not None and size_bytes <= SMALL_BLOB_BYTES
         needed_bytes = write_bytes + self._spare_bytes // (2 if is_small else 1)
         try:
@@ -341,7 +328,7 @@ class DiskBlobs:
     def put(
         self, data: bytes, *, digest: str | None = None, size_bytes: int | None = None, pinned: bool = True
     ) -> BlobRef:
-        """Store bytes durably. The arguments are those of ``begin``. Raises like ``Upload``."""
+        """Durably store an in-memory blob. See ``begin`` for the arguments. Raises like ``Upload``."""
         upload = self.begin(digest=digest, size_bytes=len(data) if size_bytes is None else size_bytes)
         try:
             for frame in split_frames(data):
@@ -353,16 +340,16 @@ class DiskBlobs:
     # Reading blobs.
 
     def open(self, digest: str) -> Download:
-        """Open a blob for reading. The whole blob is verified before this returns.
+        """Verify a whole blob and open it for reading.
 
-        Raises ``BlobNotFound`` if the blob is missing, corrupt or unreadable, ``BadDigest``, ``StorageError``.
+        Raises ``BlobNotFound`` if it is missing, corrupt or unreadable. Also raises ``BadDigest``, ``StorageError``.
         """
         download, path = self._open(digest)
         self._touch(digest, path)
         return download
 
     def verify(self, digest: str) -> None:
-        """Verify a blob. This does not count as a use, so unused blobs can be deleted. Raises like ``open``."""
+        """Verify a blob without updating its last-use time. Raises like ``open``."""
         self._open(digest)[0].close()
 
     def _open(self, digest: str) -> tuple[Download, Path]:
@@ -397,16 +384,13 @@ class DiskBlobs:
                 self.bad_replica_count += 1
 
     def read(self, digest: str) -> Iterator[bytes]:
-        """Yield the frames (pieces) of a blob. Raises like ``open``."""
+        """Yield a blob's frames. Raises like ``open``."""
         with self.open(digest) as download:
             while frame := download.read():
                 yield frame
 
     def path(self, digest: str) -> Path:
-        """Verify a blob and return its path. A cached copy is not evicted for a minute.
-
-        Raises like ``open``.
-        """
+        """Verify a blob and return its path, which is safe from eviction for a minute. Raises like ``open``."""
         self.open(digest).close()
         with self._lock:
             info = self._files.get(digest)
@@ -415,7 +399,7 @@ class DiskBlobs:
             return self._path_for(digest, info.pinned)
 
     def stat(self, digest: str) -> BlobStat | None:
-        """Return the size of a blob and whether it is pinned; None if it is missing or unreadable. Does not block."""
+        """Return a blob's metadata, or None if it is missing or unreadable. Does not block."""
         info = self._files.get(check_digest(digest))
         return (
             BlobStat(BlobRef(digest, info.size_bytes), info.pinned)
@@ -428,14 +412,14 @@ class DiskBlobs:
         return (info := self._files.get(digest)) is not None and info.is_unreadable
 
     def idle(self, for_ms: int) -> Iterable[tuple[str, int]]:
-        """Return the blobs that were not used for this long, each with the time of its last use. Does not block."""
+        """Return (digest, last-use time) for each blob unused for at least ``for_ms``. Does not block."""
         cutoff_ms = self._clock_ms() - for_ms
         return [
             (digest, info.used_ms) for digest, info in self._files.copy().items() if info.used_ms <= cutoff_ms
         ]
 
     def list(self) -> list[BlobStat]:
-        """Return every blob on this node, readable or not, sorted by digest. Does not block."""
+        """Return all local blobs, including unreadable ones, sorted by digest. Does not block."""
         files = self._files.copy()
         return [
             BlobStat(BlobRef(digest, files[digest].size_bytes), files[digest].pinned)
@@ -443,11 +427,11 @@ class DiskBlobs:
         ]
 
     def total(self) -> tuple[int, int]:
-        """Return the number of blobs on this node, and their size in bytes. Does not block."""
+        """Return the blob count and the total size in bytes. Does not block."""
         files = self._files.copy()
         return len(files), sum([info.size_bytes for info in files.values()])
 
-    # Changes of stored blobs.
+    # Pinning and deleting blobs.
 
     def pin(self, digest: str) -> BlobRef:
         """Verify a blob, and pin it so that it is never evicted. Raises like ``open``."""
@@ -455,7 +439,7 @@ class DiskBlobs:
         return self._move(digest, pinned=True)
 
     def renew(self, digest: str) -> bool:
-        """Let a pinned blob count as used just now. Return whether it is here, and pinned."""
+        """Refresh a pinned blob's last-use time. Return False if it is missing or not pinned."""
         with self._lock:
             if (info := self._files.get(digest)) is None or not info.pinned:
                 return False
@@ -463,20 +447,20 @@ class DiskBlobs:
             return True
 
     def unpin(self, digest: str) -> None:
-        """Turn a pinned replica into a cached copy, which may be evicted. Raises ``BlobNotFound``, ``StorageError``."""
+        """Demote a replica to an evictable cached copy. Raises ``BlobNotFound``, ``StorageError``."""
         self._move(digest, pinned=False)
         with self._lock:
             self._evict(self._cache_limit_bytes)
 
     def delete_unchanged(self, blobs: Iterable[tuple[str, int]]) -> None:
-        """Delete blobs, except those that were stored or read since ``idle`` returned them."""
+        """Delete blobs, unless they have been written or read since ``idle`` listed them."""
         for digest, used_ms in blobs:
             with self._lock:
                 if (info := self._files.get(digest)) is not None and info.used_ms == used_ms:
                     self.delete(digest)
 
     def delete(self, digest: str) -> bool:
-        """Remove a blob, pinned or not. Return whether it was on this node."""
+        """Delete a blob, pinned or not. Return whether it existed."""
         check_digest(digest)
         with self._lock:
             info = self._files.get(digest)
@@ -493,7 +477,7 @@ class DiskBlobs:
             return True
 
     def _update_index(self, digest: str, info: _FileInfo | None) -> None:
-        """Record that a blob was just used. If ``info`` is None, record that the blob is no longer on this node."""
+        """Set a blob's index entry and make it the most recently used, or remove it if ``info`` is None."""
         previous = self._files.get(digest)
         if previous is not None and not previous.pinned:
             del self._cached[digest]
@@ -515,8 +499,8 @@ class DiskBlobs:
         self._empty_quarantine()
         sync_directory(path.parent)
         sync_directory(path)
-        # An earlier process may have crashed before it synced this directory. Without this, a power failure could still
-        # remove files that this process reports as stored.
+        # An earlier process may have crashed before syncing this directory, in which case a power failure could still
+        # lose files that we report as durable.
         sync_directory(self._pinned)
         now_ms = self._clock_ms()
         files: list[tuple[int, str, _FileInfo]] = []
@@ -527,8 +511,8 @@ class DiskBlobs:
                 except RaftdError:
                     continue
                 status = file.stat()
-                # Without this, a worker that restarts often would never find an idle copy. The time of a pinned file
-                # does not show its last use.
+                # Restore the age from the mtime, or a worker that restarts often would never see an idle file. Only
+                # cached files track their last use in the mtime.
                 age_ms = 0 if pinned else (time.time_ns() - status.st_mtime_ns) // 1_000_000
                 used_ms = now_ms - max(age_ms, EVICTION_GRACE_MS)
                 files.append((status.st_mtime_ns, digest, _FileInfo(status.st_size, pinned, used_ms)))
@@ -567,7 +551,7 @@ class DiskBlobs:
                 self._bump_mtime(path)
 
     def _bump_mtime(self, path: Path) -> None:
-        """Give a file the latest modification time of all blobs. After a restart, the times show the order of use."""
+        """Give a file the highest mtime of all blobs, which preserves the LRU order across restarts."""
         self._latest_ns = max(self._latest_ns + 1, time.time_ns())
         with suppress(OSError):
             os.utime(path, ns=(self._latest_ns, self._latest_ns))
@@ -575,7 +559,7 @@ class DiskBlobs:
     def _publish(self, temp: Path, ref: BlobRef, pinned: bool) -> None:
         with self._lock:
             old = self._files.get(ref.digest)
-            # Replace an existing copy too, in its place: it may be damaged, and the new one was just verified.
+            # Overwrite any existing file in place: it may be corrupt, whereas the new one was just verified.
             info = _FileInfo(ref.size_bytes, pinned if old is None else old.pinned, self._clock_ms())
             path = self._path_for(ref.digest, info.pinned)
             os.replace(temp, path)
@@ -598,9 +582,7 @@ class DiskBlobs:
                 try:
                     if not (pinned and _link(source, target)):
                         os.replace(source, target)
-                        source.unlink(
-                            missing_ok=True
-                        )  # if both were names of one file, ``replace`` has done nothing
+                        source.unlink(missing_ok=True)  # renaming between hard links is a no-op
                     sync_directory(target.parent)
                     sync_directory(source.parent)
                 except OSError as error:
@@ -620,9 +602,9 @@ class DiskBlobs:
                     return
 
     def _quarantine_replica(self, digest: str, inode: int | None) -> None:
-        """Forget a copy that is corrupt or missing, and move a corrupt file to quarantine.
+        """Remove a corrupt or missing replica from the index, and quarantine its file if there is one.
 
-        ``inode`` identifies the damaged file; it is None if the file is missing.
+        ``inode`` identifies the corrupt file, or is None if the file is missing.
         """
         with self._lock:
             info = self._files.get(digest)
@@ -630,7 +612,7 @@ class DiskBlobs:
                 return
             path = self._path_for(digest, info.pinned)
             try:
-                # A valid copy may have replaced the damaged file in the meantime.
+                # A valid file may have replaced the corrupt one in the meantime.
                 if path.exists() and path.stat().st_ino != inode:
                     return
                 self._update_index(digest, None)
@@ -647,7 +629,7 @@ class DiskBlobs:
 
 
 def _link(source: Path, target: Path) -> bool:
-    """Give a file a second name. Return False if the file system cannot do that."""
+    """Try to create a hard link. Return False on failure, since not all file systems support them."""
     try:
         os.link(source, target)
     except OSError:

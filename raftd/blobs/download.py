@@ -1,4 +1,4 @@
-"""Verified reads of blob files. These functions block; see ``local`` for coroutines."""
+"""Verified reads of blob files. This module blocks on disk I/O; ``local`` is the async interface."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from raftd.errors import BlobNotFound
 
 
 class Download:
-    """Reads one blob. The whole file is verified before the first frame, and again while frames are read.
+    """Streams a blob file, verifying it in full up front and again while it is read. Thread-safe.
 
-    The blob stays readable if it is evicted or removed in the meantime. Several threads can use a download.
+    The blob remains readable if it is evicted or deleted in the meantime.
 
     Args:
-        file: the open, unbuffered file. ``close`` closes it.
+        file: an open, unbuffered file, which the download takes ownership of.
         digest: the expected digest.
-        damaged: called with the digest and the inode of the file if the blob is corrupt.
-        unreadable: called with the digest and the error if a read fails.
+        on_corrupt: called with the digest and the file's inode on a digest mismatch.
+        on_unreadable: called with the digest and the error if a read fails.
 
     Raises:
-        BlobCorrupt: the bytes have another digest.
-        BlobUnreadable: the bytes cannot be read.
+        BlobCorrupt: the file does not match the digest.
+        BlobUnreadable: the file cannot be read.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class Download:
             raise
 
     def __del__(self) -> None:
-        # A thread opens the download. If its caller is cancelled meanwhile, nothing else can close it.
+        # Downloads are opened in a thread. If the awaiting caller is cancelled, nobody else can close the file.
         self._file.close()
 
     def _verify(self) -> None:
@@ -74,7 +74,7 @@ class Download:
         return BlobCorrupt(self._digest)
 
     def read(self, size_bytes: int = FRAME_BYTES) -> bytes:
-        """Return the next frame, or no bytes at the end. The last frame closes the file. Raises like the class."""
+        """Return the next frame, or ``b""`` at EOF. The last frame closes the file. Raises like the constructor."""
         with self._lock:
             if self._file.closed:
                 return b""
@@ -85,7 +85,7 @@ class Download:
                 raise BlobUnreadable(self._digest) from error
             self._hash.update(frame)
             self._remaining_bytes -= len(frame)
-            # Return the last frame only after the whole file was verified again.
+            # Withhold the last frame until the digest has been verified again.
             if not frame or not self._remaining_bytes:
                 if self._hash.digest() != self._digest:
                     raise self._report_corrupt()
@@ -94,7 +94,7 @@ class Download:
 
     @property
     def closed(self) -> bool:
-        """Whether the last frame was read, or ``close`` was called."""
+        """Whether the last frame has been read or ``close`` has been called."""
         return self._file.closed
 
     def close(self) -> None:
@@ -110,10 +110,7 @@ class Download:
 
 
 def open_offline(path: Path, digest: str) -> Download | None:
-    """Open a blob in the ``blobs`` directory of a node that is stopped, without changing anything there.
-
-    Return None if there is no intact copy.
-    """
+    """Open a blob read-only in a stopped node's ``blobs`` directory. Return None if there is no intact file."""
     for folder in ("pinned", "cache", "quarantine"):
         try:
             return Download(FileIO(path / folder / digest, "rb"), digest)

@@ -1,11 +1,10 @@
-"""The blobs on this node, for coroutines. Only this module treats small and large blobs differently.
+"""The async interface to this node's blobs, which hides how small and large ones are stored.
 
-A small blob is passed around in memory, and its replicas are in packs. A large blob is always a file, and is read and
-written frame by frame. Blobs travel in *groups*: many small ones, or one large one. A group needs one call to another
-node, and one fsync there.
+Small blobs are passed around in memory and stored in packs. Large blobs are always files and are streamed in frames.
+Blobs are transferred in *groups* of many small blobs or a single large one; a group costs one RPC and one fsync.
 
-``LocalBlobs`` runs the methods of ``disk.DiskBlobs`` and ``packs.Packs`` in threads. Passing a call to a thread takes
-more CPU time than reading or writing a small blob. So a group of small blobs needs only one such call.
+``LocalBlobs`` offloads ``disk.DiskBlobs`` and ``packs.PackStore`` calls to threads. A thread handoff costs more CPU
+than reading or writing a small blob, so each group of small blobs shares one.
 """
 
 from __future__ import annotations
@@ -44,23 +43,23 @@ from raftd.scheduler.state.model import BlobRecord, BlobRef
 
 GROUP_BYTES = 1024 * 1024
 GROUP_COUNT = 500
-"""A group of small blobs is complete when it has reached one of these limits."""
+"""A group of small blobs is closed when it reaches either limit."""
 
 SCRUB_BYTES = 32 * 1024 * 1024
-"""How many bytes of files ``scrub_next`` reads. With a call every 30 seconds, this is 90 GB a day."""
+"""How much file data one ``scrub_next`` call reads: 90 GB per day at one call every 30 seconds."""
 
 MAX_RECEIVERS = 256
-"""For how many receivers a node remembers the pace."""
+"""The number of receivers whose adaptive frame size is cached."""
 
 Chunk: TypeAlias = Mapping[BlobRef, bytes]
-"""One message between two nodes: some small blobs, or the next frame of a large blob."""
+"""One message of a transfer: several small blobs, or the next frame of a large one."""
 
 ReplicaVersion: TypeAlias = tuple[str, PackEntry | int]
-"""The digest of a blob on this node, and a value that changes when the blob is stored again."""
+"""A local blob's digest, and a version token that changes whenever the blob is stored again."""
 
 
 class Blob(NamedTuple):
-    """A blob that this node can send: ``data`` has the bytes of a small one, and is None for a large one."""
+    """A locally available blob. ``data`` is the contents of a small blob, or None for a large one."""
 
     ref: BlobRef
     data: bytes | None
@@ -70,12 +69,12 @@ Item = TypeVar("Item", Blob, BlobRecord)
 
 
 def is_small(ref: BlobRef) -> bool:
-    """Return whether a blob can be in a group with others."""
+    """Return whether a blob is small enough to be grouped with others."""
     return ref.size_bytes <= SMALL_BLOB_BYTES
 
 
 def split_groups(items: Iterable[Item]) -> Iterator[list[Item]]:
-    """Split blobs into groups. The small ones come first."""
+    """Split blobs into transfer groups, small blobs first."""
     group: list[Item] = []
     large: list[Item] = []
     size_bytes = 0
@@ -94,11 +93,11 @@ def split_groups(items: Iterable[Item]) -> Iterator[list[Item]]:
 
 
 class BlobReader:
-    """An open blob. Iterate over its frames once, and close it (``contextlib.aclosing``).
+    """A single-pass async iterator over a blob's frames. Close it with ``contextlib.aclosing``.
 
     Args:
-        data: the bytes of a small blob.
-        download: reads those of a large one.
+        data: the contents of a small blob.
+        download: the source of a large one.
     """
 
     def __init__(self, ref: BlobRef, data: bytes = b"", *, download: Download | None = None) -> None:
@@ -115,39 +114,39 @@ class BlobReader:
         raise StopAsyncIteration
 
     async def read(self, size_bytes: int) -> bytes:
-        """Return a frame of at most this size; no bytes at the end."""
+        """Read up to ``size_bytes``; return ``b""`` at EOF."""
         if self._download is not None and not self._download.closed:
             return await asyncio.to_thread(self._download.read, size_bytes)
         frame, self._data = self._data[:size_bytes], self._data[size_bytes:]
         return frame
 
     async def aclose(self) -> None:
-        """Close the blob. If a thread is still reading it, wait for the thread."""
+        """Close the blob, after waiting for any read in progress."""
         if self._download is not None and not self._download.closed:
             await asyncio.shield(asyncio.to_thread(self._download.close))
 
 
 class LocalBlobs:
-    """The blobs of this node. The errors are those of ``DiskBlobs``.
+    """This node's blob store. Methods raise the same errors as ``DiskBlobs``.
 
-    A *pinned* copy is a replica that the cluster relies on. Other copies are always files, and may be evicted.
+    A *pinned* blob is a replica that the cluster relies on. Unpinned blobs are always files, and may be evicted.
     """
 
     def __init__(self, disk: DiskBlobs, packs: PackStore) -> None:
         self.disk = disk
         self.packs = packs
         self._scrub_cursor = ""
-        """The digest of the file that ``scrub_next`` has read last."""
+        """The digest of the most recently scrubbed file."""
         self._in_use: Counter[str] = Counter()
         self.frame_size_for: Callable[[str], AdaptiveFrameSize] = lru_cache(MAX_RECEIVERS)(
             lambda _: AdaptiveFrameSize()
         )
-        """Returns the pace for a receiver, by its name or address."""
+        """Returns the adaptive frame size for a receiver's name or address."""
 
-    # --- receiving: a large blob is on the disk afterwards, but a small one only after ``write`` ------------------
+    # --- receiving: large blobs go straight to disk; small ones stay in memory until ``write`` --------------------
 
     async def ingest(self, data: bytes) -> Blob:
-        """Receive a blob that is in memory."""
+        """Receive an in-memory blob."""
         if len(data) <= SMALL_BLOB_BYTES:
             return Blob(compute_ref(data), data)
         return Blob(await asyncio.to_thread(self.disk.put, data), None)
@@ -155,9 +154,9 @@ class LocalBlobs:
     async def receive(
         self, frames: AsyncIterator[bytes], digest: str | None, size_bytes: int | None, *, pinned: bool = True
     ) -> Blob:
-        """Receive a blob, and compare it with the digest and the size, as far as they are known.
+        """Receive a streamed blob, and verify its digest and size if they are given.
 
-        If this fails or is cancelled, nothing is left on the disk.
+        Failure or cancellation leaves nothing on disk.
         """
         if digest is not None:
             check_digest(digest)
@@ -174,12 +173,11 @@ class LocalBlobs:
                 await asyncio.to_thread(upload.write, frame)
             return Blob(await asyncio.to_thread(upload.commit, pinned=pinned), None)
         finally:
-            # If the caller was cancelled, a thread may still be writing. The lock of the upload makes abort wait for
-            # it.
+            # After a cancellation a thread may still be writing; abort waits for it on the upload's lock.
             await asyncio.shield(asyncio.to_thread(upload.abort))
 
     async def _begin(self, digest: str | None, size_bytes: int | None) -> Upload:
-        """Start an upload in a thread. If the caller is cancelled in the meantime, abort the upload."""
+        """Start an upload in a thread, and abort it if the caller is cancelled in the meantime."""
         future = asyncio.ensure_future(
             asyncio.to_thread(self.disk.begin, digest=digest, size_bytes=size_bytes)
         )
@@ -190,14 +188,14 @@ class LocalBlobs:
             raise
 
     async def receive_group(self, chunks: AsyncIterator[Chunk], *, pinned: bool = True) -> list[Blob]:
-        """Receive and check what ``send`` yields on another node."""
+        """Receive and verify the output of another node's ``send``."""
         blobs: list[Blob] = []
         size_bytes = 0
         async for chunk in chunks:
             record_progress()
             for ref, data in chunk.items():
                 if is_small(ref):
-                    # Small blobs stay in memory until the group is complete.
+                    # Small blobs are buffered until the group is complete, so bound their memory use.
                     if len(blobs) >= GROUP_COUNT or size_bytes > 2 * GROUP_BYTES:
                         raise ContentMismatch("received more small blobs than one group can have")
                     size_bytes += len(data)
@@ -208,7 +206,7 @@ class LocalBlobs:
         return blobs
 
     async def write(self, blobs: Sequence[Blob], *, pinned: bool = True) -> None:
-        """Write those of these blobs to the disk that are only in memory. Pinned ones share one fsync."""
+        """Persist the blobs that are only in memory. Pinned ones share one fsync."""
         small = {ref.digest: data for ref, data in blobs if data is not None}
         if not pinned:
             for data in small.values():
@@ -217,14 +215,14 @@ class LocalBlobs:
             await asyncio.to_thread(self.packs.put, small)
 
     async def pin(self, blobs: Sequence[Blob]) -> None:
-        """Make this node a holder of these blobs. A file is verified, and the cleanup treats it as a new one."""
+        """Store blobs as local replicas. Files are verified, and their GC grace period restarts."""
         await self.write(blobs)
         for ref, data in blobs:
             if data is None:
                 await asyncio.to_thread(self.disk.pin, ref.digest)
 
     async def pin_intact(self, refs: Sequence[BlobRef]) -> list[BlobRef]:
-        """Verify and pin those blobs of a group that are here. Return them, without the damaged ones."""
+        """Verify and pin the local blobs of a group. Return the intact ones."""
         requested = set(refs)
         blobs = [blob for blob in await self.load(ref.digest for ref in refs) if blob.ref in requested]
         if not blobs:
@@ -238,7 +236,7 @@ class LocalBlobs:
         return [blob.ref for blob in blobs]
 
     async def renew(self, refs: Sequence[BlobRef]) -> None:
-        """Let the cleanup treat pinned copies as new ones. Raises ``BlobNotFound`` if one is missing."""
+        """Restart the GC grace period of pinned replicas. Raises ``BlobNotFound`` if one is missing."""
         if refs:
             await asyncio.to_thread(self._renew, refs)
 
@@ -254,7 +252,7 @@ class LocalBlobs:
 
     @contextmanager
     def protect(self, refs: Iterable[BlobRef]) -> Iterator[None]:
-        """Keep the cleanup away from the files of these blobs within the block."""
+        """Protect these blobs' files from garbage collection for the duration of the block."""
         digests = Counter(ref.digest for ref in refs if not is_small(ref))
         self._in_use += digests
         try:
@@ -263,14 +261,14 @@ class LocalBlobs:
             self._in_use -= digests
 
     async def unpin(self, blob: Blob) -> None:
-        """Allow the eviction of the file of a blob, if it has one."""
+        """Make a blob's file, if it has one, evictable."""
         if blob.data is None:
             await asyncio.to_thread(self.disk.unpin, blob.ref.digest)
 
     # --- reading --------------------------------------------------------------------------------------------------
 
     async def load(self, digests: Iterable[str]) -> list[Blob]:
-        """Return those of these blobs that are here. Small ones are read and verified; large ones are not."""
+        """Return the requested blobs that are available locally. Only small ones are read and verified."""
         digests = list(digests)
         await self.retry_unreadable(digests)
         refs = [stat.ref for digest in digests if (stat := self.stat(digest)) is not None]
@@ -287,13 +285,13 @@ class LocalBlobs:
         return [Blob(ref, contents[ref.digest]) for ref in refs if ref.digest in contents]
 
     async def open(self, blob: Blob) -> BlobReader:
-        """Open a blob. A file is verified first: raises ``BlobNotFound`` if it is missing or damaged."""
+        """Open a blob, verifying its file first. Raises ``BlobNotFound`` if it is missing or corrupt."""
         if blob.data is not None:
             return BlobReader(blob.ref, blob.data)
         return BlobReader(blob.ref, download=await asyncio.to_thread(self.disk.open, blob.ref.digest))
 
     async def send(self, group: Sequence[Blob], receiver: str) -> AsyncGenerator[Chunk, None]:
-        """Yield a group for another node, in pieces that suit the connection. Raises like ``open``."""
+        """Stream a group in chunks sized for the receiver's link. Raises like ``open``."""
         sizer, now_s = self.frame_size_for(receiver), asyncio.get_running_loop().time
         small = {ref: data for ref, data in group if data is not None}
         while small:
@@ -312,7 +310,7 @@ class LocalBlobs:
                         sizer.record(len(frame), now_s())
 
     async def path(self, digest: str) -> Path:
-        """Verify a blob and return the path of a file with its bytes. Raises ``BlobNotFound`` if it is missing."""
+        """Verify a blob and return its path, extracting it from a pack if necessary. Raises ``BlobNotFound``."""
         return await asyncio.to_thread(self._path, digest)
 
     def _path(self, digest: str) -> Path:
@@ -321,28 +319,28 @@ class LocalBlobs:
         return self.disk.path(digest)
 
     def stat(self, digest: str) -> BlobStat | None:
-        """Return the size of a blob and whether it is pinned; None if it is missing or unreadable."""
+        """Return a blob's metadata, or None if it is missing or unreadable."""
         size_bytes = self.packs.size_bytes(check_digest(digest))
         return self.disk.stat(digest) if size_bytes is None else BlobStat(BlobRef(digest, size_bytes), True)
 
     def total(self) -> tuple[int, int]:
-        """Return the number of all blobs on this node, and their size in bytes."""
+        """Return the local blob count and the total size in bytes."""
         files, small = self.disk.total(), self.packs.total()
         return files[0] + small[0], files[1] + small[1]
 
-    # --- checking and deleting ------------------------------------------------------------------------------------
+    # --- scrubbing and deleting -----------------------------------------------------------------------------------
 
     def is_unreadable(self, digest: str) -> bool:
         """Return whether a read error may be hiding a replica of this blob."""
         return self.packs.is_unreadable(check_digest(digest)) or self.disk.is_unreadable(digest)
 
     async def retry_unreadable(self, digests: Iterable[str]) -> None:
-        """Verify those of these blobs that were unreadable. The intact ones count again."""
+        """Reverify any of these blobs that were unreadable, and make the intact ones available again."""
         for digest in filter(self.is_unreadable, digests):
             await self.is_intact(digest)
 
     async def is_intact(self, digest: str) -> bool:
-        """Read all of a blob, without using it. A corrupt or unreadable blob counts as missing afterwards."""
+        """Verify a blob without marking it as used. A corrupt or unreadable blob is then treated as missing."""
         return await asyncio.to_thread(self._is_intact, digest)
 
     def _is_intact(self, digest: str) -> bool:
@@ -354,7 +352,7 @@ class LocalBlobs:
         return True
 
     async def scrub_next(self) -> None:
-        """Read the next pack, and the next few pinned files. Damaged blobs count as missing afterwards."""
+        """Scrub the next pack and the next few pinned files. Bad replicas are then treated as missing."""
         await asyncio.to_thread(self.packs.scrub_next)
         files = [stat.ref for stat in self.disk.list() if stat.pinned]
         read_bytes = 0
@@ -367,11 +365,11 @@ class LocalBlobs:
 
     @property
     def bad_replica_count(self) -> int:
-        """How many corrupt, unreadable or missing copies were found since the start."""
+        """The number of corrupt, unreadable or missing replicas detected since startup."""
         return self.disk.bad_replica_count + self.packs.bad_replica_count
 
     async def delete(self, replicas: Sequence[ReplicaVersion]) -> None:
-        """Delete copies, except those that were stored again since they were listed. Free their space."""
+        """Delete replicas and reclaim their space, unless they have been stored again since they were listed."""
         await asyncio.to_thread(self._delete, [item for item in replicas if item[0] not in self._in_use])
 
     def _delete(self, replicas: Sequence[ReplicaVersion]) -> None:
@@ -387,7 +385,7 @@ def _verify_small(data: bytes, digest: str | None, size_bytes: int | None) -> Bl
 
 
 async def _read_prefix(frames: AsyncIterator[bytes]) -> bytes:
-    """Return all bytes of a small blob. Stop reading as soon as there are too many for that."""
+    """Read until EOF, or until the data exceeds ``SMALL_BLOB_BYTES``."""
     data = bytearray()
     async for frame in frames:
         record_progress()
@@ -398,7 +396,7 @@ async def _read_prefix(frames: AsyncIterator[bytes]) -> bytes:
 
 
 async def _chain_frames(first: bytes, chunks: AsyncIterator[Chunk]) -> AsyncIterator[bytes]:
-    """Yield the frames of a large blob. It is alone in its group, so all further pieces belong to it."""
+    """Yield a large blob's frames. It is alone in its group, so all remaining chunks belong to it."""
     yield first
     async for chunk in chunks:
         for frame in chunk.values():

@@ -1,22 +1,22 @@
-"""Small blobs on disk: many in one file, and one fsync for all that are stored together.
+"""Log-structured storage for small blobs, which share files and fsyncs.
 
 ::
 
-    PACKS/0000000001.pack     small blobs, each after a header with its digest and size
-    PACKS/0000000001.index    where the blobs are in this pack, so that a start need not read the pack
+    PACKS/0000000001.pack     small blobs, each preceded by a header with its digest and size
+    PACKS/0000000001.index    their offsets, so that startup need not scan the pack
 
-A file with small blobs is a *pack*. New blobs are appended to the current pack. When it is full, it gets an index, and
-the next pack begins. A pack without an index is read at the next start: every blob in it whose bytes match its digest
-counts as stored. So a crash during a write leaves nothing that has to be repaired.
+Blobs are appended to the active *pack*. When it is full, it is indexed and a new one is started. A pack without an
+index is scanned at startup, and every blob that matches its digest is recovered, so torn writes need no repair.
 
-Nothing is overwritten. To delete a blob, it is only removed from the list in memory. When less than half of a pack is
-needed, the needed blobs are copied to the current pack, and the file is removed. A restart can bring deleted blobs
-back, but the cluster knows which blobs it needs, so they are deleted again.
+Packs are append-only, and deleting a blob only updates the in-memory index. Once less than half of a pack is live,
+compaction copies its live blobs to the active pack and deletes the file. A restart can resurrect deleted blobs, but
+garbage collection deletes them again.
 
-A read error deletes nothing (see ``disk``): an unreadable blob keeps its pack from being removed, and a pack that
-cannot be loaded at startup is retried by ``scrub_next``.
+Read errors never delete data (see ``disk``): an unreadable blob keeps its pack alive, and ``scrub_next`` retries packs
+that failed to load at startup.
 
-These functions block; see ``local`` for coroutines. docs/internals/decisions/storage.md gives the reasons.
+This module blocks on disk I/O; ``local`` is the async interface. See docs/internals/decisions/storage.md for the
+rationale.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ from raftd.errors import DiskFull, StorageError
 log = logging.getLogger(__name__)
 
 PACK_BYTES = 64 * 1024 * 1024
-"""A pack is complete when it has reached this size."""
+"""The size at which the active pack is closed."""
 
 COPY_BATCH_BYTES = 1024 * 1024
-"""How many bytes to copy in one step while a pack is removed. Between two steps, new blobs can be stored."""
+"""Compaction copies this much at a time, so that new writes can proceed in between."""
 
 SECTOR_BYTES = 512
-"""Each write begins at a multiple of this. So a write that is interrupted cannot damage earlier blobs."""
+"""Writes are sector-aligned, so a torn write cannot corrupt earlier blobs."""
 
 _MAGIC = b"\xb10b\n"
-_HEADER = struct.Struct("<4s32sI")  # magic, digest, size of the blob; then the checksum of these fields
+_HEADER = struct.Struct("<4s32sI")  # magic, digest, blob size; followed by their checksum
 _HEADER_BYTES = _HEADER.size + 4
 _INDEX_HEADER = struct.Struct("<IQ")  # checksum of the rest, bytes written to the pack
 _INDEX_ENTRY = struct.Struct("<32sQI")  # digest, offset and size of a blob
@@ -58,7 +58,7 @@ _NAME = re.compile(r"(\d{10})\.(pack|index)")
 
 
 class PackEntry(Struct, frozen=True, gc=False):
-    """Where a blob is: the number of the pack, the position of the bytes in it, and their number."""
+    """A blob's location: the pack number, and the offset and size of its data."""
 
     pack: int
     offset: int
@@ -68,11 +68,11 @@ class PackEntry(Struct, frozen=True, gc=False):
 
 
 class _Pack:
-    """What is known about one pack.
+    """Space accounting for one pack.
 
     Attributes:
-        written_bytes: the size of all blobs that were written to it, with their headers.
-        live_bytes: the size of those that were neither deleted nor stored again elsewhere.
+        written_bytes: the size of all blobs written to it, including headers.
+        live_bytes: the size of those that have not been deleted or rewritten elsewhere.
     """
 
     __slots__ = ("live_bytes", "number", "written_bytes")
@@ -84,18 +84,17 @@ class _Pack:
 
     @property
     def needs_compaction(self) -> bool:
-        """Whether less than half of the pack is needed."""
+        """Whether less than half of the pack is live."""
         return not self.live_bytes or 2 * self.live_bytes < self.written_bytes
 
 
 class PackStore:
-    """The small blobs of one data directory. Any thread may use it.
+    """A data directory's small blobs. Thread-safe.
 
     Args:
-        fs: the file system.
-        directory: created if necessary. Its parent directory must exist. Only one process may use it.
-        pack_bytes: the size at which a pack is complete.
-        read_only: whether to change nothing on the disk. Then only ``read`` and what does not block can be used.
+        directory: created if necessary; its parent must exist. Only one process may use it.
+        pack_bytes: the size at which the active pack is closed.
+        read_only: never modify the disk. Only ``read`` and the non-blocking methods may be used.
 
     Raises:
         StorageError: the directory cannot be read.
@@ -109,25 +108,25 @@ class PackStore:
         self._pack_bytes = pack_bytes
         self._read_only = read_only
         self._lock = threading.RLock()
-        """Held while blobs are written. Reading needs no lock."""
+        """Serializes writers. Readers need no lock."""
         self._entries: dict[bytes, PackEntry] = {}
         self._packs: dict[int, _Pack] = {}
         self._unloaded: list[int] = []
-        """The packs that could not be read since startup. Their contents are unknown."""
+        """The packs that have failed to load so far, whose contents are unknown."""
         self._file: File | None = None
-        """The current pack; None if the next blobs begin a new one."""
+        """The active pack; None if the next write starts a new one."""
         self._offset = 0
         self._number = 0
         self._scrubbed = 0
         self.bad_replica_count = 0
-        """How many corrupt, unreadable or missing blobs were found."""
+        """The number of corrupt, unreadable or missing blobs detected."""
         try:
             self._load()
         except OSError as error:
             raise storage_error(f"opening the small blobs in {directory}", error) from error
 
     def entry(self, digest: str) -> PackEntry | None:
-        """Return where a blob is, or None if it is not here. Does not block."""
+        """Return a blob's location, or None if it is missing. Does not block."""
         return self._entries.get(bytes.fromhex(digest))
 
     def size_bytes(self, digest: str) -> int | None:
@@ -141,35 +140,33 @@ class PackStore:
         return bool(self._unloaded) if entry is None else entry.is_unreadable
 
     def entries(self) -> list[tuple[str, PackEntry]]:
-        """Return the digests of all blobs, and where they are. Does not block."""
+        """Return the digest and location of every blob. Does not block."""
         return [(digest.hex(), entry) for digest, entry in self._entries.copy().items()]
 
     def total(self) -> tuple[int, int]:
-        """Return the number of blobs here, and their size in bytes with a short header for each. Does not block."""
+        """Return the blob count and the total size in bytes, including headers. Does not block."""
         return len(self._entries), sum([pack.live_bytes for pack in self._packs.copy().values()])
 
     # --- storing and reading ------------------------------------------------------------------------------------
 
     def put(self, blobs: Mapping[str, bytes], headroom_bytes: int = HEADROOM_BYTES) -> None:
-        """Store blobs, given by digest. The caller has checked that the digests are right.
-
-        All of them are durable when this returns.
+        """Durably store blobs, keyed by digests that the caller has verified.
 
         Args:
-            headroom_bytes: how much of the disk must stay free.
+            headroom_bytes: the disk space to keep free.
 
         Raises:
-            DiskFull: the disk has no space. Some of the blobs may be stored.
-            StorageError: the disk has failed.
+            DiskFull: the disk is full. Some of the blobs may have been stored.
+            StorageError: an I/O error occurred.
         """
         if blobs:
             with self._lock:
                 self._append(blobs, headroom_bytes)
 
     def read(self, digests: Iterable[str]) -> dict[str, bytes]:
-        """Return the bytes of those blobs that are here and intact, by digest.
+        """Return the contents of the requested blobs by digest, omitting any that are not intact.
 
-        A corrupt blob counts as missing from now on, and an unreadable one until a read succeeds.
+        A corrupt blob is treated as missing from now on, and an unreadable one until a read succeeds.
         """
         contents: dict[str, bytes] = {}
         by_pack: dict[int, list[tuple[bytes, PackEntry]]] = {}
@@ -214,7 +211,7 @@ class PackStore:
                 self.bad_replica_count += 1
 
     def _drop_corrupt(self, key: bytes, entry: PackEntry) -> bool:
-        """Delete a corrupt blob. Return False if it has moved in the meantime, so that it can be read again."""
+        """Drop a corrupt blob. Return False if it has moved in the meantime and the read should be retried."""
         with self._lock:
             if self._entries.get(key) is not entry:
                 return False
@@ -224,7 +221,7 @@ class PackStore:
         return True
 
     def scrub_next(self) -> None:
-        """Retry the unloaded packs, and ``read`` all blobs of the next pack. Only one thread may do this at a time."""
+        """Retry the unloaded packs, then verify every blob in the next pack. Must not be called concurrently."""
         self._load_packs()
         numbers = sorted({entry.pack for entry in self._entries.copy().values()})
         if numbers:
@@ -235,14 +232,14 @@ class PackStore:
     # --- deleting -----------------------------------------------------------------------------------------------
 
     def renew(self, digest: str) -> bool:
-        """Let a blob count as stored again, so that ``delete_unchanged`` keeps it. Return whether it is here and readable."""
+        """Bump a blob's version, so that ``delete_unchanged`` skips it. Return whether it is present and readable."""
         with self._lock:
             if (entry := self.entry(digest)) is not None:
                 self._entries[bytes.fromhex(digest)] = replace(entry, renewed_count=entry.renewed_count + 1)
         return entry is not None and not entry.is_unreadable
 
     def delete_unchanged(self, blobs: Iterable[tuple[str, PackEntry]]) -> None:
-        """Delete blobs, except those that were stored again since ``entries`` returned these places."""
+        """Delete blobs, unless they have been stored or renewed since ``entries`` listed them."""
         with self._lock:
             for digest, entry in blobs:
                 key = bytes.fromhex(digest)
@@ -251,14 +248,14 @@ class PackStore:
                     self._packs[entry.pack].live_bytes -= _HEADER_BYTES + entry.size_bytes
 
     def reclaim(self) -> None:
-        """Remove all packs of which less than half is needed, after copying what is needed. Raises like ``put``."""
+        """Compact all packs that are less than half live. Raises like ``put``."""
         with self._lock:
             packs = [pack for pack in self._packs.values() if pack.needs_compaction]
             if self._packs.get(self._number) in packs:
                 self.close()
         for pack in packs:
             for batch in self._live_batches(pack.number):
-                self.put(self.read(batch), 0)  # borrow the log's reserve, or a full disk could free nothing
+                self.put(self.read(batch), 0)  # use the headroom, or a full disk could never be compacted
             with self._lock:
                 if pack.live_bytes:  # some blobs were unreadable; the next call retries them
                     continue
@@ -268,7 +265,7 @@ class PackStore:
                     self._fs.unlink(path)
 
     def _live_batches(self, number: int) -> Iterator[list[str]]:
-        """Yield the digests of the blobs in a pack, in parts of about ``COPY_BATCH_BYTES``."""
+        """Yield the digests of a pack's live blobs, in batches of about ``COPY_BATCH_BYTES``."""
         batch: list[str] = []
         size_bytes = 0
         for digest, entry in self.entries():
@@ -284,7 +281,7 @@ class PackStore:
     # --- writing ------------------------------------------------------------------------------------------------
 
     def _append(self, blobs: Mapping[str, bytes], headroom_bytes: int) -> None:
-        """Write blobs to the current pack, and sync it."""
+        """Append blobs to the active pack and sync it."""
         data = bytearray()
         offsets = []
         for digest, blob in blobs.items():
@@ -302,8 +299,7 @@ class PackStore:
             if is_new:
                 self._fs.fsync_dir(self._directory)
         except OSError as error:
-            # It is not known what the disk contains now. So write nothing more to this pack. If it has no blobs,
-            # ``reclaim`` removes it.
+            # The pack's on-disk state is unknown, so never write to it again. ``reclaim`` deletes it if it is empty.
             self.close()
             raise write_error(f"storing {len(blobs)} small blobs", error) from error
         for (digest, blob), offset in zip(blobs.items(), offsets, strict=True):
@@ -322,7 +318,7 @@ class PackStore:
         return self._file
 
     def close(self) -> None:
-        """Close the pack that is being written. Further blobs go into a new one."""
+        """Close the active pack. The next write starts a new one."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -335,7 +331,7 @@ class PackStore:
         self._entries[digest] = entry
         self._packs[entry.pack].live_bytes += size_bytes
 
-    # --- indexes, and reading packs at the start ----------------------------------------------------------------
+    # --- indexing and loading -----------------------------------------------------------------------------------
 
     def _path(self, number: int) -> str:
         return f"{self._directory}/{number:010}.pack"
@@ -344,7 +340,7 @@ class PackStore:
         return f"{self._directory}/{number:010}.index"
 
     def _write_index(self, pack: _Pack) -> None:
-        """Write the index of a complete pack. It is not synced: if it is damaged, the next start reads the pack."""
+        """Write a closed pack's index. No fsync is needed, because startup can rebuild it by scanning the pack."""
         rest = _INDEX_HEADER.pack(0, pack.written_bytes)[4:] + b"".join(
             _INDEX_ENTRY.pack(digest, entry.offset, entry.size_bytes)
             for digest, entry in self._entries.items()
@@ -371,7 +367,7 @@ class PackStore:
         matches = list(filter(None, map(_NAME.fullmatch, self._fs.listdir(self._directory))))
         packs = {int(match[1]) for match in matches if match[2] == "pack"}
         for match in matches:
-            # Names are sorted, so this is the highest number at the end. A number is not used again.
+            # The listing is sorted, so this ends up as the highest number. Pack numbers are never reused.
             self._number = int(match[1])
             if self._number not in packs and not self._read_only:
                 self._fs.unlink(self._index_path(self._number))
@@ -410,7 +406,7 @@ class PackStore:
                 self._write_index(pack)
 
     def _sync(self, number: int) -> None:
-        """Make the blobs in a pack durable. An earlier process may have written them without syncing them."""
+        """Make a pack durable, in case an earlier process wrote it without syncing."""
         file = self._fs.open(self._path(number))
         try:
             file.sync()
@@ -425,11 +421,7 @@ def _encode_header(digest: bytes, size_bytes: int) -> bytes:
 
 
 def _decode_index(number: int, data: bytes) -> tuple[int, dict[bytes, PackEntry]]:
-    """Return how many bytes were written to the pack, and its blobs.
-
-    Raises:
-        StorageError: the index is damaged.
-    """
+    """Return a pack's written size and its entries. Raises ``StorageError`` if the index is corrupt."""
     rest = memoryview(data)[4:]
     if len(data) < _INDEX_HEADER.size or crc32(rest).to_bytes(4, "little") != data[:4]:
         raise StorageError(f"the index of pack {number} is damaged")
@@ -441,11 +433,10 @@ def _decode_index(number: int, data: bytes) -> tuple[int, dict[bytes, PackEntry]
 
 
 def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, PackEntry]]:
-    """Yield all blobs in a pack whose bytes match their digests.
+    """Yield every blob in a pack that matches its digest.
 
-    After a damaged header or blob, search for the next header. What is found there need not be a header that
-    ``_append`` has written: a blob can contain the bytes of one. That does no harm, because only blobs whose bytes
-    match their digests count.
+    After corruption, the scan resynchronizes at the next magic number. This can match a header embedded in another
+    blob's data, which is harmless because the digest is verified.
     """
     view = memoryview(raw)
     offset = raw.find(_MAGIC)

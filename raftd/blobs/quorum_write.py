@@ -1,4 +1,4 @@
-"""Store the same blobs on more and more nodes, until a majority of the voters has them."""
+"""Hedged quorum writes: send blobs to a majority of the voters, and to more nodes if some stall or fail."""
 
 from __future__ import annotations
 
@@ -15,16 +15,15 @@ from raftd.scheduler.reads.blob_replication import quorum_size
 
 @dataclass(frozen=True, slots=True)
 class TransferTimeouts:
-    """The times of transfers between nodes, in seconds.
+    """Timeouts for node-to-node transfers.
 
     Attributes:
-        hedge_s: if small blobs make no progress on a node for this long, also send them to one more node. A paused node
-            never answers.
-        stall_s: the same for a large blob, whose further copy would slow down the others. A reader asks the next holder
-            after this time.
+        hedge_s: if a write of small blobs stalls for this long, hedge it to another node. A paused node never responds.
+        stall_s: the same for a large blob, where an extra transfer would slow down the others. Readers also fail over
+            to the next holder after this long.
         timeout_s: give up if no node has made progress for this long.
-        renew_s: how often to ask a node to keep its new copy, while the other copies are on their way. It must be much
-            shorter than ``raftd.node.blob_gc.UNRECORDED_MS``.
+        renew_s: how often to renew a finished replica while other transfers are in flight. Must be well below the grace
+            period for unrecorded replicas in ``raftd.node.blob_gc``.
     """
 
     hedge_s: float = 1.0
@@ -34,21 +33,21 @@ class TransferTimeouts:
 
 
 class QuorumWrite:
-    """The transfers that store the same blobs on several nodes.
+    """Writes the same blobs to several nodes concurrently, until a quorum has them.
 
-    The log does not list the new copies yet, so a node deletes its copy if it hears nothing about it for a while. So
-    each copy is renewed until the round ends, and counts only if it was stored or renewed recently.
+    The new replicas are not in the log yet, so they are garbage-collected after a grace period. Each is therefore
+    renewed like a lease until the write finishes, and counts towards the quorum only while that lease is valid.
 
     Args:
-        store: stores the blobs on the node with this name.
-        renew: lets this node keep them for another while. Raises ``BlobNotFound`` if it does not have them.
-        waiting: the nodes, in the order in which to try them.
-        sent_bytes: how far each transfer is, as far as ``store`` counts that.
+        store: writes the blobs to the named node.
+        renew: extends their grace period on that node. Raises ``BlobNotFound`` if they are gone.
+        candidates: the nodes to try, in order of preference.
+        sent_bytes: per-node progress, if ``store`` tracks it.
 
     Attributes:
-        failures: by name, why a node did not store the blobs.
-        full: the nodes whose disks are full.
-        stalled: the nodes that made no progress at the end of the round.
+        failures: an error message for each node that failed.
+        full: the nodes that are out of disk space.
+        stalled: the nodes that were stalled when the write finished.
     """
 
     def __init__(
@@ -73,12 +72,12 @@ class QuorumWrite:
         self.stalled: set[str] = set()
 
     async def run(self, voters: Collection[str], next_voters: Collection[str], stall_s: float) -> set[str]:
-        """Store the blobs. Return the nodes that have them, which may be too few.
+        """Write the blobs and return their holders, which may fall short of a quorum.
 
         Args:
-            next_voters: the voters after a change that is being prepared. Try to reach a majority of these, too, but
-                do not wait for a stalled one: the present voters alone decide whether the cluster can work.
-            stall_s: if a node makes no progress for this long, begin with one more.
+            next_voters: the voters after a pending membership change. Reaching a majority of them is best-effort,
+                because availability must depend only on the current voters.
+            stall_s: hedge to another node after this long without progress.
         """
         timeout_s = self._timeouts.timeout_s
         try:
@@ -100,13 +99,13 @@ class QuorumWrite:
             self.failures.update(dict.fromkeys(self.stalled, f"no progress for {timeout_s:g} s"))
             return holders
         finally:
-            # If a further node has received the blobs anyway, its copy does no harm.
+            # A transfer that completes anyway leaves a harmless extra replica.
             await asyncio.gather(*(transfer.stop() for transfer in self._transfers.values()))
-            # The traceback of a cancelled transfer refers to this round. That cycle would keep small blobs in memory.
+            # Break the reference cycle through cancelled transfers' tracebacks, which would keep small blobs alive.
             self._transfers.clear()
 
     def _poll_holders(self) -> set[str]:
-        """Note the transfers that have failed, and return the nodes whose copies count now."""
+        """Reap failed transfers, and return the nodes whose replicas have a valid lease."""
         for name in [name for name, transfer in self._transfers.items() if transfer.task.done()]:
             try:
                 self._transfers.pop(name).task.result()
@@ -129,7 +128,7 @@ class QuorumWrite:
     async def _stop_surplus(
         self, holders: set[str], active: set[str], groups: Iterable[Collection[str]]
     ) -> None:
-        """If a stalled transfer moves again, stop the one that has sent least. It would only slow down the others."""
+        """If a stalled transfer has resumed, cancel the one that is furthest behind, to free bandwidth."""
         newest_first = [name for name in reversed(self._transfers) if name in active - holders]
         victim = min(newest_first, key=lambda name: self._sent_bytes[name], default=None)
         if victim is not None and all(has_majority((holders | active) - {victim}, nodes) for nodes in groups):
@@ -139,14 +138,14 @@ class QuorumWrite:
             self._candidates.insert(0, victim)
 
     async def _store_and_renew(self, name: str) -> None:
-        # Count from the request, as for a lease: this process may be paused before it reads the answer.
+        # The lease starts when the request is sent: this process may be paused before it sees the response.
         sent_s = self._now_s()
         await self._store(name)
         self._extend_lease(name, sent_s)
         while True:
             await asyncio.sleep(sent_s + self._timeouts.renew_s - self._now_s())
             sent_s = self._now_s()
-            with suppress(Unavailable):  # if this goes on, the node counts as stalled
+            with suppress(Unavailable):  # repeated failures show up as a stall
                 await self._renew(name)
                 self._extend_lease(name, sent_s)
 
@@ -157,5 +156,5 @@ class QuorumWrite:
 
 
 def has_majority(holders: set[str], voters: Collection[str]) -> bool:
-    """Return whether a majority of these voters is among the holders."""
+    """Return whether the holders include a majority of these voters."""
     return len(holders.intersection(voters)) >= quorum_size(voters)

@@ -1,6 +1,6 @@
-"""Digests, names and sizes of blobs: checks of untrusted values, and the errors of this package.
+"""Validation of untrusted blob digests, names and sizes, and this package's errors.
 
-``BlobRef`` is defined in ``raftd.scheduler.state.model``, because commands in the log contain references to blobs.
+``BlobRef`` itself is defined in ``raftd.scheduler.state``, because log commands contain blob references.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from raftd.errors import BlobNotFound, InvalidArguments, InvalidRequest, Payload
 from raftd.scheduler.state.model import BlobRef
 
 FRAME_BYTES = 256 * 1024
-"""The size of the pieces in which a node reads a blob, unless ``raftd.base.frame_size`` chooses another one."""
+"""The default frame size for reading a blob. Transfers adapt it (``raftd.base.frame_size``)."""
 SMALL_BLOB_BYTES = 256 * 1024
-"""The maximum size of a small blob. Small blobs are in ``packs``, and larger ones have a file of their own."""
+"""Blobs up to this size are stored in ``packs``; larger ones get their own file."""
 DEFAULT_MAX_BLOB_BYTES = 4 * 1024**3
 MAX_NAME_BYTES = 255
 UNREADABLE = "is unreadable on this node"
@@ -25,7 +25,7 @@ _DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
 class BadDigest(InvalidArguments):
-    """The text is not a BLAKE3 as 64 lower-case hex digits."""
+    """The string is not a BLAKE3 digest of 64 lowercase hex digits."""
 
     def __init__(self, digest: str) -> None:
         super().__init__(
@@ -34,18 +34,18 @@ class BadDigest(InvalidArguments):
 
 
 class BadBlobName(InvalidArguments):
-    """The text is not a valid name for a blob."""
+    """The string is not a valid blob name."""
 
     def __init__(self, name: str, reason: str) -> None:
         super().__init__(f"{name[:80]!r} is not a valid name for a blob: {reason}")
 
 
 class ContentMismatch(InvalidRequest):
-    """The received bytes have another digest or length than announced. Nothing was stored."""
+    """The received data does not match its declared digest or size. Nothing was stored."""
 
 
 class BlobCorrupt(BlobNotFound):
-    """This node's copy was damaged. It was moved to quarantine and counts as missing."""
+    """The local replica is corrupt. It has been quarantined and is treated as missing."""
 
     def __init__(self, digest: str) -> None:
         super().__init__(
@@ -54,7 +54,7 @@ class BlobCorrupt(BlobNotFound):
 
 
 class BlobUnreadable(BlobNotFound):
-    """Reading this node's replica failed. It stays on disk, and counts as missing until a read succeeds."""
+    """Reading the local replica failed. It stays on disk, but is treated as missing until a read succeeds."""
 
     def __init__(self, digest: str) -> None:
         super().__init__(
@@ -64,11 +64,11 @@ class BlobUnreadable(BlobNotFound):
 
 
 class NotEnoughReplicas(Unavailable):
-    """Too few nodes confirmed that they have stored the blob durably. Existing copies are kept.
+    """Too few nodes acknowledged a durable write. The replicas already written are kept.
 
     Attributes:
-        holders: the nodes that have a copy.
-        failures: for each other node that was tried, by name: why it did not store the blob.
+        holders: the nodes that store a replica.
+        failures: an error message for every other node that was tried.
     """
 
     def __init__(self, digest: str, needed: int, holders: tuple[str, ...], failures: dict[str, str]) -> None:
@@ -83,14 +83,14 @@ class NotEnoughReplicas(Unavailable):
 
 
 def check_digest(digest: str) -> str:
-    """Return the digest if it is valid, and therefore safe as a file name. Raises ``BadDigest``."""
+    """Validate and return a digest, which is then safe to use as a file name. Raises ``BadDigest``."""
     if _DIGEST.fullmatch(digest) is None:
         raise BadDigest(digest)
     return digest
 
 
 def check_size(size_bytes: int, limit_bytes: int) -> int:
-    """Return the size if it is valid. Raises ``InvalidArguments`` below 0 and ``PayloadTooLarge`` over the limit."""
+    """Validate and return a size. Raises ``InvalidArguments`` if negative, ``PayloadTooLarge`` if over the limit."""
     if size_bytes < 0:
         raise InvalidArguments(f"a blob cannot have {size_bytes} bytes")
     if size_bytes > limit_bytes:
@@ -99,11 +99,7 @@ def check_size(size_bytes: int, limit_bytes: int) -> int:
 
 
 def check_content(ref: BlobRef, digest: str | None, size_bytes: int | None) -> None:
-    """Compare received bytes with what was announced. Raises ``ContentMismatch``.
-
-    Args:
-        digest, size_bytes: what was announced; None if it was not.
-    """
+    """Raise ``ContentMismatch`` unless a blob has the declared digest and size. None matches any value."""
     if size_bytes not in (None, ref.size_bytes):
         raise ContentMismatch(f"received {ref.size_bytes} bytes instead of the announced {size_bytes}")
     if digest not in (None, ref.digest):
@@ -111,10 +107,9 @@ def check_content(ref: BlobRef, digest: str | None, size_bytes: int | None) -> N
 
 
 def check_blob_name(name: str) -> str:
-    """Return the name if it is valid.
+    """Validate and return a blob name. Raises ``BadBlobName``.
 
-    It has 1 to 255 bytes, all printable. Its parts are joined by ``/``, and none of them is empty, ``.`` or ``..``.
-    Raises ``BadBlobName``.
+    A name is 1 to 255 bytes of printable text. Its ``/``-separated components must not be empty, ``.`` or ``..``.
     """
     if not 0 < len(name.encode("utf-8", "surrogatepass")) <= MAX_NAME_BYTES:
         raise BadBlobName(name, f"a name has 1 to {MAX_NAME_BYTES} bytes")
@@ -128,11 +123,11 @@ def check_blob_name(name: str) -> str:
 
 
 def compute_ref(data: bytes) -> BlobRef:
-    """Return the reference to these bytes."""
+    """Hash the data and return its blob reference."""
     return BlobRef(digest_of(data), len(data))
 
 
 def split_frames(data: bytes) -> Iterator[bytes]:
-    """Split the bytes into frames. Yield nothing if there are no bytes."""
+    """Split data into frames. Empty data yields none."""
     for start in range(0, len(data), FRAME_BYTES):
         yield data[start : start + FRAME_BYTES]

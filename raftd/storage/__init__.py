@@ -1,7 +1,7 @@
-"""The data directory of a node: its identity, the write-ahead log, snapshots, and the thread that writes them.
+"""A node's data directory: its identity, write-ahead log (WAL) and snapshots, and the thread that writes them.
 
-This package stores bytes and finds damage. What the bytes mean is the subject of ``raftd.codec``. Blobs and the output
-of tasks have their own files, in ``raftd.blobs`` and ``raftd.output``.
+This package persists bytes and detects corruption; ``raftd.codec`` interprets them. Blobs and task output are stored
+separately, by ``raftd.blobs`` and ``raftd.output``.
 
-Read ``directory`` first, then ``wal``. docs/internals/formats.md describes the files.
+Start with ``directory``, then ``wal``. docs/internals/formats.md describes the files.
 """

@@ -1,7 +1,7 @@
-"""Find one flipped bit with a CRC-32.
+"""Single-bit error correction with CRC-32.
 
-In messages of up to 2**32 bits, each flipped bit changes the checksum in its own way, because the polynomial of CRC-32
-is primitive. So the difference between the stored and the computed checksum says which bit it was.
+The CRC-32 polynomial is primitive, so in a message of up to 2**32 bits every single-bit error has a distinct syndrome
+(the stored checksum XOR the computed one). The syndrome therefore identifies the flipped bit.
 """
 
 from __future__ import annotations
@@ -10,21 +10,21 @@ from zlib import crc32
 
 _ONES = (1 << 32) - 1
 _TABLE = [crc32(bytes([byte]), _ONES) ^ _ONES for byte in range(256)]
-"""How a byte changes the register of the CRC. Going to the next byte is ``register >> 8 ^ _TABLE[register & 255]``."""
+"""The CRC lookup table. Advancing by one byte is ``register >> 8 ^ _TABLE[register & 255]``."""
 _LOW_BYTES = {entry >> 24: byte for byte, entry in enumerate(_TABLE)}
-"""The low byte that the register had before, by its high byte now. This makes it possible to go back one byte."""
+"""Maps the register's high byte to its previous low byte, so that the CRC can be run backwards."""
 _LAST_BYTE = {_TABLE[1 << bit]: bit for bit in range(8)}
-"""The bit of the last byte that was flipped, by the difference of the checksums."""
+"""Maps the syndrome of an error in the last byte to the flipped bit."""
 
 
 def find_flipped_bit(message: bytes | memoryview, difference: int) -> int | None:
-    """Return the number of the flipped bit, counted from the lowest bit of the first byte.
+    """Return the position of the flipped bit, or None if this is not a single-bit error.
 
-    Return None if one flipped bit of the message does not explain the difference.
+    Bit 0 is the least significant bit of the first byte.
 
     Args:
-        message: the message as it was read.
-        difference: its checksum XOR the stored checksum; not 0.
+        message: the message as read.
+        difference: the syndrome; must be nonzero.
     """
     for position in range(len(message) - 1, -1, -1):
         if difference in _LAST_BYTE:

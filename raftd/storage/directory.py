@@ -1,27 +1,24 @@
-"""The data directory of a node: how it is created, opened and locked.
+"""Creating, opening and locking a node's data directory.
 
 ::
 
-    DATA/lock               locked with flock by the process that uses the directory; contains its pid
-    DATA/identity.json      cluster, store id and name of the node; written last at the first start
-    DATA/incarnation.json   how often the store was started, in which directory, and whether it was stopped normally;
-                            the store cannot be started without this file
-    DATA/own-starts.json    the random numbers of all starts of this store
-    DATA/starts.json        the latest start of every other store
-    DATA/condemned.json     exists if the cluster has refused this store for good; contains the reason
+    DATA/lock               flocked by the owning process; contains its pid
+    DATA/identity.json      cluster id, store id and node name; written last during initialisation
+    DATA/incarnation.json   the incarnation, the directory's inodes and a clean-shutdown flag; required at startup
+    DATA/own-starts.json    the nonce of every start of this store
+    DATA/starts.json        the latest known start of every other store
+    DATA/condemned.json     exists if the cluster has permanently banned this store; contains the reason
     DATA/log/               the write-ahead log
-    DATA/log-end            where the log ended when this node last acknowledged something; if the log ends earlier at
-                            the next start, the disk has lost data, and the start is refused
-    DATA/snapshots/         the newest snapshot; it replaces the older entries, which are deleted from the log
-    DATA/initialising       exists while the first start creates the store, so that it can begin again after a crash.
-                            Without this file, a directory that is not empty is refused: it may be a store whose
-                            identity file was deleted
+    DATA/log-end            the log position at the last acknowledgement; if the log is shorter at startup, the disk
+                            has lost writes and the node does not start
+    DATA/snapshots/         the newest snapshot, which covers the compacted entries
+    DATA/initialising       marks an initialisation in progress, so that it can be retried after a crash. A non-empty
+                            directory without it is rejected: it may be a store whose identity file was deleted
 
-A worker's directory has a lock, an identity and an incarnation, but no log: a worker does not vote and acknowledges no
-entries. Such a directory also contains::
+Workers neither vote nor acknowledge entries, so their directory has a lock, an identity and an incarnation, but no log.
+It also contains::
 
-    DATA/nodes.json         members of the cluster; the worker asks them for the leader if the members in its
-                            join file are gone
+    DATA/nodes.json         the last known members, for leader discovery once those in the join file are gone
 """
 
 from __future__ import annotations
@@ -93,21 +90,21 @@ def init_directory(
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
     fill: Callable[[], None] = lambda: None,
 ) -> None:
-    """Create a store: its identity, its incarnation and the beginning of its log. It is durable on return.
+    """Durably create a store with its identity, incarnation and initial log.
+
+    This is crash-atomic: a crash leaves either a complete store, or a directory that ``DataDirectory.open`` rejects as
+    uninitialised and that can be initialised again.
 
     Args:
-        path: a new or empty directory, or one with the files of an interrupted first start.
-        identity: the identity of the new store. Its store id must never have been used before.
-        hard_state: the first term, vote and commit index.
-        entries: the first entries of a new cluster's log, from index 1; empty if the store will join a cluster.
-        fs: the file system; None for the one of this machine.
-        segment_bytes: the size of a log segment.
-        fill: writes further files into the directory, durably. If it raises an error, there is no store. After a
-            crash, it may find some of its files.
+        path: a new, empty or partially initialised directory.
+        identity: its store id must never have been used before.
+        hard_state: the initial term, vote and commit index.
+        entries: a new cluster's initial entries, from index 1; empty for a store that will join a cluster.
+        fs: defaults to the real file system.
+        fill: durably writes additional files, and must tolerate its own leftovers from a crash. If it raises, no store
+            is created.
 
-    Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``, and the errors of ``fill``. A crash at
-    any point leaves either the complete store, or a directory that ``DataDirectory.open`` refuses as not initialised
-    and that ``init_directory`` accepts.
+    Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``, and whatever ``fill`` raises.
     """
     fs = fs or RealFileSystem()
     path = path.rstrip("/") or "/"
@@ -127,7 +124,7 @@ def init_directory(
 
 @contextmanager
 def _create_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[None]:
-    """Lock an empty directory while the block writes its files. Then write the identity, which makes it a store."""
+    """Lock an empty directory while the caller populates it, then commit by writing the identity."""
     try:
         make_directories(fs, path)
         check_empty(fs, path)
@@ -150,10 +147,10 @@ def _create_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[Non
 
 @contextmanager
 def _open_store(fs: FileSystem, path: str) -> Iterator[tuple[Lock, Identity]]:
-    """Lock a store, and yield the lock and its identity. The store stays locked unless the block raises an error."""
+    """Lock a store and yield the lock and the identity. The lock is released only if the block raises."""
     try:
         check_initialised(fs, path)
-        read_identity(fs, path)  # refuses other formats before the lock writes to the directory
+        read_identity(fs, path)  # reject unknown formats before locking modifies the directory
         with ExitStack() as cleanup:
             lock = take_lock(fs, path)
             cleanup.callback(lock.release)
@@ -165,11 +162,11 @@ def _open_store(fs: FileSystem, path: str) -> Iterator[tuple[Lock, Identity]]:
 
 
 class OpenDirectory:
-    """The common part of a member's and a worker's open data directory.
+    """Base class for the open data directories of members and workers.
 
     Attributes:
-        incarnation: the current incarnation (a number that grows with each start).
-        start: the random number of this start.
+        incarnation: a persistent counter that increases with every start.
+        start: a nonce that identifies this start.
     """
 
     def __init__(self, fs: FileSystem, path: str, lock: Lock, identity: Identity, incarnation: int) -> None:
@@ -184,7 +181,7 @@ class OpenDirectory:
         self.start = secrets.randbits(64)
 
     def next_incarnation(self) -> int:
-        """Increase the incarnation durably and return it. Raises ``StorageFailed`` and ``Condemned``."""
+        """Durably increment the incarnation and return it. Raises ``StorageFailed``, ``Condemned``."""
         with self._write_lock:
             if self._ban_reason is not None:
                 raise Condemned(self.path, self._ban_reason)
@@ -198,9 +195,9 @@ class OpenDirectory:
             return self.incarnation
 
     def mark_stopped(self) -> None:
-        """Record that this process will write nothing more here. A copy that is made from now on is complete.
+        """Record a clean shutdown, after which the directory can safely be copied.
 
-        Call it after closing the log. Raises ``StorageFailed``.
+        Close the log first. Raises ``StorageFailed``.
         """
         with self._write_lock:
             if self._ban_reason is None:
@@ -214,13 +211,12 @@ class OpenDirectory:
         write_incarnation(self._fs, self.path, self.identity.store_id, incarnation)
 
     def condemn(self, reason: str, code: str = "") -> None:
-        """Record that the cluster has refused this store for good, so that it cannot be started again.
+        """Permanently ban this store from starting, because the cluster has rejected it.
 
-        ``reason`` and ``code`` are those of the error. Raises ``StorageFailed``.
+        ``reason`` and ``code`` come from the rejection. Raises ``StorageFailed``.
         """
-        # If the disk is full, write_condemned cannot store the reason. It then deletes the incarnation file, because a
-        # store without that file does not start. Remember the reason, so that next_incarnation does not write the file
-        # again.
+        # On a full disk, write_condemned enforces the ban by deleting the incarnation file instead. Keep the ban in
+        # memory too, so that next_incarnation does not recreate that file.
         with self._write_lock:
             self._ban_reason = self._ban_reason or reason
             try:
@@ -231,9 +227,8 @@ class OpenDirectory:
     def close(self) -> None:
         """Release the lock. Close the log first.
 
-        If another thread is still writing the file ``incarnation.json``, keep the lock until the process ends.
-        Otherwise a new process could start and write its own number to the file, and that thread could then overwrite
-        it with the old number.
+        If another thread is still writing ``incarnation.json``, the lock is held until the process exits. Otherwise
+        that thread could overwrite a successor's incarnation with a stale one.
         """
         if self._write_lock.acquire(blocking=False):
             try:
@@ -244,15 +239,15 @@ class OpenDirectory:
 
 
 class DataDirectory(OpenDirectory):
-    """The open data directory of a member, created by ``open``.
+    """A member's open data directory. Use ``open`` to create one.
 
     Attributes:
-        recovered: the content of the log.
-        log: the log on disk, for the storage thread.
-        snapshots: the snapshots on disk. The newest one replaces the entries that were deleted from the log.
-        starts: all starts of this store, and the latest starts of other stores.
-        is_unconfirmed: whether the directory is a copy, and the other members have not confirmed yet that it has the
-            latest start of its store. Then ``incarnation`` is that of the original's last start.
+        recovered: the log contents at startup.
+        log: the WAL, for the storage thread.
+        snapshots: the newest one covers all compacted entries.
+        starts: every start of this store, and the latest start of each peer.
+        is_unconfirmed: whether this is a copy that the other members have yet to confirm as up to date. If so,
+            ``incarnation`` is still that of the original's last start.
     """
 
     def __init__(
@@ -287,21 +282,20 @@ class DataDirectory(OpenDirectory):
         kept_bytes: int = sys.maxsize,
         moved: bool = False,
     ) -> DataDirectory:
-        """Lock the directory, read its log and increase its incarnation.
+        """Lock the directory, replay its log and increment its incarnation.
 
         Args:
-            name, cluster_id, store_id: the node that the directory must belong to; None accepts every value.
-            fs: the file system; None for the one of this machine.
+            name, cluster_id, store_id: the expected identity; None matches any value.
+            fs: defaults to the real file system.
             segment_bytes: the size of new segments.
-            kept_entries: how many entries to keep in the log although the newest snapshot contains them; older ones are
-                deleted. None keeps all.
-            kept_bytes: the total size of these entries; if they are larger, fewer are kept.
-            moved: accept a copy of the original directory. The node must have been stopped normally before the copy was
-                made, and the original must never be used again. The caller must then ask the other members whether the
-                original was started later, and call ``record_start`` (see ``is_unconfirmed``).
+            kept_entries: how many entries covered by the snapshot to retain; None disables compaction at startup.
+            kept_bytes: the maximum total size of those entries.
+            moved: accept a copy made after a clean shutdown. The original must never be used again. The caller must
+                confirm with the other members that the original has not been started since, then call ``record_start``
+                (see ``is_unconfirmed``).
 
-        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
-        ``CopiedDirectory``, ``UnknownFormat``, ``CorruptStore``, ``LostEntries``, ``StorageFailed``.
+        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``, ``CopiedDirectory``,
+        ``UnknownFormat``, ``CorruptStore``, ``LostEntries``, ``StorageFailed``.
         """
         fs = fs or RealFileSystem()
         path = path.rstrip("/") or "/"
@@ -312,8 +306,7 @@ class DataDirectory(OpenDirectory):
                 fs.unlink(f"{path}/{INITIALISING_FILE}")
             last = read_incarnation(fs, path, identity.store_id)
             copied = is_copy(fs, path, identity, last, moved=moved)
-            # Open the snapshots first. This verifies the newest one. Then opening the log may delete entries that
-            # this snapshot replaces.
+            # Verify the newest snapshot first, because opening the log may delete entries that it covers.
             snapshots = open_snapshots(fs, f"{path}/{SNAPSHOT_DIRECTORY}", identity.cluster_id)
             log, recovered = open_log(
                 fs,
@@ -331,7 +324,7 @@ class DataDirectory(OpenDirectory):
                     directory._compact(kept_entries, kept_bytes)
                 log.allocate_mark()
                 if copied:
-                    # If this process ends now, the directory is still a copy that must be confirmed.
+                    # Record no start, so that the copy remains unconfirmed if this process exits now.
                     directory.is_unconfirmed = True
                 else:
                     directory.record_start()
@@ -339,18 +332,17 @@ class DataDirectory(OpenDirectory):
         return directory
 
     def record_start(self) -> None:
-        """Record a new start, durably. Before that, the node must not vote or acknowledge anything.
+        """Durably record a new start. The node must not vote or acknowledge anything until then.
 
-        ``open`` does this, unless the directory is a copy (``is_unconfirmed``). Raises ``StorageFailed``.
+        ``open`` calls this unless the directory is a copy (``is_unconfirmed``). Raises ``StorageFailed``.
         """
         self.starts.record_start(self.start)
-        # This also syncs the directory. So the names of all files in it are durable, even if an earlier process did not
-        # sync them.
+        # This also fsyncs the directory, which persists any directory entries that an earlier process left unsynced.
         self.next_incarnation()
         self.is_unconfirmed = False
 
     def _compact(self, kept_entries: int, kept_bytes: int) -> None:
-        """Delete old entries at startup, because the log may have filled the disk and so ended the previous process."""
+        """Compact at startup, in case the previous process exited because its log filled the disk."""
         tail, snapshot = self.recovered, self.snapshots.newest
         if snapshot is not None:
             view = LogStore(tail.entries, base_index=tail.base_index, base_term=tail.base_term)
@@ -358,12 +350,11 @@ class DataDirectory(OpenDirectory):
 
 
 def _reconcile(path: str, log: Wal, recovered: RecoveredLog, snapshots: SnapshotStore) -> RecoveredLog:
-    """Check that the log fits the newest snapshot. If a crash interrupted the replacement of the log, finish it.
+    """Check the log against the newest snapshot, and complete an interrupted snapshot installation.
 
-    A snapshot that this node took contains only entries that were already in its log. A snapshot that another node sent
-    replaces the log, in two steps: first the snapshot gets its final name, then the log is replaced. After a crash
-    between the two steps, the log is still the old one. It may end before the last index of the snapshot, or have a
-    different entry at that index.
+    A local snapshot covers only entries that were already in the log. A received one is installed in two steps: publish
+    the snapshot, then reset the log. A crash in between leaves the old log, which may end before the snapshot's index
+    or have a conflicting entry there.
     """
     snapshot = snapshots.newest
     needs_install = must_install(path, recovered, snapshot, received=snapshots.newest_received)
@@ -375,13 +366,13 @@ def _reconcile(path: str, log: Wal, recovered: RecoveredLog, snapshots: Snapshot
     try:
         log.install(snapshot, hard_state, ())
     except StorageFull as error:
-        # At startup there is no retry on a full disk: the process ends and must be started again.
+        # A full disk is fatal at startup: there is no retry loop yet.
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
     return RecoveredLog(hard_state, [], recovered.torn_tail, snapshot.index, snapshot.term)
 
 
 def must_install(path: str, recovered: RecoveredLog, snapshot: Snapshot | None, *, received: bool) -> bool:
-    """Return whether the newest snapshot must still replace the log. Raises ``CorruptStore`` if they do not fit."""
+    """Return whether the snapshot has yet to be installed. Raises ``CorruptStore`` if it contradicts the log."""
     if snapshot is None or snapshot.index < recovered.base_index:
         if recovered.base_index:
             raise CorruptStore(
@@ -409,18 +400,18 @@ def must_install(path: str, recovered: RecoveredLog, snapshot: Snapshot | None, 
 
 
 def make_directories(fs: FileSystem, path: str) -> None:
-    """Create a directory and its missing parents, each durably before the next."""
+    """Like ``mkdir -p``, but make each directory durable before creating the next."""
     parent = path.rpartition("/")[0] or ("/" if path.startswith("/") else ".")
     if not fs.exists(path):
         make_directories(fs, parent)
-        with suppress(FileExistsError):  # another node on this machine has just created it
+        with suppress(FileExistsError):  # lost a race with another node on this machine
             fs.mkdir(path)
-    # Sync even if the directory exists: an earlier start may have created it and crashed before the sync.
+    # Sync even if the directory exists: its creator may have crashed before syncing.
     fs.fsync_dir(parent)
 
 
 def take_lock(fs: FileSystem, path: str) -> Lock:
-    """Lock the directory. Raises ``DataDirectoryLocked``, ``NoFileLocks``; ``OSError``."""
+    """Lock the directory. Raises ``DataDirectoryLocked``, ``NoFileLocks``, ``OSError``."""
     try:
         return fs.lock(f"{path}/{LOCK_FILE}")
     except LockHeld as conflict:
@@ -430,7 +421,7 @@ def take_lock(fs: FileSystem, path: str) -> Lock:
 
 
 def check_empty(fs: FileSystem, path: str) -> None:
-    """Refuse a directory in which no store can be created. Raises ``AlreadyInitialised``; ``OSError``."""
+    """Check that a store can be created in this directory. Raises ``AlreadyInitialised``, ``OSError``."""
     names = fs.listdir(path)
     if IDENTITY_FILE in names:
         raise AlreadyInitialised(path, f"it belongs to {read_identity(fs, path)}")
@@ -440,7 +431,7 @@ def check_empty(fs: FileSystem, path: str) -> None:
 
 
 def check_initialised(fs: FileSystem, path: str) -> None:
-    """Refuse a directory that contains no complete store. Raises ``NotInitialised``; ``OSError``."""
+    """Check that the directory contains a complete store. Raises ``NotInitialised``, ``OSError``."""
     if not fs.exists(path):
         raise NotInitialised(path, "it does not exist")
     names = fs.listdir(path)
@@ -455,7 +446,7 @@ def check_initialised(fs: FileSystem, path: str) -> None:
 
 
 def _clear_partial_init(fs: FileSystem, path: str) -> None:
-    """Remove the files of an interrupted first start, and leave an empty log directory."""
+    """Clean up after an interrupted initialisation, leaving an empty log directory."""
     for name in (f"{INCARNATION_FILE}.tmp", f"{IDENTITY_FILE}.tmp", INCARNATION_FILE):
         if fs.exists(f"{path}/{name}"):
             fs.unlink(f"{path}/{name}")
@@ -474,7 +465,7 @@ NODES_FORMAT = 1
 
 
 def has_store(path: str) -> bool:
-    """Return whether the directory contains a store of a worker or a member. Raises ``StorageFailed``."""
+    """Return whether the directory contains a worker or member store. Raises ``StorageFailed``."""
     try:
         return RealFileSystem().exists(f"{path}/{IDENTITY_FILE}")
     except OSError as error:
@@ -482,7 +473,7 @@ def has_store(path: str) -> bool:
 
 
 def ensure_empty_directory(path: str) -> None:
-    """Create a directory for a new store if it does not exist. The store is created later.
+    """Create the directory if necessary, and check that a store can be created in it later.
 
     Raises ``AlreadyInitialised``, ``StorageFailed``.
     """
@@ -495,12 +486,12 @@ def ensure_empty_directory(path: str) -> None:
 
 
 def init_worker(path: str, identity: Identity, key: bytes) -> None:
-    """Create a worker's store. It is durable on return.
+    """Durably create a worker's store.
 
     Args:
-        path: a new or empty directory, or one with the files of an interrupted attempt.
-        identity: the identity of the new store. Its store id must never have been used before.
-        key: the private key of the worker.
+        path: a new, empty or partially initialised directory.
+        identity: its store id must never have been used before.
+        key: the worker's private key.
 
     Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``.
     """
@@ -510,21 +501,16 @@ def init_worker(path: str, identity: Identity, key: bytes) -> None:
 
 
 class WorkerDirectory(OpenDirectory):
-    """An open store of a worker, created by ``open``."""
+    """A worker's open data directory. Use ``open`` to create one."""
 
     @classmethod
     def open(
         cls, path: str, *, name: str | None = None, cluster_id: int | None = None, moved: bool = False
     ) -> WorkerDirectory:
-        """Lock the directory and increase its incarnation.
+        """Lock the directory and increment its incarnation. See ``DataDirectory.open`` for the arguments.
 
-        Args:
-            name: the name of the worker that the directory must belong to; None accepts every name.
-            cluster_id: the cluster that the directory must belong to; None accepts every cluster.
-            moved: as for ``DataDirectory.open``.
-
-        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
-        ``CopiedDirectory``, ``UnknownFormat``, ``CorruptStore``, ``StorageFailed``.
+        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``, ``CopiedDirectory``,
+        ``UnknownFormat``, ``CorruptStore``, ``StorageFailed``.
         """
         fs = RealFileSystem()
         with _open_store(fs, path) as (lock, identity):
@@ -537,10 +523,7 @@ class WorkerDirectory(OpenDirectory):
         return directory
 
     def nodes(self) -> tuple[Member, ...]:
-        """Return the members of the cluster that were recorded last; empty until the worker has found a leader once.
-
-        Raises ``StorageError``.
-        """
+        """Return the saved member list, which is empty until a leader is first found. Raises ``StorageError``."""
         path = f"{self.path}/{NODES_FILE}"
         try:
             document = decode(read_file(self._fs, path), dict[str, Any])
@@ -561,7 +544,7 @@ class WorkerDirectory(OpenDirectory):
             ) from error
 
     def save_nodes(self, nodes: Sequence[Member]) -> None:
-        """Replace the list of known members. Blocks on the disk. Raises ``StorageFailed``."""
+        """Save the member list. Blocks on disk I/O. Raises ``StorageFailed``."""
         rows = [
             {
                 "name": node.name,
@@ -573,9 +556,7 @@ class WorkerDirectory(OpenDirectory):
         ]
         data = json.dumps({"format": NODES_FORMAT, "nodes": rows}).encode() + b"\n"
         try:
-            with (
-                self._write_lock
-            ):  # the thread of a cancelled call may still be writing the same temporary file
+            with self._write_lock:  # a cancelled call may still be writing the temporary file
                 replace_file(self._fs, self.path, NODES_FILE, data)
         except OSError as error:
             raise StorageFailed(f"writing {self.path}/{NODES_FILE}", error) from error

@@ -1,25 +1,26 @@
-"""Errors of a data directory: one type for each case that a caller or an operator must distinguish.
+"""Data directory errors, with one type per case that callers or operators must distinguish.
 
-A directory of another node or cluster is ``raftd.errors.WrongIdentity``, because that error is not only raised by
-storage.
+A directory that belongs to another node or cluster raises ``raftd.errors.WrongIdentity``, which other packages also
+use.
 
 ::
 
     StorageError
-    ├── NotInitialised          there is no store here
-    ├── AlreadyInitialised      there is a store here, or something else that must not be overwritten
-    ├── DataDirectoryLocked     another process uses the directory; carries the id of that process
-    ├── NoFileLocks             the disk of the directory has no file locks
-    ├── Condemned               this store must never start again, for example because two copies of it have run
-    ├── CopiedDirectory         this is a copy of the directory that the store was last started in
-    ├── LostStore               the directory is empty, but a store of this node was started before
-    ├── CorruptStore              the disk returns other bytes than were written; carries file and offset
-    ├── LostEntries             the end of the log is missing (``raftd.raft.types``: the consensus core detects it too)
-    ├── StateDiverged              the replicated state of this node differs from that of a majority
-    ├── EntryFailed             applying an entry of the log has raised an exception; carries its index
-    ├── StorageFull             no room for a segment or a snapshot; the log is unchanged, so the call can be repeated
-    ├── SnapshotGone            the requested snapshot was replaced by a newer one
-    └── StorageFailed           a write or an fsync failed: the process must end, and must not retry
+    ├── NotInitialised          the directory contains no store
+    ├── AlreadyInitialised      it contains a store, or other files that must not be overwritten
+    ├── DataDirectoryLocked     it is in use by another process
+    ├── NoFileLocks             its file system does not support locks
+    ├── Condemned               the store is permanently banned, for example because two copies of it have run
+    ├── CopiedDirectory         the directory is a copy of the one in which the store last ran
+    ├── UnconfirmedCopy         the other members have not confirmed that such a copy is up to date
+    ├── LostStore               the directory is empty, although this node has run before
+    ├── CorruptStore            a file is corrupt
+    ├── LostEntries             the log's tail is missing (in ``raftd.raft.types``: the Raft core detects it too)
+    ├── StateDiverged           this node's replicated state differs from the majority's
+    ├── EntryFailed             applying a log entry raised an exception
+    ├── StorageFull             no space for a segment or snapshot; safe to retry
+    ├── SnapshotGone            the requested snapshot has been superseded
+    └── StorageFailed           a write or fsync failed; the process must exit and never retry
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ MOVED_HINT = "start it with --moved"
 
 
 class NotInitialised(StorageError):
-    """The directory contains no store, or only the files of an interrupted first start."""
+    """The directory contains no store, or only a partially initialised one."""
 
     code = "not_initialised"
     remedy = Remedy.REPLACE
@@ -45,7 +46,7 @@ class NotInitialised(StorageError):
 
 
 class AlreadyInitialised(StorageError):
-    """The first start refuses a directory that is not empty, because it never overwrites anything."""
+    """The directory is not empty, and initialisation never overwrites anything."""
 
     code = "already_initialised"
 
@@ -69,9 +70,9 @@ class DataDirectoryLocked(StorageError):
 
 
 class NoFileLocks(StorageError):
-    """The disk of the data directory has no file locks, so two processes could use the directory at once.
+    """The file system does not support locks, so exclusive access cannot be enforced.
 
-    Some network disks have none.
+    This is the case for some network file systems.
     """
 
     code = "no_file_locks"
@@ -84,13 +85,13 @@ class NoFileLocks(StorageError):
 
 
 class Condemned(StorageError):
-    """The cluster has refused this store for good, and the process that got the refusal has recorded it here.
+    """The cluster has permanently rejected this store, and the ban is recorded in its directory.
 
-    Without this record, the store could be started again. Each start increases its incarnation. If two copies of a
-    store run, other nodes refuse the one with the lower incarnation, so they could now accept this one.
+    Of two running copies of a store, peers reject the one with the lower incarnation. Every restart increments the
+    incarnation, so without a persistent ban they could eventually accept the rejected copy.
 
     Attributes:
-        reason_code: the ``code`` of the error for which the store was refused.
+        reason_code: the ``code`` of the error that caused the ban.
     """
 
     code = "condemned"
@@ -102,9 +103,9 @@ class Condemned(StorageError):
 
 
 class CopiedDirectory(StorageError):
-    """The store was last started in another directory, of which this one is a copy.
+    """This directory is a copy of the one in which the store last ran.
 
-    The original may still run, or may have voted and acknowledged entries after the copy was made.
+    The original may still be running, or may have voted and acknowledged entries since the copy was made.
     """
 
     code = "copied_directory"
@@ -127,7 +128,7 @@ class CopiedDirectory(StorageError):
 
 
 class LostStore(StorageError):
-    """A member has no store, but the cluster knows one with its identity. A new one would not know how it has voted."""
+    """The cluster knows this member, but its store is missing. A fresh store would have no record of its votes."""
 
     code = "lost_store"
     remedy = Remedy.REPLACE
@@ -141,7 +142,7 @@ class LostStore(StorageError):
 
 
 class UnconfirmedCopy(StorageError):
-    """The data directory is a copy, and the other members have not confirmed that it has the latest start."""
+    """The data directory is a copy that the other members have not confirmed as up to date."""
 
     code = "unconfirmed_copy"
 
@@ -151,14 +152,12 @@ class UnconfirmedCopy(StorageError):
 
 
 class CorruptStore(StorageError):
-    """The disk returns other bytes than were written.
-
-    An interrupted write cannot be the cause (docs/internals/raft.md#disk-faults).
+    """A file is corrupt in a way that a torn write cannot explain (docs/internals/raft.md#disk-faults).
 
     Attributes:
-        file: the damaged file.
-        offset: position in the file, in bytes.
-        found: a description of what is there.
+        file: the path of the corrupt file.
+        offset: the byte offset of the corruption.
+        detail: a description of the problem.
     """
 
     code = "damaged_log"
@@ -172,7 +171,7 @@ class CorruptStore(StorageError):
 
 
 class StateDiverged(StorageError):
-    """The replicated state of this node differs from that of a majority of the voters (``raftd.node.consistency_check``)."""
+    """This node's replicated state has diverged from the majority's (``raftd.node.consistency_check``)."""
 
     code = "wrong_state"
     remedy = Remedy.REPLACE
@@ -185,16 +184,16 @@ class StateDiverged(StorageError):
 
 
 class EntryFailed(StorageError):
-    """Applying an entry has raised an exception, which is a bug. It happens again at each start.
+    """Applying an entry raised an exception. This is a bug, and it recurs on every restart.
 
-    The entry may have changed a part of the state, so this state must not be used any more.
+    The entry may have been partially applied, so the state must be discarded.
     """
 
     code = "entry_failed"
     remedy = Remedy.RECOVER
 
     def __init__(self, index: int, cause: Exception) -> None:
-        # The text of the exception can come from a submission. As a repr, it is one line.
+        # The exception message can contain user input; repr keeps it on one line.
         super().__init__(
             f"unable to apply entry {index} ({type(cause).__name__}: {str(cause)!r:.200})",
             try_="report this bug with the traceback in the log. If the other members still have a leader: raftctl "
@@ -205,7 +204,7 @@ class EntryFailed(StorageError):
 
 
 class StorageFull(StorageError):
-    """There is no room for the next segment or a snapshot. The log is unchanged, and the call can be repeated."""
+    """There is no space for the next segment or a snapshot. The log is unchanged, so it is safe to retry."""
 
     code = "storage_full"
 
@@ -217,20 +216,20 @@ class StorageFull(StorageError):
 
 
 class SnapshotGone(StorageError):
-    """The requested snapshot was replaced by a newer one."""
+    """The requested snapshot has been superseded by a newer one."""
 
     code = "snapshot_gone"
 
 
 class StorageFailed(StorageError):
-    """A disk operation failed. The caller must end the process and acknowledge nothing.
+    """A disk operation failed. The process must exit without acknowledging anything.
 
-    After a failed fsync the kernel may have dropped the dirty pages, and will report the next fsync as a success. A
-    retry would acknowledge data that was never written.
+    After a failed fsync the kernel may drop the dirty pages and report success for the next fsync, so a retry could
+    acknowledge data that was never written.
 
     Attributes:
-        errno: the operating system's error number, 0 if there is none.
-        full: whether the disk is full. Then it is safe to write all the data again to a new file.
+        errno: the OS error number, or 0.
+        full: whether the disk is full, in which case it is safe to rewrite all the data to a new file.
     """
 
     code = "storage_failed"
@@ -247,5 +246,5 @@ class StorageFailed(StorageError):
 
 
 def is_disk_full(error: OSError) -> bool:
-    """Return whether an error means that the disk, or a quota on it, has no room."""
+    """Return whether an error indicates a full disk or an exceeded quota."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)

@@ -1,9 +1,8 @@
-"""The identity and the incarnation of a data directory: two small JSON files, and the checks at startup.
+"""A data directory's identity and incarnation files, and the startup checks based on them.
 
-``identity.json`` never changes. ``incarnation.json`` contains the incarnation, a number that grows at every start and
-each time the node's lease has run out. The new version of this file is written to a temporary file, synced and renamed,
-and the directory is synced. So no incarnation is ever used twice. Both files are one line of JSON with a checksum over
-the other fields, so that manual edits are detected.
+``identity.json`` is immutable. ``incarnation.json`` holds a counter that increases on every start and whenever the
+node's lease expires. It is replaced atomically and durably (write, fsync, rename, fsync the directory), so an
+incarnation is never reused. Both files are a single line of JSON with a checksum, which also detects manual edits.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ MAX_ID = (1 << 64) - 1
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The identity of a data directory. It never changes.
+    """The immutable identity of a data directory.
 
     Attributes:
-        cluster_id: the id of the cluster, 64 bits, not 0.
-        store_id: the id of this directory, 64 bits, not 0; a random number that is created with the directory.
-        name: the node's name, for people.
-        worker: whether this is the directory of a worker, which has no log.
+        cluster_id: a nonzero 64-bit id.
+        store_id: a nonzero 64-bit id, chosen at random when the directory is created.
+        name: the human-readable node name.
+        worker: whether the directory belongs to a worker, which has no log.
     """
 
     cluster_id: int
@@ -67,7 +66,7 @@ def write_identity(fs: FileSystem, directory: str, identity: Identity) -> None:
 
 
 def read_identity(fs: FileSystem, directory: str) -> Identity:
-    """Return the identity. Raises ``CorruptStore``, ``UnknownFormat``; ``OSError``."""
+    """Read the identity file. Raises ``CorruptStore``, ``UnknownFormat``, ``OSError``."""
     path = f"{directory}/{IDENTITY_FILE}"
     fields = decode_json(path, read_file(fs, path))
     try:
@@ -83,16 +82,14 @@ def read_identity(fs: FileSystem, directory: str) -> Identity:
 
 @dataclass(frozen=True, slots=True)
 class Incarnation:
-    """The content of ``incarnation.json``.
+    """The contents of ``incarnation.json``.
 
     Attributes:
         number: the current incarnation.
-        inodes: the inodes of the data directory and of its identity file; a copy has other inodes. None before the
-            first start.
-        stopped: whether the node was stopped normally and has written everything. Then a copy of the directory is
-            complete.
-        own_inode: the inode of ``incarnation.json`` itself when it was written; None if it was not recorded. Each write
-            creates a new file. So if an older copy is put back into the directory, the file has another inode.
+        inodes: the inodes of the data directory and its identity file, to detect copies. None before the first start.
+        stopped: whether the node shut down cleanly, so that a copy of the directory is complete.
+        own_inode: the inode of ``incarnation.json`` itself, if recorded. Every write creates a new file, so a mismatch
+            reveals an older copy that was restored in place.
     """
 
     number: int
@@ -102,7 +99,7 @@ class Incarnation:
 
 
 def write_incarnation(fs: FileSystem, directory: str, store_id: int, incarnation: Incarnation) -> None:
-    """Write the incarnation durably, with the inode of the new file. Raises ``OSError``."""
+    """Durably write the incarnation, including the new file's own inode. Raises ``OSError``."""
     fields = {
         "store_id": f"{store_id:016x}",
         "incarnation": incarnation.number,
@@ -114,15 +111,15 @@ def write_incarnation(fs: FileSystem, directory: str, store_id: int, incarnation
     )
     path = f"{directory}/{INCARNATION_FILE}"
     if decode_json(path, read_file(fs, path))["own_inode"] != list(fs.inode(path)):
-        # Some FUSE file systems compute the inode from the path. The next start would take the file for a copy.
+        # Some FUSE file systems derive inodes from paths, so the renamed file would be mistaken for a copy.
         replace_file(fs, directory, INCARNATION_FILE, encode_json(fields))
 
 
 def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnation:
-    """Return the last incarnation written.
+    """Read the incarnation file.
 
     Raises:
-        CorruptStore: the file is missing or damaged.
+        CorruptStore: the file is missing or corrupt.
         OSError: the file cannot be read.
     """
     path = f"{directory}/{INCARNATION_FILE}"
@@ -147,26 +144,24 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
 
 
 def find_inodes(fs: FileSystem, directory: str) -> tuple[Inode, ...]:
-    """Return the inodes that distinguish this data directory from a copy of it. Raises ``OSError``.
+    """Return the inodes that distinguish this data directory from a copy. Raises ``OSError``.
 
-    The directory alone is not enough, because the root of every volume has the same inode. The identity file alone is
-    not enough either: some backups consist of hard links, which have the same inode as the original file.
+    Neither is sufficient alone: all volume roots have the same inode, and hard-link backups preserve the identity
+    file's.
     """
     return fs.inode(directory), fs.inode(f"{directory}/{IDENTITY_FILE}")
 
 
 def is_copy(fs: FileSystem, directory: str, identity: Identity, last: Incarnation, *, moved: bool) -> bool:
-    """Return whether a data directory is an accepted copy of the one in which its store was last started.
+    """Return False for the directory in which the store last ran, and True for an acceptable copy of it.
 
     Args:
-        directory: the data directory.
-        identity: the identity of the store.
-        last: the last recorded start.
-        moved: the operator says that this copy replaces the original. This is accepted only if the node was stopped
-            normally before the copy was made. Otherwise the copy can lack votes and entries that the cluster relies on.
+        last: the last recorded incarnation.
+        moved: whether the operator declares that this copy replaces the original. It must have been made after a clean
+            shutdown, or it could be missing votes and entries that the cluster relies on.
 
     Raises:
-        CopiedDirectory: it is a copy that must not be used.
+        CopiedDirectory: the directory is a copy that must not be used.
         OSError: the inodes cannot be read.
     """
     if last.inodes is None:
@@ -188,10 +183,9 @@ def _same_inode(a: Inode, b: Inode) -> bool:
 
 
 def write_condemned(fs: FileSystem, directory: str, reason: str, code: str) -> None:
-    """Record on disk that this store must not be started again. Raises ``OSError``.
+    """Durably ban this store from starting. Raises ``OSError``.
 
-    If the disk is full, remove the incarnation file instead. That needs no free space, and a store without this file
-    does not start.
+    On a full disk, this falls back to deleting the incarnation file, which needs no space and also prevents startup.
     """
     try:
         replace_file(fs, directory, CONDEMNED_FILE, encode_json({"reason": reason, "code": code}))
@@ -203,7 +197,7 @@ def write_condemned(fs: FileSystem, directory: str, reason: str, code: str) -> N
 
 
 def check_condemned(fs: FileSystem, directory: str) -> None:
-    """Refuse a directory that must not be used again. Raises ``Condemned``, ``CorruptStore``; ``OSError``."""
+    """Check that the store is not banned. Raises ``Condemned``, ``CorruptStore``, ``OSError``."""
     path = f"{directory}/{CONDEMNED_FILE}"
     if fs.exists(path):
         fields = decode_json(path, read_file(fs, path))
@@ -219,10 +213,7 @@ def check_identity(
     store_id: int | None = None,
     worker: bool = False,
 ) -> None:
-    """Refuse a directory that belongs to another node or cluster. Raises ``WrongIdentity``.
-
-    ``name``, ``cluster_id`` and ``store_id`` say what is expected. None accepts every value.
-    """
+    """Raise ``WrongIdentity`` unless the identity has the expected values. None matches any value."""
     if actual.worker != worker:
         raise WrongIdentity(
             f"{path} belongs to {actual}, which {'is a worker' if actual.worker else 'is not a worker'}",
@@ -246,15 +237,15 @@ def check_identity(
 
 
 def read_file(fs: FileSystem, path: str) -> bytes:
-    """Return the content of a small file; of one that is too large, only the beginning. Raises ``OSError``."""
+    """Read a small file, truncated to ``MAX_BYTES``. Raises ``OSError``."""
     with closing(fs.open_read(path)) as file:
         return file.pread(MAX_BYTES, 0)
 
 
 def replace_file(fs: FileSystem, directory: str, name: str, data: bytes | Callable[[str], bytes]) -> None:
-    """Replace the content of a small file atomically and durably. Raises ``OSError``.
+    """Atomically and durably replace a small file. Raises ``OSError``.
 
-    ``data`` is the content, or a function that returns it for the temporary path of the new file.
+    ``data`` is the new contents, or a function that computes them from the temporary file's path.
     """
     temp = f"{directory}/{name}.tmp"
     if fs.exists(temp):
@@ -270,13 +261,13 @@ def replace_file(fs: FileSystem, directory: str, name: str, data: bytes | Callab
 
 
 def encode_json(fields: dict[str, Any]) -> bytes:
-    """Return one line of JSON with these fields, the format, the version of raftd and a checksum."""
+    """Encode fields as one line of JSON, adding the format, the raftd version and a checksum."""
     versioned = {"format": BASE_FORMAT, "version": __version__, **fields}
     return json.dumps({**versioned, "checksum": _checksum(versioned)}).encode() + b"\n"
 
 
 def decode_json(path: str, data: bytes) -> dict[str, Any]:
-    """Return the fields that ``encode_json`` has written to this file. Raises ``CorruptStore``, ``UnknownFormat``."""
+    """Verify and decode the output of ``encode_json``. Raises ``CorruptStore``, ``UnknownFormat``."""
     try:
         fields = decode(data, dict[str, Any])
         checksum = fields.pop("checksum")

@@ -1,12 +1,11 @@
-"""The certificate and the keys of a node in its data directory.
+"""The TLS credentials in a node's data directory.
 
 ::
 
-    DATA/certificate.pem    the private key and the certificate of the node, in one file: so after a crash, the
-                            certificate always belongs to the key
-    DATA/trusted.pem        the certificates of the signing keys that this node accepts
+    DATA/certificate.pem    the node's private key and certificate, in one file so that they are replaced atomically
+    DATA/trusted.pem        the trust store: the certificates of all accepted signing keys
 
-Only the user of the node can read them.
+Both files are readable only by their owner.
 """
 
 from __future__ import annotations
@@ -25,23 +24,22 @@ TRUSTED_FILE = "trusted.pem"
 
 
 def write_certificate(fs: FileSystem, directory: str, key: bytes, certificate: bytes, trusted: bytes) -> None:
-    """Replace the key, the certificate and the accepted signing certificates of a node, durably.
+    """Durably replace a node's private key, certificate and trust store.
 
     Args:
-        key: the private key of the node.
-        certificate: its certificate (``raftd.security.certificates.issue``).
-        trusted: the certificates of the signing keys that the node accepts (``raftd.security.certificates.Signer``).
+        certificate: from ``raftd.security.certificates.issue``.
+        trusted: the certificates of all accepted signing keys.
 
     Raises:
         StorageFailed: a file cannot be written.
     """
-    # In this order, a crash between the two steps leaves a node that already accepts nodes with a new signing key.
+    # Write the trust store first, so that after a crash in between the node already trusts the new signing key.
     write_trusted(fs, directory, trusted)
     _write(fs, directory, CERTIFICATE_FILE, key + certificate)
 
 
 def write_trusted(fs: FileSystem, directory: str, trusted: bytes) -> None:
-    """Replace the accepted signing certificates of a node, durably. Raises ``StorageFailed``."""
+    """Durably replace a node's trust store. Raises ``StorageFailed``."""
     _write(fs, directory, TRUSTED_FILE, trusted)
 
 
@@ -53,16 +51,16 @@ def _write(fs: FileSystem, directory: str, name: str, data: bytes) -> None:
 
 
 def read_certificate(directory: str) -> bytes:
-    """Return the private key and the certificate of a node, in one PEM text. A worker first has only a key.
+    """Return a node's private key and certificate as one PEM bundle. A new worker has only the key.
 
     Raises:
-        ConfigError: the file cannot be read, or is damaged.
+        ConfigError: the file is unreadable or corrupt.
     """
     return _read(Path(directory, CERTIFICATE_FILE), signing=False)
 
 
 def read_trusted(directory: str) -> bytes:
-    """Return the certificates of the signing keys that a node accepts. Raises ``ConfigError``."""
+    """Return a node's trust store. Raises ``ConfigError``."""
     return _read(Path(directory, TRUSTED_FILE), signing=True)
 
 

@@ -1,25 +1,19 @@
-"""Reading the log at startup: replay every record, and tell an interrupted write from damage.
+"""WAL replay at startup, which distinguishes torn writes from corruption.
 
-This module only reads. ``wal`` then removes an unfinished last record, and completes an interrupted change to the next
-segment.
+This module is read-only; ``wal`` then discards a torn record and completes an interrupted rollover.
 
-A crash can leave these states, and no other state is accepted:
+Only one record is in flight at a time, and records are sector-aligned, so a crash can leave only these anomalies:
 
-- The last record of the last segment is torn (incomplete, see ``segment``). It was never acknowledged, so it is
-  removed.
-- The last segment has a header and no record: the change to the next segment was interrupted. The previous segment may
-  lack its seal (its last record).
-- There is a file with the temporary name: it is removed.
+- The last record of the last segment is torn (see ``segment``). It was never acknowledged, so it is discarded.
+- The last segment has a header but no records: a rollover was interrupted. The previous segment may be unsealed.
+- A temporary segment file is left over. It is deleted.
 
-The first segments may be missing: they are removed, oldest first, when a snapshot contains all their entries. A missing
-segment between two others is damage. So are missing entries that are not in the snapshot (``directory`` checks this).
+Compaction deletes segments oldest first, so a prefix of them may be missing. A gap between segments is corruption, as
+are missing entries that the snapshot does not cover (which ``directory`` checks).
 
-The log changes to the next segment in three steps, and each step is durable before the next one begins: the next
-segment gets its name, the old segment gets its seal, and the next segment gets its first record. So the last segment
-never has a seal, and if a segment has records, the segment before it has a seal. Otherwise, a file is missing or
-damaged.
-
-Only one record is being written at any time and it fills whole sectors, so a crash can damage only that record.
+A rollover has three steps, each durable before the next: publish the new segment, seal the old one, and write the new
+segment's first record. Hence the last segment is never sealed, and a non-empty segment always follows a sealed one.
+Anything else means that a file is missing or corrupt.
 """
 
 from __future__ import annotations
@@ -48,12 +42,12 @@ from raftd.storage.segment import (
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """An unfinished write at the end of the log. It had not been acknowledged, and was removed.
+    """A torn write at the end of the log, which was never acknowledged and has been discarded.
 
     Attributes:
-        file: the segment.
-        offset: where the removed record began, in bytes.
-        end: where the record's last sector with data ends, in bytes.
+        file: the segment's path.
+        offset: the byte offset of the torn record.
+        end: the byte offset just past its last written sector.
     """
 
     file: str
@@ -63,14 +57,14 @@ class TornTail:
 
 @dataclass(frozen=True, slots=True)
 class RecoveredLog:
-    """The content of the log after a start.
+    """The log contents at startup.
 
     Attributes:
-        hard_state: the last term, vote and commit index that were written.
-        entries: the entries after ``base_index``, in order and without gaps.
-        torn_tail: the unfinished write that was removed, if any.
-        base_index: the last entry before the log begins; 0 unless the log was compacted or replaced by a snapshot.
-        base_term: the term of the entry at ``base_index``.
+        hard_state: the last persisted term, vote and commit index.
+        entries: the contiguous entries after ``base_index``.
+        torn_tail: the discarded torn write, if any.
+        base_index: the index preceding the first entry; 0 unless the log was compacted or replaced by a snapshot.
+        base_term: the term at ``base_index``.
     """
 
     hard_state: HardState
@@ -81,11 +75,11 @@ class RecoveredLog:
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry; if there is none, the index of the last entry before the log begins."""
+        """The index of the last entry, or ``base_index`` if the log is empty."""
         return self.base_index + len(self.entries)
 
     def term(self, index: int) -> int | None:
-        """Return the term of an entry in the log, or of the last entry before the log; None for other indexes."""
+        """Return the term at an index from ``base_index`` to ``last_index``, or None outside that range."""
         if index == self.base_index:
             return self.base_term
         if self.base_index < index <= self.last_index:
@@ -95,16 +89,15 @@ class RecoveredLog:
 
 @dataclass(frozen=True, slots=True)
 class Tail:
-    """The position in the last segment where the log continues.
+    """The append position in a segment.
 
     Attributes:
         file: the segment's path.
-        header: its header.
-        offset: where the next record begins.
-        number: the number of the next record.
-        chain: the checksum of the last record, or of the header if there is no record.
-        last_record: the bytes of the last record, or of the header if there is none. They may have been read from the
-            page cache only, so they are written again before the log continues.
+        offset: the byte offset of the next record.
+        number: the next record's number.
+        chain: the checksum of ``last_record``.
+        last_record: the raw last record, or the header of an empty segment. It may exist only in the page cache, so it
+            is rewritten before anything is appended.
     """
 
     file: str
@@ -117,15 +110,15 @@ class Tail:
 
 @dataclass(frozen=True, slots=True)
 class LogScan:
-    """The result of reading all segments.
+    """The result of scanning all segments.
 
     Attributes:
-        recovered: the log's content.
-        tail: where the log continues.
-        before: the end of the previous segment, if the last segment has no record yet. The last record of a segment,
-            its seal, is written after the next segment is created. So a crash may have prevented it.
+        recovered: the log contents.
+        tail: the append position.
+        previous: the end of the previous segment, if the last one is empty. A crash during rollover may have left it
+            unsealed.
         segments: (path, first index) of every segment, in order.
-        replaced: how many of the first segments are obsolete because a snapshot replaced them.
+        replaced: the number of leading segments that an installed snapshot has made obsolete.
     """
 
     recovered: RecoveredLog
@@ -137,12 +130,12 @@ class LogScan:
 
 @dataclass(slots=True)
 class Replay:
-    """Turns records into entries and a hard state. Records that contradict each other raise ``ValueError``: damage.
+    """Folds records into entries and a hard state. Inconsistent records are corruption and raise ``ValueError``.
 
-    ``base`` is the index and the term of the last entry before the log begins. Example: the first segment ended with
-    entry 100, and compaction has removed it. So ``base`` is entry 100. If a new leader had replaced the entries 98 to
-    100, the second segment begins with its entries 98 to 100. They are skipped, because the snapshot contains them, and
-    ``base`` gets the term of the new entry 100. A log that ends before entry 100 is damaged.
+    ``base`` is the index and term preceding the first entry. For example, if compaction deleted a segment that ended
+    with entry 100, ``base`` is entry 100. If a new leader had overwritten entries 98 to 100, the next segment starts
+    with their replacements. These are skipped, because the snapshot covers them, and ``base`` takes the term of the new
+    entry 100. A log that ends before entry 100 is corrupt.
     """
 
     base: Base = (0, 0)
@@ -151,14 +144,14 @@ class Replay:
     skipped_to: int = 0
     """The index of the last skipped entry; 0 if no entries are being skipped."""
     replaced: bool = False
-    """Set when a record says that a snapshot has replaced everything before it."""
+    """Set when a record installs a snapshot, which supersedes everything before it."""
 
     def next_index(self) -> int:
         """Return the index after the last entry."""
         return self.skipped_to + 1 if self.skipped_to else self.base[0] + 1 + len(self.entries)
 
     def apply(self, record: WalRecord) -> None:
-        """Add a record. A new entry replaces the older one with the same index, and all entries after that."""
+        """Apply a record. An entry at an existing index truncates the log from that index."""
         if record.base is not None:
             self.base, self.entries, self.skipped_to, self.replaced = record.base, [], 0, True
         for entry in record.entries:
@@ -177,7 +170,7 @@ class Replay:
             raise ValueError(f"found entry {entry.index} instead of entry {self.next_index()}")
         position = entry.index - self.base[0] - 1
         committed = self.hard_state is not None and entry.index <= self.hard_state.commit
-        # A lower term may replace a higher one (figure 7 of the paper), but nothing may replace a committed entry.
+        # A lower term may overwrite a higher one (paper, figure 7), but committed entries are immutable.
         if committed and (position < 0 or entry != self.entries[position]):
             raise ValueError(f"entry {entry.index} of term {entry.term} replaces a committed one")
         del self.entries[max(0, position) :]
@@ -197,7 +190,7 @@ class Replay:
         self.hard_state = new
 
     def finish(self) -> HardState:
-        """Check the hard state (term, vote and commit index) against the entries, and return it."""
+        """Validate the hard state against the entries, and return it."""
         if self.hard_state is None:
             raise ValueError("no hard state in the whole log")
         if self.skipped_to:
@@ -214,7 +207,7 @@ class Replay:
 
 
 def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) -> LogScan:
-    """Read the whole log. Raises ``CorruptStore``; ``OSError`` if the disk cannot be read."""
+    """Read and verify the whole log. Raises ``CorruptStore``, ``OSError``."""
     first, paths = _segment_paths(fs, directory)
     replay = Replay()
     previous: Tail | None = None
@@ -228,7 +221,7 @@ def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
         header, chain = _check_header(path, raw, cluster_id, store_id, sequence)
         is_last = path == paths[-1]
         if tail is None and sequence > 1:
-            # The earlier segments were removed, because a snapshot covers their entries.
+            # The earlier segments have been compacted away.
             replay.base = (header.first_index - 1, header.previous_term)
             sealed_chain = header.previous_chain
         if header.first_index != replay.next_index():
@@ -261,7 +254,7 @@ def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
 
 
 def _segment_paths(fs: FileSystem, directory: str) -> tuple[int, list[str]]:
-    """Return the number of the first existing segment, and the paths of all segments in order."""
+    """Return the first sequence number and all segment paths, in order."""
     names = sorted(name for name in fs.listdir(directory) if parse_segment_name(name))
     if not names:
         raise CorruptStore(directory, 0, "no segment in the log directory of an initialised store")
@@ -303,10 +296,9 @@ def _check_header(
 
 
 def _check_interrupted_roll(unsealed: Tail, path: str, raw: bytes, is_last: bool) -> Tail:
-    """Check that a crash explains why the segment before ``path`` has no seal (its last record).
+    """Check that an interrupted rollover explains why the segment before ``path`` is unsealed.
 
-    raftd first creates a segment, then seals the previous one, and only then writes records to the new one. So after a
-    crash, ``path`` must be the last segment and have no record.
+    A new segment is not written to until its predecessor is sealed, so ``path`` must be the last segment and empty.
     """
     if not is_last or not is_zero_from(raw, SECTOR_BYTES):
         raise CorruptStore(
@@ -318,7 +310,7 @@ def _check_interrupted_roll(unsealed: Tail, path: str, raw: bytes, is_last: bool
 def _read_segment(
     path: str, raw: bytes, header: SegmentHeader, chain: int, replay: Replay, is_last: bool
 ) -> tuple[Tail, int | None, TornTail | None]:
-    """Replay one segment. Return its end, the checksum of its seal (or None), and its torn last record (or None)."""
+    """Replay one segment. Return its tail, its seal's checksum (if any) and its torn record (if any)."""
     offset, number, start = SECTOR_BYTES, 1, 0
     while True:
         tail = Tail(path, header, offset, number, chain, b"")

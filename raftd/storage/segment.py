@@ -1,8 +1,8 @@
-"""The format of the log on disk: segments, which are files, and the records in them. Also prepares the next segment.
+"""The on-disk WAL format (segments and records), and segment preallocation.
 
-A segment is a file of fixed size that holds a part of one store's log. It is filled with zeros before it gets its name,
-and it is never reused. Its first sector is the header. The checksum of each record also covers that of the previous
-record, and the checksum of the first record covers that of the header. These checksums form the *chain*.
+A segment is a fixed-size file that holds part of one store's log. It is zero-filled before it is published, and never
+recycled. Its first sector is the header. Each record's checksum is seeded with that of the previous record, or of the
+header, so the checksums form a *chain*.
 """
 
 from __future__ import annotations
@@ -23,35 +23,33 @@ from raftd.storage.bit_errors import find_flipped_bit
 # --- records ---------------------------------------------------------------------------------------------------------
 
 
-# Pure functions: no files, no segments, no state between calls.
+# The functions in this section are pure.
 #
-# A **record** contains everything that is written to the log at one time, with one write, one fsync and one checksum.
-# So a record is valid or invalid as a whole. It contains **items**: entries, a hard state, or a base. A segment ends
-# with a **seal**, a record without items. Records fill whole 512-byte sectors, so that a write never touches a sector
-# of an older record. A disk writes a sector completely or not at all::
+# A *record* is the unit of atomicity: one write, one fsync and one checksum. It contains *items*: entries, a hard state
+# or a base. A segment ends with a *seal*, a record without items. Disks write 512-byte sectors atomically, and records
+# are padded to whole sectors, so a write never touches an older record::
 #
-#     sector    504 bytes of payload | u32 TAG_MARK + the sector's number in its file | u32 chain
+#     sector    504 bytes of payload | u32 TAG_MARK + sector number within the file | u32 chain
 #     payload   record_crc u32 | header_crc u32 | length u32 | items u32 | number u32 | kind u16 | version u16 | body
 #     body      entry       kind u8 | entry type u8 | length u32 | term u64 | index u64 | data
 #               hard state  kind u8 | term u64 | vote u64 | commit u64
-#               base        kind u8 | index u64 | term u64: a snapshot of that entry replaces everything before it
+#               base        kind u8 | index u64 | term u64: a snapshot at that entry supersedes everything before it
 #
-# ``chain`` is the checksum of the previous record. The first chain of a segment is the checksum of the segment's
-# header, which covers cluster, store, segment number and the last chain of the previous segment. So a record is valid
-# only at the place where it was written: not elsewhere in its file, in another segment, or in another store.
+# ``chain`` is the previous record's checksum. A segment's chain starts with its header checksum, which covers the
+# cluster id, store id, sequence number and the previous segment's final chain. A record is therefore valid only where
+# it was written, and not at another offset, in another segment or in another store.
 #
-# If a crash interrupts a write, some of its sectors are missing: the record is *torn*. Segments are filled with zeros
-# in advance, so a missing sector contains only zeros. The last 8 bytes of a sector (its tag) are never all zero, and
-# identify the record and the position in the file. So the rule is: *a record is torn if one of its sectors is all zero
-# and only zeros follow the record; anything else is damage*. ``header_crc`` protects the length of the record: a
-# damaged length could otherwise include zeros after the end of the log, and the record would look torn.
+# A crash during a write leaves a *torn* record, with some sectors missing. Segments are zero-filled, so a missing
+# sector reads as zeros, whereas a written one ends in a nonzero 8-byte tag that identifies its record and position.
+# Hence the rule: *an invalid record is torn if it has an all-zero sector and only zeros follow it; anything else is
+# corruption*. ``header_crc`` protects the length, because a corrupt length could extend a record into the zeros past
+# the end of the log and make it look torn.
 
 SECTOR_BYTES = 512
 TAG_BYTES = 8
 PAYLOAD_BYTES = SECTOR_BYTES - TAG_BYTES
 TAG_MARK = 0xA5000000
-"""Each written sector contains its number plus this value, so that it differs from an unwritten sector of zeros. The
-value has several bits set, so one flipped bit cannot remove the difference."""
+"""Added to the sector number in each tag, so that a written sector is never all zeros, even after a bit flip."""
 RECORD_VERSION = 1
 
 _HEADER = struct.Struct("<IIIIIHH")
@@ -64,14 +62,14 @@ _ZERO_SECTOR = bytes(SECTOR_BYTES)
 
 
 class RecordKind(IntEnum):
-    """The kinds of records."""
+    """The type of a WAL record."""
 
     ITEMS = 1
     SEAL = 2
 
 
 class ItemKind(IntEnum):
-    """The kinds of items in a record."""
+    """The type of an item within a record."""
 
     ENTRY = 1
     HARD_STATE = 2
@@ -79,21 +77,19 @@ class ItemKind(IntEnum):
 
 
 Base = tuple[int, int]
-"""Index and term of the last entry before the log begins."""
+"""The index and term preceding the log's first entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class WalRecord:
-    """A complete record whose checksums were verified.
+    """A complete, verified record.
 
     Attributes:
-        kind: the kind of the record.
-        hard_state: the hard state that it sets, if any.
-        entries: the entries that it appends, in order. An entry at or below the last index replaces that entry and all
-            later ones.
-        base: set if a snapshot replaces everything before this record: the last entry that the snapshot contains.
-        end: the offset of the first sector after the record.
-        chain: the record's checksum. The next record contains it, so that a missing record is noticed.
+        hard_state: the new hard state, if any.
+        entries: the appended entries, in order. An entry at an existing index truncates the log from that index.
+        base: the last entry of the snapshot that this record installs, if any.
+        end: the byte offset just past the record.
+        chain: the record's checksum. The next record includes it, which makes a missing record detectable.
     """
 
     kind: RecordKind
@@ -106,19 +102,19 @@ class WalRecord:
 
 @dataclass(frozen=True, slots=True)
 class EndOfLog:
-    """The end of the log: only zeros up to the end of the segment."""
+    """The clean end of the log: the rest of the segment is zeros."""
 
 
 @dataclass(frozen=True, slots=True)
 class TornWrite:
-    """An unfinished write of the last record. The record's last sector with data ends at ``end``."""
+    """A partially written final record. ``end`` is the byte offset just past its last written sector."""
 
     end: int
 
 
 @dataclass(frozen=True, slots=True)
 class Corruption:
-    """Bytes at ``offset`` that this program cannot have written, even if a crash interrupted it."""
+    """Invalid data at ``offset`` that a torn write cannot explain."""
 
     offset: int
     detail: str
@@ -127,7 +123,7 @@ class Corruption:
 def encode_items(
     hard_state: HardState | None, entries: Sequence[Entry], base: Base | None = None
 ) -> tuple[bytes, int]:
-    """Return the body of a record, and the number of items in it."""
+    """Return a record body and its item count."""
     pack = _ENTRY.pack
     parts: list[bytes] = []
     if base is not None:
@@ -144,7 +140,7 @@ def encode_items(
 
 
 def decode_items(body: bytes, count: int) -> tuple[HardState | None, list[Entry], Base | None]:
-    """Return the items in the body of a verified record. Raises ``ValueError`` if the body is invalid."""
+    """Decode the body of a verified record. Raises ``ValueError`` if it is malformed."""
     hard_state: HardState | None = None
     base: Base | None = None
     entries: list[Entry] = []
@@ -180,22 +176,20 @@ def decode_items(body: bytes, count: int) -> tuple[HardState | None, list[Entry]
 
 
 def sectors_for(body_length: int) -> int:
-    """Return how many sectors a record with a body of this length fills."""
+    """Return the size in sectors of a record with this body length."""
     return -(-(_HEADER.size + body_length) // PAYLOAD_BYTES)
 
 
 def encode_record(
     kind: RecordKind, body: bytes, item_count: int, *, number: int, offset: int, chain: int
 ) -> tuple[bytes, int]:
-    """Return the sectors of one record, to be written at ``offset`` (a multiple of 512), and the record's checksum.
+    """Return a record's sectors and its checksum.
 
     Args:
-        kind: the kind of the record.
-        body: from ``encode_items``.
-        item_count: the number of items in the body.
-        number: the record's number in its segment, from 1.
-        offset: its position in the segment, in bytes.
-        chain: the checksum of the previous record, or of the segment's header.
+        body, item_count: from ``encode_items``.
+        number: the record's 1-based number within its segment.
+        offset: its byte offset in the segment; must be sector-aligned.
+        chain: the checksum of the previous record, or of the segment header.
     """
     count = sectors_for(len(body))
     header_crc = crc32(_HEADER_CHECKED.pack(len(body), item_count, number, kind, RECORD_VERSION), chain)
@@ -223,13 +217,12 @@ def _write_tags(out: bytearray, count: int, first_sector: int, chain: int) -> No
 def scan_record(
     raw: bytes, offset: int, *, number: int, chain: int
 ) -> WalRecord | EndOfLog | TornWrite | Corruption:
-    """Read the record at an offset of a segment. If there is none, return why.
+    """Decode the record at ``offset``, or classify what is there instead.
 
     Args:
-        raw: the whole segment; its length is a multiple of 512.
-        offset: where the next record must begin.
-        number: the number that the record must have.
-        chain: the checksum of the previous record, or of the segment's header.
+        raw: the whole segment, a whole number of sectors.
+        number: the expected record number.
+        chain: the checksum of the previous record, or of the segment header.
     """
     if offset >= len(raw):
         return EndOfLog()
@@ -260,9 +253,9 @@ def scan_record(
 
 
 def find_record(raw: bytes, offset: int) -> tuple[int, int, int] | None:
-    """Return the offset, the number and the chain of the next whole record, from ``offset`` on; None if there is none.
+    """Return the offset, number and chain of the first valid record at or after ``offset``, or None.
 
-    This is for logs with damage: the record before it is not necessary, because each sector contains the chain.
+    This resynchronizes after corruption. Every sector's tag contains the chain, so the previous record is not needed.
     """
     for start in range(offset, len(raw), SECTOR_BYTES):
         mark, chain = _TAG.unpack_from(raw, start + PAYLOAD_BYTES)
@@ -274,16 +267,16 @@ def find_record(raw: bytes, offset: int) -> tuple[int, int, int] | None:
 
 
 def correct_record(raw: bytes, offset: int, chain: int) -> bytes | None:
-    """Return the segment with one bit corrected, if one flipped bit explains the damage at ``offset``; else None.
+    """Return the segment with a single-bit error corrected, or None if the corruption is not one.
 
     Args:
         raw: the whole segment.
-        offset: where the damaged record begins, or where unused space begins.
-        chain: the checksum of the previous record, or of the segment's header.
+        offset: the start of the corrupt record, or of the unused space.
+        chain: the checksum of the previous record, or of the segment header.
     """
     if (unused := int.from_bytes(raw[offset:], "little")).bit_count() == 1:
         return flip_bit(raw, 8 * offset + unused.bit_length() - 1)
-    # The header has a checksum of its own. Check it first, because the header contains the length of the record.
+    # Verify the header's own checksum first, because the rest depends on its length field.
     header = raw[offset : offset + _HEADER.size]
     record_crc, header_crc, length, *rest = _HEADER.unpack(header)
     if header_crc != crc32(_HEADER_CHECKED.pack(length, *rest), chain):
@@ -294,21 +287,21 @@ def correct_record(raw: bytes, offset: int, chain: int) -> bytes | None:
         return None
     record = memoryview(raw)[offset + 4 : offset + sectors_for(length) * SECTOR_BYTES]
     difference = record_crc ^ crc32(record, chain)
-    if difference.bit_count() == 1:  # the stored checksum has changed, and not the record
+    if difference.bit_count() == 1:  # the flipped bit is in the stored checksum itself
         return flip_bit(raw, 8 * offset + difference.bit_length() - 1)
     flipped = find_flipped_bit(record, difference) if difference else None
     return None if flipped is None else flip_bit(raw, 8 * (offset + 4) + flipped)
 
 
 def flip_bit(raw: bytes, bit: int) -> bytes:
-    """Return the bytes with another value of one bit. Bits are counted from the lowest one of the first byte."""
+    """Return a copy with one bit flipped. Bit 0 is the least significant bit of the first byte."""
     changed = bytearray(raw)
     changed[bit // 8] ^= 1 << bit % 8
     return bytes(changed)
 
 
 def is_zero_from(raw: bytes, offset: int) -> bool:
-    """Return whether there are only zeros from ``offset`` on."""
+    """Return whether ``raw[offset:]`` is all zeros."""
     return raw[offset:] == bytes(max(0, len(raw) - offset))
 
 
@@ -317,11 +310,11 @@ def _tag(offset: int, chain: int) -> bytes:
 
 
 def _classify_without_header(raw: bytes, offset: int, chain: int) -> EndOfLog | TornWrite | Corruption:
-    """Return what a sector of zeros means: the end of the log, a torn record, or damage.
+    """Classify an all-zero sector where a record header was expected.
 
-    A disk writes the sectors of one write in any order, so a crash can lose the first one. Then all later sectors must
-    belong to the same record. A sector of a later record means damage: that record was written only after this one was
-    on the disk.
+    Disks reorder the sectors of a write, so a torn record can be missing its first one. All written sectors after it
+    must then belong to the same record. A sector of a later record proves corruption, because that record was written
+    only after this one was durable.
     """
     if is_zero_from(raw, offset):
         return EndOfLog()
@@ -329,10 +322,7 @@ def _classify_without_header(raw: bytes, offset: int, chain: int) -> EndOfLog | 
 
 
 def _classify_bad_checksum(raw: bytes, offset: int, end: int, chain: int) -> TornWrite | Corruption:
-    """Return whether a record with a wrong checksum is torn or damaged.
-
-    It is torn if one of its sectors is zero and only zeros follow the record.
-    """
+    """Classify a record with a bad checksum: it is torn if it has an all-zero sector and only zeros follow it."""
     if not is_zero_from(raw, end):
         return Corruption(offset, "a record with a wrong checksum, and more data after it")
     return _classify_sectors(raw, offset, end, chain, "a record with a wrong checksum")
@@ -347,7 +337,7 @@ def _classify_sectors(raw: bytes, offset: int, end: int, chain: int, detail: str
         if raw[start + PAYLOAD_BYTES : start + SECTOR_BYTES] != _tag(start, chain):
             return Corruption(start, f"{detail}, followed by a sector that belongs to another record")
         last_end = start + SECTOR_BYTES
-    # An interrupted write leaves at least one sector of zeros. So this record was written completely, and has changed.
+    # A torn write leaves at least one zero sector, so this record was fully written and corrupted later.
     if not zero_seen:
         return Corruption(offset, "a complete record with a wrong checksum")
     return TornWrite(last_end)
@@ -359,8 +349,7 @@ def _classify_sectors(raw: bytes, offset: int, end: int, chain: int, detail: str
 SEGMENT_FORMAT = 2
 MAGIC = b"RAFTDLOG"
 TEMP_NAME = "next.tmp"
-"""The name of a segment while it is being prepared. If a file of this name exists at startup, it is incomplete and is
-removed."""
+"""The file name of the segment being preallocated. A leftover is deleted at startup."""
 
 _SEGMENT_HEADER = struct.Struct("<8sIIQQQQQQ")
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
@@ -368,17 +357,16 @@ _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """The header of a segment.
+    """The first sector of a segment.
 
     Attributes:
-        cluster_id: the cluster that the store belongs to.
-        store_id: the store that wrote it.
-        sequence: the segment's number, from 1, without gaps.
-        first_index: the index after the last entry of the log at the time when this segment was created.
-        size_bytes: the length of the whole file.
-        previous_chain: the checksum of the last record (the seal) of the previous segment; 0 in the first segment.
-        previous_term: the term of the entry before ``first_index``, when this segment was created; 0 if there was none.
-            If the older segments were deleted, this is the only place that still contains the term.
+        cluster_id, store_id: the store that wrote it.
+        sequence: the segment's number, consecutive from 1.
+        first_index: the log's last index plus one, at the time the segment was created.
+        size_bytes: the file size.
+        previous_chain: the checksum of the previous segment's seal; 0 in the first segment.
+        previous_term: the term at ``first_index - 1`` when the segment was created, or 0. Once older segments are
+            compacted, the log stores it nowhere else.
     """
 
     cluster_id: int
@@ -391,18 +379,18 @@ class SegmentHeader:
 
 
 def segment_name(sequence: int, first_index: int) -> str:
-    """Return the file name. It contains sequence and first index, so that sorted names are in the order of the log."""
+    """Return a segment's file name. Names sort in log order."""
     return f"{sequence:016x}-{first_index:016x}.wal"
 
 
 def parse_segment_name(name: str) -> tuple[int, int] | None:
-    """Return sequence and first index, or None if this is not the name of a segment."""
+    """Return the sequence number and first index, or None if this is not a segment name."""
     match = _NAME.fullmatch(name)
     return (int(match[1], 16), int(match[2], 16)) if match else None
 
 
 def encode_header(header: SegmentHeader) -> tuple[bytes, int]:
-    """Return the header as one sector, and its checksum. The first record of the segment contains this checksum."""
+    """Return the header sector and its checksum, which starts the segment's chain."""
     fields = _SEGMENT_HEADER.pack(
         MAGIC,
         SEGMENT_FORMAT,
@@ -420,7 +408,7 @@ def encode_header(header: SegmentHeader) -> tuple[bytes, int]:
 
 
 def decode_header(raw: bytes) -> tuple[SegmentHeader, int]:
-    """Return the header, and its checksum. Raises ``ValueError`` with a description of what is wrong."""
+    """Return the header and its checksum. Raises ``ValueError`` if it is invalid."""
     sector = raw[:SECTOR_BYTES]
     if len(sector) < SECTOR_BYTES:
         raise ValueError("shorter than a segment header")
@@ -438,7 +426,7 @@ def decode_header(raw: bytes) -> tuple[SegmentHeader, int]:
 
 
 def correct_header(raw: bytes) -> bytes | None:
-    """Return the segment with one bit of its header corrected, if that explains a wrong checksum; else None."""
+    """Return the segment with a single-bit error in its header corrected, or None if there is no such error."""
     checked, stored = raw[: SECTOR_BYTES - 4], int.from_bytes(raw[SECTOR_BYTES - 4 : SECTOR_BYTES], "little")
     difference = stored ^ crc32(checked)
     if difference.bit_count() == 1:
@@ -448,28 +436,27 @@ def correct_header(raw: bytes) -> bytes | None:
 
 
 def encode_seal(*, number: int, offset: int, chain: int) -> tuple[bytes, int]:
-    """Return the record that ends a segment, and its checksum.
+    """Return a segment's seal record and its checksum.
 
-    The seal contains no data, so its checksum is known before it is written. The header of the next segment contains
-    this checksum and is written first.
+    A seal has no payload, so its checksum is known in advance and can go into the next segment's header, which is
+    written first.
     """
     return encode_record(RecordKind.SEAL, b"", 0, number=number, offset=offset, chain=chain)
 
 
 ZERO_FILL_BYTES = 1 << 20
-"""How many zeros are written and synced in one step. It is small, so that a new record waits only a few milliseconds
-for it."""
+"""The size of one zero-fill step, small enough to delay an append by only a few milliseconds."""
 
 
 class SegmentAllocator:
-    """Prepares the next segment, in steps. Every method may raise ``OSError``.
+    """Incrementally preallocates the next segment. Every method may raise ``OSError``.
 
-    The steps are: write zeros, sync, write the header, sync, rename, sync the directory. So a file that has a segment's
-    name always has its full size and a complete header.
+    The steps are: zero-fill, fsync, write the header, fsync, rename, fsync the directory. A published segment therefore
+    always has its full size and a complete header.
 
-    The zeros are really written. A sparse file would have three disadvantages. Every fsync would also have to write
-    metadata (measured: 118 us instead of 83 us). A full disk would be noticed only when a record is written. And
-    ``scan_record`` relies on reading zeros where a crash has prevented a write.
+    The file is deliberately not sparse. Otherwise every fsync would also write metadata (measured: 118 us instead of 83
+    us), and a full disk would go unnoticed until a record is written. ``scan_record`` also relies on unwritten sectors
+    reading as zeros after a crash.
     """
 
     def __init__(self, fs: FileSystem, directory: str) -> None:
@@ -482,21 +469,18 @@ class SegmentAllocator:
 
     @property
     def is_open(self) -> bool:
-        """Whether the file was created. Its file descriptor stays open for the log."""
+        """Whether the file has been created."""
         return self._file is not None
 
     def open(self) -> None:
-        """Create the empty file, long before the log needs it.
-
-        The file stays open. So the log can continue in it even if the process has no free file descriptor left.
-        """
+        """Create the file early and keep it open, so that rollover survives file descriptor exhaustion."""
         self._file = self._fs.create(self._temp)
 
     def zero_slice(self, size_bytes: int) -> None:
-        """Write and sync one slice of zeros: ``ZERO_FILL_BYTES``, or less if the file then has ``size_bytes``.
+        """Write and sync up to ``ZERO_FILL_BYTES`` of zeros, without growing the file beyond ``size_bytes``.
 
-        If the disk has no room for the whole file, write nothing. An unfinished file would use up the last free space,
-        which is needed for a snapshot. Only after that snapshot can old segments be deleted.
+        Writes nothing unless the whole segment fits on the disk. A partial file would consume the space needed for a
+        snapshot, without which old segments cannot be deleted.
         """
         missing = size_bytes - self.zeroed_bytes
         if missing > self._fs.available_bytes(self._directory):
@@ -511,17 +495,16 @@ class SegmentAllocator:
             self.zeroed_bytes += length
 
     def prepare(self, size_bytes: int) -> None:
-        """Fill the file with zeros up to this size, and sync it. Create it if necessary."""
+        """Zero-fill and sync the file up to this size, creating it if necessary."""
         while self._file is None or self.zeroed_bytes < size_bytes:
             self.zero_slice(size_bytes)
 
     def finalize(self, header: SegmentHeader, first_record: bytes = b"") -> None:
-        """Finish the file and rename it. Until this returns, the file is not part of the log and may be discarded.
+        """Write the header and rename the file into place. Until this returns, the file can be discarded.
 
         Args:
-            header: the header. If the file is smaller than ``size_bytes`` in the header, it grows to this size. It must
-                not be larger, because it is not truncated.
-            first_record: written after the header, before the file is renamed.
+            header: the file is extended to ``header.size_bytes``. It is never truncated, so it must not be larger.
+            first_record: written after the header, before the rename.
         """
         self.prepare(header.size_bytes)
         assert self._file is not None, "prepared"
@@ -531,18 +514,18 @@ class SegmentAllocator:
         self._fs.rename(self._temp, f"{self._directory}/{segment_name(header.sequence, header.first_index)}")
 
     def publish(self) -> tuple[File, int]:
-        """Make the file's name durable. Return the open file, and the checksum of its header."""
+        """Make the rename durable. Return the open file and its header checksum."""
         assert self._file is not None, "named"
         self._fs.fsync_dir(self._directory)
         return self._file, self._chain
 
     def close(self) -> None:
-        """Close an unfinished file. The next start removes it."""
+        """Close an unfinished file. It is deleted at the next startup."""
         if self._file is not None:
             self._file.close()
 
     def discard(self) -> None:
-        """Remove the unfinished file, so that this object can start again."""
+        """Delete the unfinished file and reset the allocator."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -552,5 +535,5 @@ class SegmentAllocator:
 
 
 def round_up_to_sector(length: int) -> int:
-    """Return the next multiple of the sector size."""
+    """Round up to a multiple of the sector size."""
     return -(-length // SECTOR_BYTES) * SECTOR_BYTES

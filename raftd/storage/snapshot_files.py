@@ -1,16 +1,15 @@
-"""Snapshots on disk: one file each, written and read in pieces of limited size.
+"""Snapshot files, which are streamed to and from disk in bounded blocks.
 
-``raftd.codec.snapshot`` defines the content. The file format is::
+``raftd.codec.snapshot`` defines the payload. The file format is::
 
     header   magic 8 | format u32 | cluster u64 | index u64 | term u64 | received u8 | voters, learners, outgoing u32
              | store ids u64 each | crc u32
-    block    length u32 (not 0) | crc u32 | bytes
-    end      0 u32 | crc u32 | size of all blocks u64
+    block    length u32 (nonzero) | crc u32 | bytes
+    trailer  0 u32 | crc u32 | total size of the blocks u64
 
-Each checksum (crc) covers its own part and the previous checksum, so a block is valid only at its place in its file.
-The end shows that the file is complete. A file is renamed from its temporary name only when it is complete and synced,
-and its directory is synced afterwards. So an incomplete file with a final name is damage, and a file with a temporary
-name can be removed.
+The CRCs are chained, so a block is valid only at its own position in its own file. The trailer detects truncation. A
+snapshot is written to a temporary file, synced, and then *published* by a durable rename. An incomplete published file
+is therefore corrupt, and a leftover temporary file is safe to delete.
 """
 
 from __future__ import annotations
@@ -38,12 +37,12 @@ _MAX_STORES = 1 << 16
 
 
 class SnapshotWriter:
-    """Writes one snapshot. Only one thread at a time may use it; every call may block.
+    """Writes one snapshot. Not thread-safe; every method may block.
 
     Attributes:
-        size_bytes: the bytes written so far.
+        size_bytes: the payload bytes written so far.
         received: whether the snapshot came from another node.
-        finished: whether it is complete and synced, and was not removed.
+        finished: whether it is complete, synced and not aborted.
     """
 
     def __init__(self, store: SnapshotStore, path: str, metadata: Snapshot, received: bool) -> None:
@@ -68,12 +67,12 @@ class SnapshotWriter:
 
     @property
     def snapshot(self) -> Snapshot:
-        """The snapshot, with the size that was written so far."""
+        """The snapshot's metadata, with the size written so far."""
         metadata = self._metadata
         return Snapshot(metadata.index, metadata.term, metadata.configuration, self.size_bytes)
 
     def write(self, data: bytes) -> None:
-        """Append bytes. Raises ``StorageFull`` and ``StorageFailed``; then call ``abort``."""
+        """Append data. Call ``abort`` if this raises ``StorageFull`` or ``StorageFailed``."""
         for start in range(0, len(data), MAX_BLOCK_BYTES):
             chunk = data[start : start + MAX_BLOCK_BYTES]
             self._chain = crc32(chunk, self._chain)
@@ -81,7 +80,7 @@ class SnapshotWriter:
             self.size_bytes += len(chunk)
 
     def finish(self) -> None:
-        """Mark the file as complete and sync it. Raises ``StorageFull`` and ``StorageFailed``; then call ``abort``."""
+        """Write the trailer and sync. Call ``abort`` if this raises ``StorageFull`` or ``StorageFailed``."""
         size = self.size_bytes
         self._append(_TRAILER.pack(0, crc32(size.to_bytes(8, "little"), self._chain), size))
         file = self._require_file()
@@ -99,17 +98,17 @@ class SnapshotWriter:
         return open_snapshot(self._fs, path, self._store.cluster_id)
 
     def publish(self) -> Snapshot:
-        """Give the file its final name (``SnapshotStore.publish``). Idempotent."""
+        """Publish the snapshot (``SnapshotStore.publish``). Idempotent."""
         if self._published is None:
             self._published = self._store.publish(self)
         return self._published
 
     def mark_published(self, snapshot: Snapshot) -> None:
-        """Remember that the store has renamed the file."""
+        """Record that the store has renamed the file."""
         self._published = snapshot
 
     def abort(self) -> None:
-        """Remove the file, unless it has its final name. Idempotent. Raises ``StorageFailed``."""
+        """Delete the file unless it has been published. Idempotent. Raises ``StorageFailed``."""
         file, self._file = self._file, None
         self.finished = False
         try:
@@ -128,7 +127,7 @@ class SnapshotWriter:
         self._offset += len(data)
 
     def wrap_error(self, action: str, error: OSError) -> StorageFailed | StorageFull:
-        """Return the error to raise for a disk failure. The file is not in use yet, so a full disk is not fatal."""
+        """Convert an I/O error. The file is not in use yet, so a full disk is not fatal."""
         if is_disk_full(error):
             return StorageFull(self.path.rpartition("/")[0], f"the snapshot of entry {self._metadata.index}")
         return StorageFailed(f"{action} the snapshot {self.path}", error)
@@ -140,11 +139,11 @@ class SnapshotWriter:
 
 
 class SnapshotReader:
-    """An open snapshot, read once from beginning to end. It can still be read after its file was removed.
+    """Reads one snapshot sequentially, even if its file is deleted in the meantime.
 
     Attributes:
-        snapshot: its index, term and configuration; the size is known only at the end.
-        received: whether it came from another node.
+        snapshot: the index, term and configuration. The size is unknown until the trailer is read.
+        received: whether the snapshot came from another node.
     """
 
     def __init__(self, path: str, file: ReadableFile, cluster_id: int) -> None:
@@ -178,11 +177,11 @@ class SnapshotReader:
         self.received = bool(received)
 
     def read(self, max_bytes: int) -> bytes:
-        """Return the next bytes, at most ``max_bytes``; empty at the end.
+        """Read up to ``max_bytes``; return ``b""`` at EOF.
 
         Raises:
-            CorruptStore: a checksum is wrong, or the file is not complete.
-            StorageFailed: the disk failed.
+            CorruptStore: a checksum does not match, or the file is truncated.
+            StorageFailed: an I/O error occurred.
         """
         if not self._buffer and not self._at_eof:
             self._buffer = self._next_block()
@@ -190,7 +189,7 @@ class SnapshotReader:
         return chunk
 
     def verify(self) -> Snapshot:
-        """Read the whole file, and return the snapshot with its size. Raises like ``read``."""
+        """Read to EOF and return the metadata, including the size. Raises like ``read``."""
         while self.read(MAX_BLOCK_BYTES):
             pass
         metadata = self.snapshot
@@ -235,12 +234,7 @@ class SnapshotReader:
 
 
 class SnapshotStore:
-    """The snapshots of one data directory, created by ``open_snapshots``. Any thread may use it.
-
-    Attributes:
-        fs: the file system.
-        cluster_id: the cluster of the store.
-    """
+    """A data directory's snapshots. Use ``open_snapshots`` to create one. Thread-safe."""
 
     def __init__(self, fs: FileSystem, directory: str, cluster_id: int) -> None:
         self.fs = fs
@@ -253,15 +247,12 @@ class SnapshotStore:
 
     @property
     def newest(self) -> Snapshot | None:
-        """The current snapshot: complete, durable, with its final name."""
+        """The most recently published snapshot, which is complete and durable."""
         return self._newest
 
     @property
     def newest_received(self) -> bool:
-        """Whether the current snapshot came from another node.
-
-        If so, it may cover entries after the last one in the log.
-        """
+        """Whether the newest snapshot came from another node, in which case it may be ahead of the log."""
         return self._newest_received
 
     def path_for(self, snapshot: Snapshot) -> str:
@@ -269,15 +260,14 @@ class SnapshotStore:
         return f"{self._directory}/{snapshot.index:016x}-{snapshot.term:016x}{SUFFIX}"
 
     def begin(self, index: int, term: int, configuration: Configuration, *, received: bool) -> SnapshotWriter:
-        """Create a file with a temporary name.
+        """Start writing a snapshot to a temporary file.
 
         Args:
-            index: the last entry that the snapshot covers.
-            term: the term of that entry.
-            configuration: the configuration after that entry.
+            index, term: the last entry that the snapshot covers.
+            configuration: the configuration as of that entry.
             received: whether the snapshot comes from another node.
 
-        Raises ``StorageFull`` and ``StorageFailed``. Neither is fatal here, because the log does not need the file.
+        Raises ``StorageFull``, ``StorageFailed``. Neither is fatal here, because the log does not depend on the file.
         """
         with self._lock:
             self._count += 1
@@ -285,12 +275,12 @@ class SnapshotStore:
         return SnapshotWriter(self, path, Snapshot(index, term, configuration), received)
 
     def publish(self, writer: SnapshotWriter) -> Snapshot:
-        """Rename a finished file to its final name, durably, and remove the previous snapshot.
+        """Durably rename a finished snapshot into place, and delete the previous one.
 
         Raises:
-            ValueError: there is a newer snapshot.
-            StorageFull: the disk has no room for the new name. Nothing has changed, and the call can be repeated.
-            StorageFailed: the disk failed.
+            ValueError: a newer snapshot exists.
+            StorageFull: there is no space for the rename. Nothing has changed, so it is safe to retry.
+            StorageFailed: an I/O error occurred.
         """
         with self._lock:
             if not writer.finished:
@@ -315,11 +305,11 @@ class SnapshotStore:
             return snapshot
 
     def open(self, snapshot: Snapshot) -> SnapshotReader:
-        """Open the given snapshot for reading.
+        """Open a snapshot for reading.
 
         Raises:
-            SnapshotGone: there is a newer one.
-            StorageFailed, CorruptStore: it cannot be read.
+            SnapshotGone: it has been superseded.
+            StorageFailed, CorruptStore: it is unreadable or corrupt.
         """
         with self._lock:
             if snapshot != self._newest:
@@ -327,9 +317,9 @@ class SnapshotStore:
             return open_snapshot(self.fs, self.path_for(snapshot), self.cluster_id)
 
     def load(self) -> None:
-        """Read the directory: verify the newest snapshot, and remove unfinished files and older snapshots.
+        """Verify the newest snapshot, and delete older ones and temporary files.
 
-        Raises ``CorruptStore``; ``OSError`` if the disk fails.
+        Raises ``CorruptStore``, ``OSError``.
         """
         names = self.fs.listdir(self._directory)
         published = sorted(name for name in names if name.endswith(SUFFIX))
@@ -338,8 +328,8 @@ class SnapshotStore:
         for name in names:
             if name.endswith(TEMP_SUFFIX) or name in published[:-1]:
                 self.fs.unlink(f"{self._directory}/{name}")
-        # An earlier process may have renamed the newest snapshot and ended before it synced the directory. Sync it now,
-        # before log entries are deleted because this snapshot contains them.
+        # An earlier process may have crashed between the rename and the directory fsync. The snapshot must be durable
+        # before the entries it covers are compacted.
         self.fs.fsync_dir(self._directory)
 
     def _verify(self, name: str) -> None:
@@ -357,10 +347,7 @@ class SnapshotStore:
 
 
 def open_snapshots(fs: FileSystem, directory: str, cluster_id: int) -> SnapshotStore:
-    """Open the snapshots in a directory; create the directory if necessary.
-
-    Raises ``CorruptStore``; ``OSError`` if the disk fails.
-    """
+    """Open a snapshot directory, creating it if necessary. Raises ``CorruptStore``, ``OSError``."""
     if not fs.exists(directory):
         fs.mkdir(directory)
         fs.fsync_dir(directory.rpartition("/")[0] or "/")
@@ -370,7 +357,7 @@ def open_snapshots(fs: FileSystem, directory: str, cluster_id: int) -> SnapshotS
 
 
 def open_snapshot(fs: FileSystem, path: str, cluster_id: int) -> SnapshotReader:
-    """Open a snapshot of this cluster. Raises ``StorageFailed``, ``CorruptStore``."""
+    """Open a snapshot file and verify its header and cluster id. Raises ``StorageFailed``, ``CorruptStore``."""
     try:
         file = fs.open_read(path)
     except OSError as error:

@@ -1,9 +1,9 @@
-"""The starts of this store, and the latest start of every other store that this node has heard from.
+"""The start history, which detects a data directory that was rolled back to a stale copy.
 
-Each start of a store has a random number. ``own-starts.json`` has all numbers of this store, and each is durable before
-a message contains it. ``starts.json`` has the latest start of each other store, and is durable before this node handles
-a message of that start. So the original directory of a store contains every start that a member knows. A directory that
-lacks one is an old copy, however often it is started (docs/internals/raft.md, "An old copy has no vote").
+Every start of a store is identified by a nonce. ``own-starts.json`` lists all of this store's nonces, each persisted
+before it appears in a message. ``starts.json`` holds each peer's latest start, persisted before any message from that
+start is handled. The original directory therefore contains every start that any member has seen. A directory that is
+missing one is stale, no matter how often it is restarted (see docs/internals/raft.md).
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ OWN_STARTS_FILE = "own-starts.json"
 
 
 class Start(NamedTuple):
-    """What a member knows about the latest start of a store.
+    """A store's latest start, as seen by another member.
 
     Attributes:
-        incarnation: the highest incarnation; 0 if it knows none.
-        number: the random number of the start; 0 if it knows none.
+        incarnation: the highest incarnation seen; 0 if unknown.
+        number: the start's nonce; 0 if unknown.
     """
 
     incarnation: int = 0
@@ -32,19 +32,17 @@ class Start(NamedTuple):
 
 
 class StartHistory:
-    """The starts that a data directory knows. Use it from one thread.
+    """The starts recorded in a data directory. Not thread-safe.
 
     Args:
-        fs: the file system.
-        directory: the data directory.
-        incarnation: the incarnation that was last written in this directory.
+        incarnation: the directory's last persisted incarnation.
 
     Raises:
-        CorruptStore: a file is damaged.
+        CorruptStore: a file is corrupt.
         OSError: a file cannot be read.
 
     Attributes:
-        own: the numbers of all starts of this store, and the incarnation with which each began.
+        own: maps the nonce of each of this store's starts to its first incarnation.
     """
 
     def __init__(self, fs: FileSystem, directory: str, incarnation: int) -> None:
@@ -53,18 +51,18 @@ class StartHistory:
         self._incarnation = incarnation
         self._incarnations = self._read(STARTS_FILE, "starts")
         self._numbers = self._read(STARTS_FILE, "numbers")
-        # A start with a higher incarnation has crashed before it sent anything. Or a copy that does not have this file
-        # was put back over the directory: then the start does not belong to the other files.
+        # Ignore starts with a higher incarnation. Either they crashed before sending anything, or a copy without this
+        # file was restored over the directory, and they do not match the other files.
         own = self._read(OWN_STARTS_FILE, "starts")
         self.own = {number: first for number, first in own.items() if first <= incarnation}
 
     def record_start(self, number: int) -> None:
-        """Record a start of this store durably, before its incarnation is written. Raises ``StorageFailed``."""
+        """Persist a start of this store. Call this before writing its incarnation. Raises ``StorageFailed``."""
         self.own[number] = self._incarnation + 1
         self._write(OWN_STARTS_FILE, starts=self.own)
 
     def predates(self, known: Start) -> bool:
-        """Return whether this directory, which has not begun a new start, is older than a start of its store."""
+        """Return whether this directory is older than a start that a peer has seen. Call before ``record_start``."""
         return known.incarnation > self._incarnation or (known.number != 0 and known.number not in self.own)
 
     def latest(self, store_id: int) -> Start:
@@ -72,7 +70,7 @@ class StartHistory:
         return Start(self._incarnations.get(store_id, 0), self._numbers.get(store_id, 0))
 
     def record(self, store_id: int, start: Start) -> None:
-        """Remember the latest start of another store durably. This waits for the disk only if the start is new.
+        """Persist another store's latest start. Blocks on disk I/O only if it has changed.
 
         Raises:
             StorageFailed: the file cannot be written, for example because the disk is full.

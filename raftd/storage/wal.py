@@ -1,27 +1,23 @@
 """The write-ahead log: appends entries and hard states as checksummed records to preallocated segments.
 
-``segment`` defines the bytes; ``recovery`` reads the log after a start and decides what is damage.
+``segment`` defines the format; ``replay`` reads the log at startup and detects corruption.
 
-Rules:
+Invariants:
 
-- One ``append`` is one record, one write, one fsync. A record never spans segments; a segment is made larger if a
-  record needs it.
-- Every write is followed by an fsync. So at most one record is being written at any time, and a crash can leave only
-  that one incomplete. If only the commit index has changed, it is not written at once, but with the next record or when
-  the log is idle.
-- When a segment is full, the log changes to the next one in three steps. First, the prepared file of the next segment
-  gets its final name. Then the old segment gets a last record, the *seal*. Then the next segment gets its first record.
-  ``recovery`` describes what a crash between these steps leaves.
-- The first record of every segment contains the hard state (term, vote and commit index), so that a compacted log still
-  has one.
-- If a snapshot replaces the log, a new segment begins. Its first record contains the index and term of the snapshot,
-  the hard state, and the entries after the snapshot. All older segments are then obsolete.
-- Compaction removes whole segments, oldest first. Each removal is durable before the next one begins. The current
-  segment is never removed.
-- Before this node acknowledges anything in a record, it notes in a small file that the log contains this record
-  (``EndMark``). If the log ends earlier at the next start, the disk has lost data, and the start is refused.
-- If there is no room for the next segment, the log is unchanged and the call can be repeated (``StorageFull``). After
-  any other failure nothing is written or synced again (``StorageFailed``).
+- One ``append`` is one record, one write and one fsync. Records never span segments; an oversized record gets a larger
+  segment.
+- Every write is followed by an fsync, so at most one record is in flight and only that one can be torn. An update to
+  the commit index alone is deferred until the next record, or until the log is idle.
+- A full segment is rolled over in three steps: publish the preallocated segment, append a final record (the *seal*) to
+  the old one, and write the new segment's first record. ``replay`` describes what a crash in between leaves behind.
+- Every segment's first record contains the hard state, so that it survives compaction.
+- Installing a snapshot starts a new segment, whose first record holds the snapshot's index and term, the hard state and
+  any subsequent entries. All older segments become obsolete.
+- Compaction deletes whole segments, oldest first, each durably before the next. It never deletes the active segment.
+- The end mark (``EndMark``) is advanced past a record before anything in it is acknowledged. If the log is shorter at
+  startup, the disk has lost writes and the node does not start.
+- ``StorageFull`` leaves the log unchanged and is safe to retry. After any other failure (``StorageFailed``), nothing is
+  written or synced again.
 """
 
 from __future__ import annotations
@@ -63,12 +59,12 @@ MARK_BYTES = _MARK.size + 4
 
 @dataclass(frozen=True, slots=True, order=True)
 class LogEnd:
-    """The end of a log.
+    """A log's end position.
 
     Attributes:
-        sequence: the number of its last segment.
-        offset: the position of the next record in that segment, in bytes.
-        last_index: the index of its last entry; used only in error messages.
+        sequence: the last segment's sequence number.
+        offset: the byte offset of the next record in that segment.
+        last_index: the last entry's index; only for error messages.
     """
 
     sequence: int
@@ -77,10 +73,7 @@ class LogEnd:
 
 
 def read_mark(fs: FileSystem, path: str | None) -> LogEnd | None:
-    """Return where the log ended when this node last acknowledged entries or a vote; None if that is not recorded.
-
-    Raises ``OSError``.
-    """
+    """Return the log's end at the last acknowledgement, or None if there is no valid mark. Raises ``OSError``."""
     data = fs.read(path) if path is not None and fs.exists(path) else b""
     fields, checksum = data[: _MARK.size], data[_MARK.size : MARK_BYTES]
     if len(data) < MARK_BYTES or crc32(fields).to_bytes(4, "little") != checksum:
@@ -90,25 +83,22 @@ def read_mark(fs: FileSystem, path: str | None) -> LogEnd | None:
 
 
 class EndMark:
-    """A small file beside the log that notes how much of the log this node has acknowledged.
+    """A high-water mark of the acknowledged log, kept in a separate file to detect lost writes.
 
-    A disk can lose writes that it had confirmed. The log then simply looks shorter. If the node continued with such a
-    log, it would have forgotten votes and entries, and could help to elect a leader that lacks committed entries. So
-    the node writes the end of its log to this file (the *mark*) before it acknowledges anything, and ``open_log``
-    compares the two.
+    A disk that loses synced writes leaves a valid but shorter log. A node that carried on with it would have lost votes
+    and entries, and could help elect a leader that is missing committed entries. The node therefore updates the mark
+    before every acknowledgement, and ``open_log`` checks the log against it.
 
-    - The mark is written after the fsync of the log. It is not synced itself, so it costs only some microseconds. It
-      survives a crash of the process. After a power failure the mark may be older or missing, and then a smaller loss
-      may go unnoticed. The mark never points to a position that the log had not reached.
-    - The mark is a position in the segment files, because that position only grows. The last index can decrease: a new
-      leader can replace uncommitted entries by fewer entries.
-    - A leader acknowledges its own entries only when they are committed. Until then they do not move the mark. So if
-      the last record contains only such entries and is incomplete after a crash, it is removed like any unfinished
-      write.
+    - The mark is written after the log's fsync and is not synced itself, so it costs only microseconds. It survives a
+      process crash. After a power failure it may be stale or missing, so a small loss can go undetected, but it is
+      never ahead of the log.
+    - The mark is a file position, which is monotonic. The last index is not: a new leader can truncate uncommitted
+      entries.
+    - A leader acknowledges its own entries only on commit, so they do not advance the mark until then. An incomplete
+      final record that holds only such entries is discarded like any torn write.
 
     Args:
-        fs: the file system.
-        path: the path of this file; None for a log without a mark.
+        path: the mark file; None disables the mark.
 
     Every method may raise ``OSError``.
     """
@@ -117,25 +107,25 @@ class EndMark:
         self._file: File | None = None
         self._is_allocated = True
         if path is not None:
-            # After a power failure, the file may exist and be empty.
+            # A power failure can leave an empty file.
             exists = fs.exists(path)
             self._is_allocated = exists and len(fs.read(path)) >= MARK_BYTES
             self._file = fs.open(path) if exists else fs.create(path)
         self._uncommitted: deque[tuple[int, LogEnd]] = deque()
-        """(First index, end) of the records whose entries this node has not acknowledged yet, oldest first."""
+        """(First index, end position) of each unacknowledged record, oldest first."""
 
     def allocate(self) -> None:
-        """Write zeros to the file, so that a full disk is noticed now, and not when an acknowledgement must be sent."""
+        """Preallocate the file, so that a full disk fails now rather than during an acknowledgement."""
         if self._file is not None and not self._is_allocated:
             self._file.pwrite(bytes(MARK_BYTES), 0)
             self._is_allocated = True
 
     def on_write(self, first_index: int, end: LogEnd) -> None:
-        """Remember a record that contains entries from ``first_index`` on."""
+        """Track a new record whose entries start at ``first_index``."""
         self._uncommitted.append((first_index, end))
 
     def on_commit(self, index: int) -> None:
-        """Move the mark to the end of the record with this entry, because the entry is committed."""
+        """Advance the mark past the record that contains this committed entry."""
         end = None
         while self._uncommitted and self._uncommitted[0][0] <= index:
             _, end = self._uncommitted.popleft()
@@ -143,7 +133,7 @@ class EndMark:
             self._write(end)
 
     def on_acknowledge(self, end: LogEnd) -> None:
-        """Move the mark to the end of the log. Call this just before this node acknowledges everything in the log."""
+        """Advance the mark to the end of the log. Call this just before acknowledging the whole log."""
         self._uncommitted.clear()
         self._write(end)
 
@@ -168,9 +158,9 @@ def create_log(
     entries: Sequence[Entry],
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
 ) -> None:
-    """Create the first segment, with its first record, in an existing empty directory.
+    """Create the first segment and its first record in an existing, empty directory.
 
-    Raises ``StorageFailed``. A crash leaves either only a temporary file or the complete log.
+    A crash leaves either the complete log or just a temporary file. Raises ``StorageFailed``.
     """
     body, count = encode_items(hard_state, entries)
     size = _size_for(sectors_for(len(body)) * SECTOR_BYTES, segment_bytes)
@@ -187,7 +177,7 @@ def create_log(
 
 
 class Wal:
-    """An open log, created by ``open_log``. Only one thread may use it; every call may block on the disk."""
+    """An open write-ahead log. Use ``open_log`` to create one. Not thread-safe; every method may block."""
 
     def __init__(
         self,
@@ -212,14 +202,10 @@ class Wal:
         self._last_term = recovered.term(recovered.last_index) or 0
         self._hard_state = recovered.hard_state
         self._segments = scan.segments
-        """(Path, first index) of all segments, oldest first; records are written to the last one."""
+        """(Path, first index) of each segment, oldest first. The last one is active."""
         self._allocator = SegmentAllocator(fs, directory)
         self._compact_index = 0
-        """The highest index passed to ``compact``.
-
-        ``compact`` cannot always remove all segments up to this index, for example if the current segment has no record
-        yet. Then a later call removes them.
-        """
+        """The highest index passed to ``compact``, which may have to leave some segments to a later call."""
         self._deferred: HardState | None = None
         self._mark = mark
         self._failure: StorageFailed | None = None
@@ -227,26 +213,25 @@ class Wal:
 
     @property
     def needs_flush(self) -> bool:
-        """Whether a new commit index is not written yet; ``flush`` or the next record writes it."""
+        """Whether a deferred commit index is waiting for ``flush`` or the next record."""
         return self._deferred is not None
 
     @property
     def segment_sequence(self) -> int:
-        """The number of the current segment."""
+        """The active segment's sequence number."""
         return self._header.sequence
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool) -> None:
-        """Write hard state and entries in one record. They are durable on return.
+        """Durably append a hard state and entries as one record.
 
         Args:
-            hard_state: the new hard state; None if it did not change.
-            entries: in the order in which they were appended to the Raft log. A new entry replaces the older one with
-                the same index, and all entries after that.
-            sync: False if only the commit index has changed and nothing waits for it. Then it is written later.
+            hard_state: the new hard state; None if unchanged.
+            entries: in append order. An entry at an existing index truncates the log from that index.
+            sync: False defers the write, if only the commit index has changed and nothing is waiting for it.
 
         Raises:
-            StorageFull: nothing was written; the same call can be repeated.
-            StorageFailed: the process must end, and must not acknowledge any of this.
+            StorageFull: nothing was written; it is safe to retry.
+            StorageFailed: the process must exit without acknowledging the write.
         """
         self._raise_if_failed()
         hard_state = hard_state if hard_state is not None else self._deferred
@@ -261,17 +246,17 @@ class Wal:
         self._append(hard_state, entries, None)
 
     def install(self, snapshot: Snapshot, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Replace the whole log by a snapshot, durably.
+        """Durably replace the whole log with a snapshot.
 
-        If there is no room for a new segment, first remove old segments whose entries are all in the snapshot. If the
-        process crashes after that, the next start installs the snapshot.
+        If there is no space for a new segment, the segments that the snapshot covers are deleted first. After a crash
+        at that point, the next startup completes the installation.
 
         Args:
-            snapshot: replaces all entries up to its index. Its file must be complete and have its final name.
-            hard_state: the new hard state; None if it did not change.
+            snapshot: must already be published.
+            hard_state: the new hard state; None if unchanged.
             entries: the entries after the snapshot.
 
-        Raises ``StorageFull`` and ``StorageFailed`` like ``append``.
+        Raises like ``append``.
         """
         self._raise_if_failed()
         self._check_order(snapshot.index, snapshot.index, entries)
@@ -291,9 +276,9 @@ class Wal:
         self._remove_segments(len(self._segments) - 1)
 
     def allocate_mark(self) -> None:
-        """Allocate the file that records how much of the log this node has acknowledged (``EndMark``).
+        """Preallocate the ``EndMark`` file. Raises ``StorageFailed``.
 
-        Call this after compaction, which may free the necessary space. Raises ``StorageFailed``.
+        Call this after compaction, which may free the necessary space.
         """
         try:
             self._mark.allocate()
@@ -301,10 +286,7 @@ class Wal:
             raise self._fail("allocating the end mark of the log", error) from error
 
     def acknowledge(self) -> None:
-        """Record that everything written so far is about to be acknowledged.
-
-        The next start checks that the log still contains all of it. Raises ``StorageFailed``.
-        """
+        """Advance the end mark, before everything written so far is acknowledged. Raises ``StorageFailed``."""
         self._raise_if_failed()
         try:
             self._mark.on_acknowledge(self._end())
@@ -321,22 +303,19 @@ class Wal:
         return LogEnd(self._header.sequence, self._offset, self._last_index)
 
     def compact(self, index: int) -> None:
-        """Remove the segments that contain only entries up to an index. Raises ``StorageFailed``.
+        """Delete the segments that have no entries above ``index``, including any that earlier calls had to keep.
 
-        Args:
-            index: a complete snapshot on disk must contain all entries up to this index. Segments that the log
-                still needed at an earlier call (see the example below) are removed, too.
+        A durable snapshot must cover ``index``. Raises ``StorageFailed``.
         """
         self._raise_if_failed()
         self._compact_index = max(self._compact_index, index)
         if self._offset == SECTOR_BYTES:
-            # Remove nothing yet. The current segment has no record, and the previous one may be empty as well. So an
-            # older segment may contain the only copy of the hard state.
+            # The active segment is empty and its predecessor may be too, so an older segment may hold the only copy of
+            # the hard state.
             return
-        # Keep a segment if its last entry has a higher index than the last entry of the log. This happens if a new
-        # leader has replaced entries by fewer ones. Example: the first segment ends with entry 100, and the name of the
-        # second one says that it begins with entry 101. Then the second segment gets a new entry 98, which replaces the
-        # entries 98 to 100. Without the first segment, the log would begin at 101 but end at 98.
+        # Keep segments that extend past the last index, as they can after a truncation. For example, the first segment
+        # ends with entry 100, so the second is named for entry 101. If a new leader then overwrites entry 98, deleting
+        # the first segment would leave a log that starts at 101 but ends at 98.
         index = min(self._compact_index, self._last_index)
         count = 0
         while count < len(self._segments) - 1 and self._segments[count + 1][1] - 1 <= index:
@@ -346,7 +325,7 @@ class Wal:
             self._base_index = max(self._base_index, self._segments[0][1] - 1)
 
     def remove_replaced(self, count: int) -> None:
-        """Remove the first ``count`` segments, which a snapshot has replaced. Raises ``StorageFailed``."""
+        """Delete the first ``count`` segments, which a snapshot has superseded. Raises ``StorageFailed``."""
         self._remove_segments(count)
 
     def preallocate(self) -> None:
@@ -358,16 +337,15 @@ class Wal:
             raise self._allocation_error("preallocating the next log segment", error) from error
 
     def flush(self) -> None:
-        """Write the latest commit index if it is not on disk yet. Raises ``StorageFull`` and ``StorageFailed``."""
+        """Write the deferred commit index, if any. Raises ``StorageFull``, ``StorageFailed``."""
         if self._deferred is not None:
             self.append(None, (), sync=True)
 
     def prepare_next(self) -> bool:
-        """Do one step to prepare the next segment, if needed. Return whether there was anything to do.
+        """Perform one step of preallocating the next segment. Return whether there was any work to do.
 
-        The storage thread calls this when it has nothing else to write, so that the next segment is ready when it is
-        needed. The file is created when the current segment begins. Then zeros are written to it step by step: when the
-        current segment is half full, the next one is complete. Raises ``StorageFull`` and ``StorageFailed``.
+        The storage thread calls this when idle. The file is created right after a rollover, and zero-filled at a pace
+        that completes it when the active segment is half full. Raises ``StorageFull``, ``StorageFailed``.
         """
         self._raise_if_failed()
         try:
@@ -386,7 +364,7 @@ class Wal:
         return True
 
     def close(self) -> None:
-        """Write the latest commit index, unless an earlier write failed. Close the files. Raises ``StorageFailed``."""
+        """Flush, unless an earlier write failed, and close the files. Raises ``StorageFailed``."""
         try:
             if self._failure is None:
                 self.flush()
@@ -444,11 +422,11 @@ class Wal:
         self.bytes_written += len(record)
 
     def _hard_state_to_write(self, new: HardState | None, has_records: bool) -> HardState | None:
-        """Return the hard state to write into a record, or None. The first record of a segment always has one."""
+        """Return the hard state for the next record, if any. A segment's first record always has one."""
         return self._hard_state if new is None and not has_records else new
 
     def _roll(self, size: int) -> None:
-        """End the current segment with a seal (its last record), and continue in the next segment."""
+        """Seal the active segment and roll over to the next."""
         seal, seal_chain = encode_seal(number=self._number, offset=self._offset, chain=self._chain)
         old = self._header
         header = SegmentHeader(
@@ -481,7 +459,7 @@ class Wal:
         self.bytes_written += len(seal) + SECTOR_BYTES
 
     def _remove_segments(self, count: int) -> None:
-        """Remove this many segments, the oldest first. If this is interrupted, the rest of the log has no gap."""
+        """Delete the ``count`` oldest segments."""
         try:
             for path, _ in self._segments[:count]:
                 self._fs.unlink(path)
@@ -492,10 +470,7 @@ class Wal:
         del self._segments[:count]
 
     def _allocation_error(self, action: str, error: OSError) -> StorageFailed | StorageFull:
-        """Return the error for a failure while preparing the next segment.
-
-        That segment is not part of the log yet, so a full disk is not fatal: the segment can be prepared again.
-        """
+        """Convert a preallocation error. A full disk is not fatal, because the segment is not part of the log yet."""
         if not is_disk_full(error):
             return self._fail(action, error)
         try:
@@ -518,17 +493,15 @@ def open_log(
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
     mark_path: str | None = None,
 ) -> tuple[Wal, RecoveredLog]:
-    """Read the log, repair what a crash left incomplete, and open the log for appending.
+    """Replay the log, perform crash recovery and open it for appending.
 
     Args:
-        fs: the file system.
-        directory: the directory of the segments.
-        cluster_id: the cluster that the log must belong to.
-        store_id: the store that the log must belong to.
+        directory: the segment directory.
+        cluster_id, store_id: the expected owner.
         segment_bytes: the size of new segments.
-        mark_path: the file of the ``EndMark``; None for a log without one.
+        mark_path: the ``EndMark`` file; None disables the mark.
 
-    Raises ``CorruptStore``, ``LostEntries`` and ``StorageFailed``.
+    Raises ``CorruptStore``, ``LostEntries``, ``StorageFailed``.
     """
     if segment_bytes < MIN_SEGMENT_BYTES or segment_bytes % SECTOR_BYTES:
         raise ValueError(
@@ -550,7 +523,7 @@ def open_log(
 
 
 def check_end(directory: str, scan: LogScan, mark: LogEnd | None) -> None:
-    """Refuse a log that ends before ``mark``, which is where it ended at the last acknowledgement."""
+    """Raise ``LostEntries`` if the log ends before its end mark."""
     tail, last_index = scan.tail, scan.recovered.last_index
     if mark is not None and LogEnd(tail.header.sequence, tail.offset, last_index) < mark:
         raise LostEntries(
@@ -560,11 +533,10 @@ def check_end(directory: str, scan: LogScan, mark: LogEnd | None) -> None:
 
 
 def _repair_tail(fs: FileSystem, scan: LogScan) -> File:
-    """Remove an incomplete last record, and write the last complete record again.
+    """Complete an interrupted rollover, zero out a torn record, and rewrite the last complete one.
 
-    The last complete record may have been read from the operating system's cache and not from the disk. This happens if
-    the process was killed between a write and its fsync, or after a failed fsync. All earlier records are on the disk,
-    because each record is synced before the next one is written. So it is enough to write and sync the last one again.
+    If the process was killed before an fsync, or the fsync failed, the last complete record may exist only in the page
+    cache. Earlier records are durable, because each is synced before the next is written.
     """
     if scan.previous is not None:
         previous = scan.previous
@@ -584,5 +556,5 @@ def _repair_tail(fs: FileSystem, scan: LogScan) -> File:
 
 
 def _size_for(record_bytes: int, segment_bytes: int) -> int:
-    """Return the size of a segment with room for its header, this record, and its seal (the last record)."""
+    """Return a segment size that fits the header, this record and the seal."""
     return max(segment_bytes, round_up_to_sector(record_bytes + 2 * SECTOR_BYTES))

@@ -1,13 +1,11 @@
-"""The log as the event loop uses it: a thread that writes it with group commit, and a copy in memory for reading.
+"""The event loop's interface to the log: a group-commit writer thread, and an in-memory copy for reads.
 
-The event loop submits what each Ready of the Raft core needs on disk. All submissions that were queued during the last
-fsync form a *group* and are written together, with one write and one fsync (thesis §10.2.1). After each group, the
-thread reports the number of its last submission, which covers all earlier ones. A snapshot that replaces the log is
-written alone. After a failure the thread reports no more submissions.
+The event loop submits the writes of each Raft ``Ready``. Submissions that queue up during an fsync are coalesced into a
+*group* with one write and one fsync (thesis §10.2.1); a snapshot installation is always a group of its own. Completion
+is reported cumulatively, by the number of the group's last submission. Nothing is reported after a failure.
 
-A full disk is not a failure: the submissions stay in the queue and are retried until there is room. In the meantime
-each one is written alone, because a small one may still fit. A compaction, which frees space, does not wait for the
-submissions before it.
+A full disk is not a failure: submissions stay queued and are retried until there is space. Meanwhile they are written
+individually, because a small one may still fit, and compactions jump the queue to free space.
 """
 
 from __future__ import annotations
@@ -26,68 +24,60 @@ from raftd.storage.errors import StorageFull
 from raftd.storage.snapshot_files import SnapshotWriter
 
 MAX_GROUP_BYTES = 8 * 1024 * 1024
-"""When a group has reached this size, further submissions go into the next one. So no submission waits too long."""
+"""A group is closed at this size, to bound write latency."""
 IDLE_FLUSH_S = 0.5
-"""If only the commit index has changed, it is written after the log was idle for this long. So a restarted node
-knows the commit index."""
+"""A deferred commit index is flushed after this much idle time, so that it survives a restart."""
 FULL_RETRY_S = 1.0
-"""How often to check whether a full disk has room again."""
-"""The weight of the newest value in the moving average of the fsync times."""
+"""The retry interval while the disk is full."""
 
 
 class DurableLog(Protocol):
-    """The log that the thread writes to: ``wal.Wal``, or an in-memory log in tests. The methods are described there."""
+    """The log behind the storage thread: ``wal.Wal``, which documents the details, or an in-memory fake."""
 
     @property
     def needs_flush(self) -> bool:
-        """Whether a new commit index is not written yet; ``flush`` writes it."""
+        """Whether a deferred commit index is waiting for ``flush``."""
 
     @property
     def bytes_written(self) -> int:
-        """Bytes of records written so far."""
+        """The total size of the records written so far."""
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool) -> None:
-        """Write hard state and entries. They are durable on return.
-
-        ``sync`` is False if only the commit index has changed and nothing waits for it. Then it may be written later.
-        """
+        """Durably append a hard state and entries. ``sync=False`` allows deferring a commit index update."""
 
     def install(self, snapshot: Snapshot, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Replace the whole log by a snapshot, durably."""
+        """Durably replace the whole log with a snapshot."""
 
     def acknowledge(self) -> None:
-        """Record where the log ends, before this node acknowledges its content to other nodes.
-
-        The next start refuses a log that has become shorter.
-        """
+        """Record the log's end before acknowledging it to peers, so that lost writes are detected at startup."""
 
     def compact(self, index: int) -> None:
-        """Remove entries up to an index. Some of them may stay."""
+        """Delete entries up to ``index``, on a best-effort basis."""
 
     def preallocate(self) -> None:
         """Preallocate the whole next segment, or raise ``StorageFull``."""
 
     def flush(self) -> None:
-        """Write the latest commit index if it is not on disk yet."""
+        """Write the deferred commit index, if any."""
 
     def prepare_next(self) -> bool:
-        """Do one step to prepare the next segment. Return whether there was anything to do."""
+        """Perform one step of preallocating the next segment. Return whether there was any work to do."""
 
     def close(self) -> None:
-        """Write the latest commit index if it is not on disk yet, and close the log."""
+        """Flush and close the log."""
 
 
 @dataclass(frozen=True, slots=True)
 class StorageMetrics:
-    """Counters and times since the start, for status and metrics.
+    """Storage statistics since startup.
 
     Attributes:
-        queue_depth: submissions that wait or are being written.
-        group_count: groups that were written with an fsync.
+        queue_depth: submissions that are queued or in flight.
+        group_count: groups that required an fsync.
         submission_count: completed submissions.
-        bytes_written: bytes of records.
-        fsync_last_ms: duration of the last write with its fsync.
-        fsync_max_ms: the longest one.
+        bytes_written: the total size of all records.
+        fsync_last_ms: the latency of the last write, including its fsync.
+        fsync_max_ms: the highest such latency.
     """
 
     queue_depth: int
@@ -114,23 +104,22 @@ class _Compaction:
 
 
 _Item = _Submission | _Compaction | None
-"""A queued item; None closes the log."""
+"""A queue item; None is the shutdown sentinel."""
 
 
 class StorageThread:
-    """Writes a log from ``start`` to ``close``.
+    """Writes a log in a background thread, which also runs the callbacks.
 
     Args:
-        log: only this thread may use it from now on.
-        on_done: called in the storage thread with a submission's number when it and all earlier ones are durable.
-        on_failure: called in the storage thread, at most once, with the error. The node must end its process and
-            acknowledge nothing. Nothing is written or reported afterwards.
-        on_full: called in the storage thread with True when there is no room for the next segment, and with False when
-            there is room again.
-        clock: monotonic seconds, for the metrics.
+        log: owned exclusively by the thread from now on.
+        on_done: called with a submission's number once it and all earlier ones are durable.
+        on_failure: called at most once, with a fatal error. Nothing is written or reported afterwards, and the process
+            must exit without acknowledging anything.
+        on_full: called with True when the next segment does not fit on the disk, and with False once it does.
+        clock: returns monotonic seconds.
 
     Attributes:
-        fsyncs_s: the durations of all writes with their fsync, in seconds.
+        fsyncs_s: a histogram of write latencies, including the fsync.
     """
 
     def __init__(
@@ -153,10 +142,9 @@ class StorageThread:
         self._next_check_s = 0.0
         self._queue: SimpleQueue[_Item] = SimpleQueue()
         self._requeued: list[_Item] = []
-        """Items that were taken from the queue and not written, because the disk was full or they need a group of their
-        own. The last one in this list is the next one to write."""
+        """A stack of dequeued items that were postponed because the disk was full or they need their own group."""
         self._compact_index = 0
-        """The highest index up to which entries may be removed, because a snapshot contains them."""
+        """The highest compaction index requested so far."""
         self._close_event = threading.Event()
         self._thread = threading.Thread(target=self._run, name="storage", daemon=True)
         self._submitted = 0
@@ -179,16 +167,14 @@ class StorageThread:
         install: SnapshotWriter | None = None,
         acknowledges: bool = False,
     ) -> None:
-        """Queue the writes of one Ready (a batch of work from the Raft core). Does not block.
-
-        Only one thread may call this method.
+        """Enqueue the writes of one ``Ready`` without blocking. Only one thread may call this.
 
         Args:
-            number: the number of the Ready; it must increase.
-            hard_state: None if it did not change.
-            entries: to append; the first one replaces the entry at its index and all later ones.
-            must_sync: whether the hard state must be on disk before ``on_done`` is called. Entries always are.
-            install: a received snapshot that replaces the whole log, before the entries.
+            number: the ``Ready``'s number; must increase.
+            hard_state: None if unchanged.
+            entries: appended after truncating the log from the first one's index.
+            must_sync: whether the hard state must be durable before ``on_done``. Entries always are.
+            install: a received snapshot to install before the entries.
             acknowledges: whether the node sends an acknowledgement as soon as this is durable.
         """
         if self._closing:
@@ -199,21 +185,21 @@ class StorageThread:
         )
 
     def compact(self, index: int) -> None:
-        """Queue the removal of entries up to an index. A complete snapshot must cover them."""
+        """Enqueue a compaction up to ``index``, which a durable snapshot must cover."""
         if not self._closing:
             self._compact_index = max(self._compact_index, index)
             self._queue.put(_Compaction(index))
 
     def close(self, timeout_s: float | None = None) -> bool:
-        """Finish and report all writes in the queue, close the log, and wait for the thread to end.
+        """Drain the queue, close the log and join the thread.
 
-        If the disk is full, the writes in the queue are dropped; none of them was acknowledged.
+        If the disk is full, the queued writes are dropped; none of them has been acknowledged.
 
         Args:
-            timeout_s: how long to wait for a disk that does not respond; None: without limit.
+            timeout_s: how long to wait for a stalled disk; None waits indefinitely.
 
         Returns:
-            Whether the thread has ended.
+            Whether the thread has exited.
         """
         if not self._closing:
             self._closing = True
@@ -224,7 +210,7 @@ class StorageThread:
         return not self._thread.is_alive()
 
     def metrics(self) -> StorageMetrics:
-        """Return the current metrics. Any thread may call it."""
+        """Return the current metrics. Thread-safe."""
         return StorageMetrics(
             queue_depth=self._submitted - self._completed,
             group_count=self._groups,
@@ -238,20 +224,18 @@ class StorageThread:
         try:
             while (group := self._next_group()) is not None:
                 if not self._write_or_requeue(group) and self._close_event.wait(self._full_retry_s):
-                    break  # the queued submissions were never acknowledged, so they can be dropped
-            # ``close`` writes the latest commit index. If the disk is full, this fails, but the leader will send the
-            # index again after the restart.
+                    break  # safe to drop: queued submissions were never acknowledged
+            # The final flush can fail on a full disk, but the leader resends the commit index after a restart.
             with suppress(StorageFull):
                 self._log.close()
         except BaseException as error:
-            # After any error it is unknown whether the last writes are durable, so the process must end.
+            # Every error is fatal, because the last writes may or may not be durable.
             self._on_failure(error)
 
     def _next_group(self) -> list[_Submission] | _Compaction | None:
-        """Wait for the next item, and return it with all queued submissions that can be written together.
+        """Wait for the next item and coalesce queued submissions with it. Return None on shutdown.
 
-        Return None if the log must be closed. While the disk is full, return one submission at a time, because a small
-        one may fit. Prepare the next segment while waiting.
+        Idle time is used to preallocate the next segment. Nothing is coalesced while the disk is full.
         """
         first = self._requeued.pop() if self._requeued else self._wait()
         if first is None or isinstance(first, _Compaction):
@@ -274,7 +258,7 @@ class StorageThread:
 
     @property
     def has_queued(self) -> bool:
-        """Whether anything waits to be written."""
+        """Whether any writes are queued."""
         return bool(self._requeued) or not self._queue.empty()
 
     def _wait(self) -> _Item:
@@ -319,7 +303,7 @@ class StorageThread:
             self._on_full(full)
 
     def _flush(self) -> bool:
-        """Write the latest commit index if it is not on disk yet. Return whether there was room for it."""
+        """Flush the log. Return False if the disk is full."""
         try:
             self._log.flush()
         except StorageFull:
@@ -328,10 +312,9 @@ class StorageThread:
         return True
 
     def _write_or_requeue(self, group: list[_Submission] | _Compaction) -> bool:
-        """Write the group, or put it back if there is no room. Return False if the caller must wait before a retry."""
+        """Write the group, or requeue it if the disk is full. Return False if the caller must back off."""
         if self._full:
-            # A queued compaction would free space, but it may be queued after the submissions that need the space. So
-            # do it now.
+            # Compact out of order: the compaction may be queued behind the submissions that need the space.
             self._log.compact(self._compact_index)
         try:
             self._write(group)
@@ -373,20 +356,18 @@ class StorageThread:
         self.fsyncs_s.add(elapsed_s)
 
 
-# --- the copy of the log in memory -----------------------------------------------------------------------------------
-
-
-# ``LogStore`` does no I/O: the node appends entries to it after the storage thread has reported them durable. Only the
-# event loop's thread uses it.
+# --- in-memory log ---------------------------------------------------------------------------------------------------
 
 
 class LogStore:
-    """The entries from ``first_index`` to ``last_index``, and the term of the entry before them (the base).
+    """An in-memory copy of the durable log, confined to the event loop thread.
+
+    The node appends entries here after the storage thread has reported them durable.
 
     Args:
         entries: contiguous, starting at ``base_index + 1``.
-        base_index: the last index that was compacted (deleted because a snapshot contains it); 0 if none was.
-        base_term: the term of the entry at ``base_index``.
+        base_index: the last compacted index, or 0.
+        base_term: the term at ``base_index``.
     """
 
     def __init__(self, entries: Sequence[Entry] = (), *, base_index: int = 0, base_term: int = 0) -> None:
@@ -399,17 +380,17 @@ class LogStore:
         self.append(entries)
 
     def term(self, index: int) -> int:
-        """Return the term at an index from ``first_index - 1`` to ``last_index``. Otherwise raise ``IndexError``."""
+        """Return the term at ``index``. Raises ``IndexError`` outside ``first_index - 1`` to ``last_index``."""
         if index == self.first_index - 1:
             return self._base_term
         return self._entries[self._position(index)].term
 
     def entry(self, index: int) -> Entry:
-        """Return the entry at an index of the log. Raises ``IndexError`` for other indexes."""
+        """Return the entry at ``index``. Raises ``IndexError`` if it is out of range."""
         return self._entries[self._position(index)]
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries low <= index < high, but stop before their ``entry_bytes`` exceed ``max_bytes``.
+        """Return the entries in [low, high), limited to a total ``entry_bytes`` of ``max_bytes``.
 
         Returns at least one entry if low < high. Raises ``IndexError`` if the range is not in the log.
         """
@@ -424,10 +405,9 @@ class LogStore:
         return self._entries[start:stop]
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries. The first one replaces the entry at its index and all later entries.
+        """Append entries, after truncating the log from the first one's index.
 
-        Raises ``IndexError`` for a gap, for entries that are not contiguous, and for entries that are already
-        compacted.
+        Raises ``IndexError`` if they would leave a gap, are not contiguous or are already compacted.
         """
         if not entries:
             return
@@ -443,10 +423,10 @@ class LogStore:
         self.last_index = entries[-1].index
 
     def compaction_index(self, index: int, kept_entries: int, kept_bytes: int) -> int:
-        """Return the index up to which entries can be deleted if a snapshot contains all entries up to ``index``.
+        """Return the index to compact to, given a snapshot at ``index``.
 
-        The last entries up to ``index`` are kept for slow followers: at most ``kept_entries``, and at most
-        ``kept_bytes`` in all. If nothing needs to be deleted, the result is lower than ``first_index``.
+        Up to ``kept_entries`` entries, totalling at most ``kept_bytes``, are retained so that slow followers can catch
+        up. The result is below ``first_index`` if there is nothing to compact.
         """
         end, size = min(index, self.last_index), 0
         lowest = max(index - kept_entries, self.first_index - 1)
@@ -455,13 +435,13 @@ class LogStore:
         return end
 
     def compact(self, index: int) -> None:
-        """Remove the entries up to an index. Raises ``IndexError`` for an index that is not in the log."""
+        """Discard the entries up to ``index``. Raises ``IndexError`` if it is out of range."""
         position = self._position(index)
         self.first_index, self._base_term = index + 1, self._entries[position].term
         del self._entries[: position + 1]
 
     def restore(self, index: int, term: int) -> None:
-        """Replace the whole log by a snapshot up to ``index``."""
+        """Reset the log to a snapshot at ``index``."""
         self.first_index, self.last_index, self._base_term = index + 1, index, term
         self._entries.clear()
 
