@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class BlobsStub(object):
-    """A transfer may take any time. While a call with a stream of answers makes progress but has nothing else to say, the
-    node sends an empty message four times a second. Callers should limit only the time between two messages.
+    """Transfers have no overall deadline. While a streaming RPC makes progress but has nothing to send, the node sends an
+    empty keepalive message four times per second. Callers should use only an idle timeout.
     """
 
     def __init__(self, channel):
@@ -104,21 +104,21 @@ class BlobsStub(object):
 
 
 class BlobsServicer(object):
-    """A transfer may take any time. While a call with a stream of answers makes progress but has nothing else to say, the
-    node sends an empty message four times a second. Callers should limit only the time between two messages.
+    """Transfers have no overall deadline. While a streaming RPC makes progress but has nothing to send, the node sends an
+    empty keepalive message four times per second. Callers should use only an idle timeout.
     """
 
     def Put(self, request_iterator, context):
-        """Stores a blob, sent in pieces of at most 2 MiB. Ends when a majority of the voters has it on disk and the replicated
-        state names them. After a header without data, wait for `accepted`: if a majority of the voters can verify or fetch
-        a copy, the call ends without it.
+        """Uploads a blob in chunks of at most 2 MiB. Completes once a majority of the voters has persisted it and the holders
+        are recorded. After a header without data, wait for `accepted`: if a majority can verify or fetch an existing
+        replica, the RPC completes without an upload.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Sends a blob. If this node has no copy, it first fetches one from another node.
+        """Downloads a blob. If this node has no copy, it first fetches one from a holder.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -131,72 +131,72 @@ class BlobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Lists the blobs in the order of their digests.
+        """Lists blobs in digest order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Name(self, request, context):
-        """Gives a blob a name. The blob is kept as long as it has a name. A name can never refer to other bytes, not even
-        after it was removed.
+        """Names a blob, which retains it for as long as the name exists. A name can never be rebound to different content,
+        even after it has been removed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Remove(self, request, context):
-        """Removes names. Deletes their blobs and the given ones, unless a task or another name refers to them.
+        """Removes names, and deletes their blobs and the given digests unless a task or another name references them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Verify(self, request, context):
-        """Reads the copy on this node and compares it with the digest. A damaged or missing copy is replaced.
+        """Verifies this node's replica against its digest, and repairs it if it is corrupt or missing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Record(self, request, context):
-        """Records which nodes have a blob. Forwarded to the leader. Clients may name neither holders nor a task: their call
-        only restarts the time after which an unused blob is deleted.
+        """Records a blob's holders. Forwarded to the leader. Clients may set neither holders nor a task: their request only
+        restarts the retention period of an unreferenced blob.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PutCopies(self, request_iterator, context):
-        """Only between nodes: stores a group of blobs on this node, without recording them. Ends when all are on its disk.
+        """Nodes only. Stores a group of blobs on this node without recording them. Completes once all are durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetCopies(self, request, context):
-        """Only between nodes: sends those blobs of a group that this node has.
+        """Nodes only. Streams the requested blobs that this node has.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenewCopies(self, request, context):
-        """Only between nodes: keeps copies that may not be recorded yet for another while. Fails if this node lacks one.
+        """Nodes only. Extends the GC grace period of replicas that may not be recorded yet. Fails if one is missing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Hold(self, request, context):
-        """Only between members: verifies this node's copies of a group of blobs, fetches those that it lacks, and pins them.
+        """Members only. Verifies this node's replicas of a group, fetches the missing ones, and pins them all.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DropCopies(self, request, context):
-        """Only from a member to the leader: takes the caller off the holders of blobs that it has lost.
+        """Member to leader only. Removes the caller from the holders of blobs that it has lost.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -279,8 +279,8 @@ def add_BlobsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Blobs(object):
-    """A transfer may take any time. While a call with a stream of answers makes progress but has nothing else to say, the
-    node sends an empty message four times a second. Callers should limit only the time between two messages.
+    """Transfers have no overall deadline. While a streaming RPC makes progress but has nothing to send, the node sends an
+    empty keepalive message four times per second. Callers should use only an idle timeout.
     """
 
     @staticmethod
