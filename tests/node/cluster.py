@@ -317,7 +317,7 @@ class Member:
         """Let the lease that this leader has granted to a node run out. Longer leases of its attempts go on."""
         book = self.leadership.leases._book
         assert book is not None, f"{self.name} does not lead"
-        book._deadlines[name, self.state.nodes[name].incarnation] = book._soonest_ms = -LEASE_MS
+        book._deadlines[name, self.state.nodes[name].incarnation] = book._earliest_ms = -LEASE_MS
 
     async def stop(self) -> None:
         """Stop. Durable data stays for the next run."""
