@@ -164,7 +164,7 @@ class RaftNode:
             async with asyncio.timeout(timeout):
                 if self._leadership.is_serving or self.loop.stopping:
                     return await self._read_as_leader()
-                await self._wait_applied(await self._leader_reads.read_index(self._known_leader(), timeout))
+                await self._wait_applied(await self._member_client.read_index(self._known_leader(), timeout))
                 return self.loop.applier.last_applied
         except TimeoutError:
             raise DeadlinePassed("a majority of the voters did not confirm the read in time") from None

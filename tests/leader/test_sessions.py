@@ -315,11 +315,11 @@ async def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> 
         for sequence in range(1000):
             executor.beat(sequence + 2)
         await eventually(
-            lambda: len(session.work) >= MAX_HANDLERS, 10, "the leader reads no further messages"
+            lambda: len(session.handlers) >= MAX_HANDLERS, 10, "the leader reads no further messages"
         )
         for _ in range(1000):
             await asyncio.sleep(0)
-        assert len(session.work) <= MAX_HANDLERS + 1
+        assert len(session.handlers) <= MAX_HANDLERS + 1
         leader.time_out()
         await eventually(lambda: executor.error, 10, "the end of the stream")
         assert isinstance(executor.error, NoLeader)

@@ -129,7 +129,7 @@ class WireMembers(MemberDirectory):
         self._wire = wire
 
     def remote(self, store_id: int) -> RemoteNode | None:
-        return None if store_id == self._own else self._wire.servers.get(store_id)
+        return None if store_id == self._local_id else self._wire.servers.get(store_id)
 
 
 class WireCalls:

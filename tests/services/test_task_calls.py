@@ -595,7 +595,7 @@ async def test_a_watch_from_a_dropped_index_reports_a_gap(tmp_path: Path) -> Non
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        leader.member.history._kept = 3
+        leader.member.history._max_changes = 3
         for number in range(6):
             await submit(leader, a_task(f"r{number}"))
         call = leader.stub.Watch(pb.WatchRequest(from_index=1))

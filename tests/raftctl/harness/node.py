@@ -89,8 +89,8 @@ class HeldLeadership(Leadership):
         self._plan_soon()
         self._member.node.loop.wake()
 
-    def _silent(self) -> frozenset[str]:
-        return frozenset(self._member.state.nodes) if self.is_held else super()._silent()
+    def _detached_nodes(self) -> frozenset[str]:
+        return frozenset(self._member.state.nodes) if self.is_held else super()._detached_nodes()
 
 
 class Node(Faults):
