@@ -1,7 +1,7 @@
-"""Runs the attempts that the leader gives to this node, and ends them when the node's lease ends.
+"""Runs the attempts that the leader assigns to this node, and kills them when the node's lease expires.
 
-This code runs in raftd, except for ``supervisor``, which is a small process beside it. Code that runs in the processes
-of slots does not belong here but in ``raftd.slot``. The executor never reads the log, so workers have it, too.
+This package runs inside raftd, except for ``supervisor``, which is a separate process. Code that runs in slot processes
+is in ``raftd.slot``. The executor never reads the Raft log, so members and workers share it.
 
-Read ``slot_core`` first, then ``attach_loop``. docs/internals/attach.md describes the protocol.
+Start with ``slot_core``, then ``attach_loop``. The protocol is described in docs/internals/attach.md.
 """

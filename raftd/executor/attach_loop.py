@@ -1,8 +1,8 @@
-"""The Attach loop: the stream to the leader, the lease that heartbeats renew, and which attempts to start or kill.
+"""Executor side of the Attach protocol: the leader stream, lease renewal and reconciliation.
 
-docs/internals/attach.md describes the messages. ``SlotCore`` has the attempts. The supervisor kills them when their
-lease ends, so it gets every new deadline before anything relies on that deadline. This module does nothing when the
-lease has ended: it keeps looking for a leader, which says what happens to the attempts.
+See docs/internals/attach.md for the messages. ``SlotCore`` tracks the attempts. The supervisor enforces the lease, so
+it must receive each new deadline before anything relies on it. This module does not react to lease expiry: it keeps
+looking for a leader, which then decides the fate of the attempts.
 """
 
 from __future__ import annotations
@@ -58,34 +58,33 @@ log = logging.getLogger(__name__)
 
 MAX_ENDED_PER_MESSAGE = 256
 _MESSAGE_BYTES = 1024 * 1024
-"""When the results in a message have reached this size, further ended attempts are reported in the next message. So a
-heartbeat need not wait long."""
+"""Soft limit on the total result size per message, so that large reports do not delay heartbeats."""
 MAX_INFLIGHT_REPORTS = 4
-"""While the leader has not answered this many messages with ended attempts, further ends wait, at most until the next
-heartbeat. A busy leader reads one message in a turn of its event loop, so a heartbeat would wait behind all of them."""
+"""Flow control: with this many report messages unacknowledged, new reports are held until the next heartbeat at most.
+
+A busy leader reads one message per event loop iteration, so a backlog of reports would delay heartbeats.
+"""
 _INITIAL_BACKOFF_MS = 20
 _MIN_RESPONSE_TIMEOUT_MS = 1_000
-_HEARTBEAT_SLACK_MS = 20  # regular heartbeats are sent up to this long after the moment at which they are due
+_HEARTBEAT_SLACK_MS = 20  # periodic heartbeats may be sent this much later than scheduled
 _RESEND_MS = 5_000
 _MAX_PENDING_HEARTBEATS = 64
 _COALESCE_S = 0.05
-"""If the report of an ended attempt can wait, collect reports for up to this long and send them together.
-
-It is half the time after which a slot asks for new reservations (``reservations.MAX_WAIT_US``)."""
+"""Coalescing window for non-urgent reports: half a slot's refill interval (see ``prefetch.MAX_WAIT_US``)."""
 
 
 class AttachLoop:
-    """Keeps one stream to the leader open, and carries out the leader's requests.
+    """Maintains one Attach stream to the current leader and executes its commands.
 
     Args:
-        set_lease: passes a deadline to the supervisor, in milliseconds since the machine was booted.
-        out_of_memory: returns whether the kernel has just killed processes on this machine for lack of memory.
+        set_lease: sends a deadline, in milliseconds since boot, to the supervisor.
+        out_of_memory: returns whether the OOM killer ran recently on this machine.
         upload_progress: see ``BlobStore``.
 
     Attributes:
-        attached_to: the name of the leader that has accepted this executor; empty if there is none.
-        last_error: why this node could not attach to the leader the last time; None after a success.
-        ended_count: how many attempts have ended here.
+        attached_to: the name of the leader that accepted this executor; empty while detached.
+        last_error: the most recent attach failure; None after a success.
+        ended_count: the number of attempts that have finished on this node.
     """
 
     def __init__(
@@ -118,33 +117,33 @@ class AttachLoop:
         self._lease = Lease(clock, config.lease_ms)
         self._heartbeat_ms = config.heartbeat_ms
         self._unrecorded: dict[FencingToken, AttemptEnded] = {}
-        self._sent_at_ms: dict[FencingToken, int] = {}  # when each AttemptEnded was last sent on this stream
-        self._report_due = False  # whether the next message must report ended attempts
+        self._sent_at_ms: dict[FencingToken, int] = {}  # last send time of each report on this stream
+        self._report_due = False  # whether the next message must flush pending reports
         self._report_timer: asyncio.TimerHandle | None = None
         self._has_progress = False
         self._is_stopped = False
         self._wake = asyncio.Event()
-        self._changed = asyncio.Event()  # set when an attempt has ended, or the leader has recorded its end
+        self._changed = asyncio.Event()  # set when an attempt finishes or a report is acknowledged
 
     @property
     def lease_valid(self) -> bool:
-        """Whether this node holds a lease, so that attempts may run."""
+        """Whether this node holds a lease and may run attempts."""
         return self._lease.valid
 
     @property
     def is_idle(self) -> bool:
-        """Whether this node has no attempts, and the leader has recorded the ends of all that it had."""
+        """Whether no attempts remain and the leader has acknowledged every report."""
         return self._attempts.is_empty and not self._unrecorded
 
     # --- called by the slots and the executor -----------------------------------------------------------------------
 
     def on_ended(self, ended: AttemptEnded | None, can_wait: bool = False) -> None:
-        """Report the end of an attempt to the leader, again and again until it is recorded.
+        """Report a finished attempt to the leader, resending until the report is acknowledged.
 
         Args:
-            ended: None if the attempt was discarded, so that there is nothing to report.
-            can_wait: whether the slot has enough other work. If so, the ends of several attempts are collected for a
-                moment and sent together: a log entry for each of them would cost all nodes much more.
+            ended: the report; None for a discarded attempt.
+            can_wait: whether the slot has enough queued work to delay the report. Such reports are coalesced, because
+                one log entry per attempt is far more expensive for every node.
         """
         self._changed.set()
         self.ended_count += 1
@@ -154,7 +153,7 @@ class AttachLoop:
         if not can_wait:
             self._flush_reports()
         elif self._report_timer is None and not self._report_due:
-            delay_s = until_next_multiple_s(_COALESCE_S)  # so the nodes of one machine share a log entry
+            delay_s = until_next_multiple_s(_COALESCE_S)  # aligned, so co-located nodes share a log entry
             self._report_timer = asyncio.get_running_loop().call_later(delay_s, self._flush_reports)
 
     def _flush_reports(self) -> None:
@@ -165,26 +164,26 @@ class AttachLoop:
         self._wake.set()
 
     def on_progress(self) -> None:
-        """Send the next heartbeat early, with the progress of all attempts."""
+        """Send the next heartbeat early to deliver a progress update."""
         if not self._has_progress:
             self._has_progress = True
             self._wake.set()
 
     def on_waiting(self) -> None:
-        """Tell the leader which attempts wait for other tasks. Called when an attempt begins or stops waiting."""
+        """Notify the leader that an attempt has started or stopped waiting for other tasks."""
         self._wake.set()
 
     def shut_down(self, limit_ms: int | None = None) -> None:
-        """Stop all attempts because this node shuts down. ``limit_ms``: see ``SlotCore.shut_down``.
+        """Stop all attempts for node shutdown. See ``SlotCore.shut_down`` for ``limit_ms``.
 
-        Every leader learns that this node takes no more tasks before it gets one of their ends. Otherwise it would
-        assign the stopped tasks to this node again.
+        Every leader sees the ``leaving`` flag before the resulting reports. Otherwise it would reassign the stopped
+        tasks to this node.
         """
         self._attempts.shut_down(f"node {self._config.name} is shutting down", limit_ms)
         self._wake.set()
 
     async def stop_gracefully(self) -> None:
-        """Shut down, and wait until each attempt has ended or has used its grace period. The lease is still renewed."""
+        """Shut down and wait until every attempt finishes or exhausts its grace period. Lease renewal continues."""
         self.shut_down()
         if left_ms := self._attempts.grace_left_ms:
             tasks = ", ".join(f"t{attempt.task_id}" for attempt in self._attempts.running())
@@ -192,12 +191,12 @@ class AttachLoop:
             await _race(self._wait_until(lambda: self._attempts.is_empty), asyncio.sleep(left_ms / 1000))
 
     async def leave(self, limit_ms: int) -> None:
-        """Shut down, and wait until the leader has recorded the ends of all attempts."""
+        """Shut down and wait until the leader has acknowledged every report."""
         self.shut_down(limit_ms)
         await self._wait_until(lambda: self.is_idle)
 
     def release_lease(self) -> None:
-        """Tell the leader that this worker has stopped, after ``leave``. ``run`` returns when that is recorded."""
+        """Tell the leader that this worker has stopped. Call after ``leave``; ``run`` returns once it is recorded."""
         self._is_stopped = True
         self._wake.set()
 
@@ -209,23 +208,23 @@ class AttachLoop:
     # --- the loop ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run until cancelled, or until the leader has answered ``release_lease``.
+        """Run until cancelled, or until the leader acknowledges ``release_lease``.
 
         Raises:
-            OldCopy, StoreTwice: this data directory is an old copy, or there is a copy of it elsewhere.
-            VersionTooOld: the cluster does not work with this version of raftd any more.
-            NameTaken, StoreRemoved: this worker needs another name, or it was removed. Only workers raise these errors.
-                A member retries: the cluster has already accepted its name, and the name becomes free when the lease of
-                the previous owner ends. If the member was removed, it learns that from the log.
-            RaftdError: the new incarnation cannot be written to the disk, so no attempt may run on this node any more.
-                If the disk is only full, this method retries instead.
+            OldCopy, StoreTwice: this data directory is a stale copy, or a duplicate exists elsewhere.
+            VersionTooOld: the cluster no longer supports this raftd version.
+            NameTaken, StoreRemoved: this worker's name is in use, or the worker was removed. A member retries instead:
+                its name was already accepted and becomes free when the previous holder's lease expires, and it learns
+                of its own removal from the log.
+            RaftdError: the new incarnation cannot be persisted, so this node must not run attempts. A full disk is
+                retried instead.
         """
         while True:
             try:
                 await self._attach()
             except (OldCopy, StoreTwice):
-                # There are two copies of this data directory. Do not register again: that needs a new incarnation, with
-                # which the cluster could no longer detect the copy.
+                # The data directory was duplicated. Re-registering would increment the incarnation and hide the
+                # duplicate from the cluster.
                 raise
             except IncarnationLost as error:
                 if self._is_stopped:
@@ -233,9 +232,9 @@ class AttachLoop:
                 await self._replace_incarnation(error.message)
 
     async def _replace_incarnation(self, reason: str) -> None:
-        """Kill all attempts, then raise the incarnation.
+        """Kill all attempts, then increment the incarnation.
 
-        The order matters: when the cluster sees the new incarnation, it may start the same tasks on other nodes.
+        The order matters: once the cluster sees the new incarnation, it may restart the same tasks elsewhere.
         """
         log.warning(
             "node %s lost incarnation %d; killing its attempts and re-registering: %s",
@@ -250,7 +249,7 @@ class AttachLoop:
         self.incarnation = await self._increment_incarnation()
 
     async def _increment_incarnation(self) -> int:
-        """Raise the incarnation; while the disk is full, retry. No attempt may run before the new number is on disk."""
+        """Persist the next incarnation, retrying while the disk is full. No attempt may run until it is durable."""
         logged = False
         while True:
             try:
@@ -262,7 +261,7 @@ class AttachLoop:
                 await asyncio.sleep(self._config.reconnect_max_ms / 1000)
 
     async def _attach(self) -> None:
-        """Keep a stream to the current leader open; raise only errors that every leader would return."""
+        """Stay attached to the current leader, reconnecting with backoff. Raise only errors that no retry can fix."""
         backoff = ExponentialBackoff(_INITIAL_BACKOFF_MS, self._config.reconnect_max_ms)
         while True:
             leader = self._leaders.leader() or await self._leaders.changed(None)
@@ -279,7 +278,7 @@ class AttachLoop:
                     raise
                 self._log_failure(leader, error)
                 self._leaders.report_failure(leader)
-            except Exception:  # after a bug in one session, log it and open the next session
+            except Exception:  # a bug in one session must not prevent the next
                 log.exception("Attach stream to %s failed", leader[0])
             if self._leaders.leader() != leader:
                 backoff.reset()
@@ -299,7 +298,7 @@ class AttachLoop:
 
     @property
     def _response_timeout_ms(self) -> int:
-        """After this time without an answer, the stream is closed and opened again."""
+        """How long to wait for a response before reconnecting."""
         return max(_MIN_RESPONSE_TIMEOUT_MS, self._heartbeat_ms)
 
     async def _run_session(self, leader: Leader) -> None:
@@ -319,9 +318,9 @@ class AttachLoop:
             await stream.close()
 
     async def _handshake(self, stream: AttachStream, leader: Leader) -> None:
-        """Send the Hello (this node's first message), and wait for the Welcome (the leader's answer).
+        """Send Hello and wait for the leader's Welcome.
 
-        The leader registers this node only when another message follows: that proves that both directions work.
+        The leader registers this node only on the next message, which shows that both directions work.
         """
         config = self._config
         hello = Hello(
@@ -358,7 +357,7 @@ class AttachLoop:
                 self._leaders.report_success(leader)
 
     async def _send(self, stream: AttachStream) -> None:
-        """Report ended attempts as soon as the leader has room, and send heartbeats at regular intervals."""
+        """Send periodic heartbeats, and reports as soon as flow control allows."""
         loop = asyncio.get_running_loop()
         beat_at = last_beat = loop.time() - self._config.progress_ms / 1000
         leaving_sent = stopped_sent = False
@@ -391,8 +390,8 @@ class AttachLoop:
 
     @property
     def _can_report(self) -> bool:
-        """Whether ended attempts must be reported, and the leader has room for them."""
-        # The ends of one message have the same time.
+        """Whether reports are due and the in-flight limit allows another message."""
+        # Reports in the same message share a timestamp, so distinct timestamps count messages.
         return self._report_due and len(set(self._sent_at_ms.values())) < MAX_INFLIGHT_REPORTS
 
     def _progress(self) -> tuple[AttemptProgress, ...]:
@@ -407,9 +406,9 @@ class AttachLoop:
         return tuple(progress)
 
     def _take_reports(self) -> tuple[AttemptEnded, ...]:
-        """Return the ended attempts to report now: new ones, and those that the leader has not recorded after 5 s.
+        """Return the next batch of reports: new ones, and those still unacknowledged after ``_RESEND_MS``.
 
-        Set ``_report_due`` if there are more of them than fit into one message.
+        Leaves ``_report_due`` set if the batch is full.
         """
         self._report_due = False
         if not self._unrecorded:
@@ -429,7 +428,7 @@ class AttachLoop:
         return tuple(ended)
 
     async def _monitor_heartbeats(self, leader: Leader) -> None:
-        """Raise if a heartbeat gets no answer: a network partition can drop messages without closing the stream."""
+        """Raise if a heartbeat times out. A network partition can drop messages without closing the stream."""
         while True:
             delay_s = until_next_multiple_s(self._response_timeout_ms / 1000)
             oldest_ms = self._lease.oldest_pending_ms()
@@ -444,13 +443,13 @@ class AttachLoop:
     # --- messages from the leader -----------------------------------------------------------------------------------
 
     def _on_message(self, message: AttachDown) -> None:
-        """Handle the parts of a message in the order of their fields."""
+        """Process a message's fields in declaration order, as the protocol requires."""
         if message.welcome is not None:
             self._on_welcome(message.welcome)
         if message.renewal is not None:
             sent_ms = self._lease.renew(message.renewal.sequence)
             if sent_ms is not None:
-                # Tell the supervisor first: an attempt may start only after the supervisor knows when to kill it.
+                # Update the supervisor first: no attempt may start before it knows the deadline.
                 self._set_lease(self._lease.deadline_ms)
                 attempts = {attempt.token: sent_ms + attempt.lease_ms for attempt in message.renewal.attempts}
                 self._attempts.set_deadline(self._lease.deadline_ms, attempts)
@@ -481,7 +480,7 @@ class AttachLoop:
 
 
 async def _race(*coroutines: Coroutine[Any, Any, Any]) -> None:
-    """Run all coroutines until the first one ends, and cancel the others. If the first one failed, raise its error."""
+    """Run coroutines until the first completes, cancel the rest, and propagate the winner's exception."""
     tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -495,14 +494,14 @@ async def _race(*coroutines: Coroutine[Any, Any, Any]) -> None:
 
 
 class Lease:
-    """The lease of this executor: the time until which it may run attempts.
+    """The executor's time-limited permission to run attempts.
 
-    The lease counts from the moment at which this node **sent** the heartbeat that renewed it. The leader counts from
-    the moment at which it received that heartbeat, and adds a margin. So the lease always expires here first.
+    The executor measures the lease from when it *sent* the renewing heartbeat. The leader measures from receipt and
+    adds a margin, so the lease always expires on the executor first.
 
     Attributes:
-        lease_ms: how long a renewal is valid.
-        deadline_ms: when the lease expires (``kernel.boottime_ms``); 0 without a lease.
+        lease_ms: the lease duration.
+        deadline_ms: the expiry time (``syscalls.boottime_ms``); 0 without a lease.
     """
 
     def __init__(self, clock: Clock, lease_ms: int) -> None:
@@ -518,7 +517,7 @@ class Lease:
         return self._clock() < self.deadline_ms
 
     def next_heartbeat(self) -> int:
-        """Record that a heartbeat is sent now; return its sequence number."""
+        """Record a heartbeat's send time and return its sequence number."""
         self._sequence += 1
         self._sent[self._sequence] = self._clock()
         while len(self._sent) > _MAX_PENDING_HEARTBEATS:
@@ -526,13 +525,13 @@ class Lease:
         return self._sequence
 
     def renew(self, sequence: int) -> int | None:
-        """Extend the lease, because the leader has answered this heartbeat.
+        """Extend the lease for an acknowledged heartbeat.
 
-        The lease may have expired before. The leader sends no renewal if it has given attempts of this node to others,
-        until it has told this node which ones it still has.
+        Renewing an expired lease is safe: a leader that has reassigned any of this node's attempts withholds renewals
+        until the node has reconciled.
 
         Returns:
-            When the heartbeat was sent (``kernel.boottime_ms``); None if the lease stays the same.
+            The heartbeat's send time, or None if the deadline did not advance.
         """
         sent_ms = self._sent.get(sequence)
         if sent_ms is None:
@@ -546,27 +545,27 @@ class Lease:
         return sent_ms
 
     def oldest_pending_ms(self) -> int | None:
-        """Return when the oldest unanswered heartbeat was sent (``kernel.boottime_ms``); None if all are answered."""
+        """Return the send time of the oldest unacknowledged heartbeat, if any."""
         return next(iter(self._sent.values()), None)
 
     def clear_pending(self) -> None:
-        """Forget the heartbeats of a closed stream, because the leader will not answer them."""
+        """Discard the heartbeats sent on a closed stream; they will never be acknowledged."""
         self._sent.clear()
 
     def drop(self) -> None:
-        """Forget the lease, and the heartbeats that could renew it."""
+        """Invalidate the lease and any pending heartbeats that could renew it."""
         self.deadline_ms = 0
         self._sent.clear()
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What the executor does after a Welcome (the leader's first message on a stream), in this order.
+    """Reconciliation actions after a Welcome, applied in field order.
 
     Attributes:
-        kill: attempts that run here although the leader does not list them.
-        stop: running attempts that the leader wants to stop.
-        start: attempts to start, in the order of their tokens, because a slot runs them in that order.
+        kill: local attempts that the leader no longer assigns to this node.
+        stop: running attempts with a pending stop request.
+        start: new attempts, sorted by fencing token because a slot runs them in that order.
     """
 
     kill: tuple[FencingToken, ...]
@@ -580,14 +579,14 @@ def reconcile(
     unrecorded: Collection[FencingToken],
     is_stale: Callable[[Assignment], bool],
 ) -> Plan:
-    """Compare the attempts that should run with those that do; the table in docs/internals/attach.md shows all cases.
+    """Diff the desired attempts against the local ones. docs/internals/attach.md lists all cases.
 
     Args:
-        desired: all attempts that the leader lists for this node.
-        running: attempts that run here or wait for their slot.
-        unrecorded: attempts that have ended here, and whose end the leader has not recorded yet.
-        is_stale: returns whether the assignment's slot has already accepted its token or a higher one. Such an
-            assignment is out of date, and is never started.
+        desired: every attempt that the leader assigns to this node.
+        running: attempts that are running or queued locally.
+        unrecorded: finished attempts whose reports are unacknowledged.
+        is_stale: returns whether the slot has already accepted this token or a higher one. Stale assignments never
+            start.
     """
     by_token = {assignment.token: assignment for assignment in desired}
     kill = tuple(sorted(token for token in running if token not in by_token))

@@ -1,6 +1,6 @@
-"""What an executor gets from its node: settings, and the interfaces of the other parts that it uses.
+"""Executor configuration and the interfaces that the executor depends on.
 
-Limits that must be equal on all nodes are not settings of one node. They come with the lease or with the assignment.
+Cluster-wide limits are not configured here; they arrive with the lease or the assignment.
 """
 
 from __future__ import annotations
@@ -21,30 +21,29 @@ from raftd.slot.resource_limits import ResourceLimits
 
 @dataclass(frozen=True, slots=True)
 class ExecutorConfig:
-    """The identity of an executor, and how it runs attempts.
+    """An executor's identity and settings.
 
     Attributes:
-        node: the node's settings. **The caller must hold the lock of their data directory**, because the executor kills
-            all processes that an earlier run of this node has left.
-        store_id: the node's store id; it marks every process that the executor starts.
+        node: the node configuration. **The caller must hold the data directory lock**, because the executor kills all
+            processes left over from a previous run.
+        store_id: the node's store id, used to tag every process that the executor spawns.
         role: voter, learner or worker.
-        kinds: the kinds of task that this node offers; an attempt of another kind is not started.
-        start: a random number that this process has chosen when it started. If the leader gets two different numbers
-            for the same store id and incarnation, two processes run with copies of one data directory.
-        leftover_wait_ms: after a program has ended, the processes that it has started may run for this long.
-        stall_timeouts_ms: by kind of task: an attempt whose processes have used no CPU time for this long is stopped
-            and fails. Kinds that are not listed may wait for any time.
-        inline_result_bytes: the limit for kinds whose results must be in the record of the task.
-        reported_result_bytes: results up to this size are sent with the end of the attempt. The executor stores larger
-            ones itself, as blobs.
+        kinds: the supported task kinds. Other assignments are rejected.
+        start: a random per-process nonce. Two nonces for the same store id and incarnation tell the leader that the
+            data directory was duplicated.
+        leftover_wait_ms: how long a program's descendants may outlive it.
+        stall_timeouts_ms: per task kind, how long an attempt may use no CPU before it fails. Unlisted kinds have no
+            limit.
+        inline_result_bytes: the size limit for results that must be stored inline in the task record.
+        reported_result_bytes: results up to this size are sent in the report; the executor stores larger ones as blobs.
         result_limit_bytes: an attempt with a larger result fails.
-        heartbeat_ms, lease_ms: used until a leader has sent its own values.
-        fetch_timeout_ms: how long to retry the transfer of a blob while no node that has it can be reached.
-        reconnect_max_ms: the longest pause between two connections to a leader, and between retries on a full disk.
-        progress_ms: the shortest time between two progress messages.
-        task_env: the environment of every task; None: this process's own, without RAFTD_* and RAFTCTL_*.
-        client_variables: more environment variables with which clients in a task connect to the cluster.
-        gpu_variable: the environment variable that tells a task which GPUs it has.
+        heartbeat_ms, lease_ms: defaults until a leader sends its own values.
+        fetch_timeout_ms: how long to retry a blob fetch while no replica is reachable.
+        reconnect_max_ms: the maximum reconnect backoff, and the retry interval on a full disk.
+        progress_ms: the minimum interval between progress updates.
+        task_env: the base environment for tasks. None inherits raftd's, minus RAFTD_* and RAFTCTL_*.
+        client_variables: extra environment variables that let a client inside a task connect to the cluster.
+        gpu_variable: the environment variable that lists a task's GPUs.
     """
 
     node: NodeConfig
@@ -69,65 +68,62 @@ class ExecutorConfig:
 
     @property
     def limits(self) -> ResourceLimits:
-        """What one attempt may use."""
+        """The per-attempt resource limits."""
         node = self.node
         return ResourceLimits(
             node.task_cpu_ms, node.task_memory_bytes, node.task_file_bytes, node.task_processes
         )
 
     def base_env(self) -> dict[str, str]:
-        """Return the environment of the slots, which every task inherits."""
+        """Return the slot environment, which every task inherits."""
         if self.task_env is not None:
             return dict(self.task_env)
         env = {k: v for k, v in os.environ.items() if not k.startswith(("RAFTD_", "RAFTCTL_"))}
-        # Neither ssh nor systemd activates the virtual environment of raftd, which has `python` and `raftctl`.
+        # Neither ssh nor systemd activates raftd's virtual environment, so put its `python` and `raftctl` on PATH.
         script = Path(sys.argv[0])
         bin_dir = (script.resolve() if script.name == "raftd" else Path(sys.executable)).parent
         path = dict.fromkeys((str(bin_dir), *(env.get("PATH") or os.defpath).split(os.pathsep)))
         return env | {"PATH": os.pathsep.join(path)}
 
 
-# --- other parts of the node -----------------------------------------------------------------------------------------
+# --- dependencies ----------------------------------------------------------------------------------------------------
 
 
-# A member, a worker and the simulator each pass in their own implementations.
+# Members, workers and the simulator each inject their own implementations.
 
 NextIncarnation: TypeAlias = Callable[[], Awaitable[int]]
-"""Raises the incarnation (the number with which this node registers) by one, makes it durable and returns it.
-
-After ``DiskFull``, the caller can try again.
-"""
+"""Increments the node's incarnation, persists it and returns it. Safe to retry after ``DiskFull``."""
 
 
 Clock: TypeAlias = Callable[[], int]
-"""Returns the time since the machine started, in ms, as ``kernel.boottime_ms`` does. It measures leases."""
+"""The lease clock: milliseconds since boot, like ``syscalls.boottime_ms``."""
 
 
 class BlobStore(Protocol):
-    """Stores large results, and reads and stores blobs for tasks (``raftd.blobs.cluster.Blobs``)."""
+    """Blob access for tasks and their large results. Implemented by ``raftd.blobs.cluster.ClusterBlobs``."""
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
-        """Store the bytes; return when a majority of the voters has fsynced them, and the log lists these nodes.
+        """Store a blob. Return once a majority of the voters have fsynced it and the log records the replicas.
 
-        The cluster keeps them at least until the running attempt of this task has ended.
+        The blob is retained at least until the task's current attempt finishes.
 
         Raises:
-            RaftdError: after a retryable error the executor retries until the lease is lost or the attempt is stopped;
-                after any other error the attempt fails.
+            RaftdError: retryable errors are retried until the lease is lost or the attempt is stopped. Any other error
+                fails the attempt.
         """
         ...
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:
-        """Return how many bytes of what a task is storing were sent, and how many there are in all."""
+        """Return (bytes sent, total bytes) for a task's current uploads."""
         ...
 
     async def fetch(self, digest: str) -> Path:
-        """Return a local file with the content of a blob. If this node does not have the blob, copy it from a peer.
+        """Return the local path of a blob, downloading it from a peer if necessary.
 
-        The digest is the blob's BLAKE3 (64 lower-case hex digits).
+        ``digest`` is the BLAKE3 hash as 64 lowercase hex digits.
 
         Raises:
-            RaftdError: no node that can be reached has it.
+            RaftdError: no replica is reachable.
         """
         ...
 
@@ -156,9 +152,9 @@ class AttachStream(Protocol):
         """Return the next message.
 
         Raises:
-            IncarnationLost: the cluster has declared this incarnation lost, or knows a later one.
-            WrongIdentity: this node does not belong to that cluster.
-            RaftdError: the stream has ended.
+            IncarnationLost: this incarnation was declared lost or has been superseded.
+            WrongIdentity: this node does not belong to the leader's cluster.
+            RaftdError: the stream is closed.
         """
         ...
 
@@ -171,7 +167,7 @@ class AttachTransport(Protocol):
     """Opens streams to leaders."""
 
     async def connect(self, leader_name: str, address: str, /) -> AttachStream:
-        """Open a stream; this may return before the leader has answered.
+        """Open a stream. May return before the leader responds.
 
         Raises:
             RaftdError: the stream cannot be opened.
@@ -180,11 +176,11 @@ class AttachTransport(Protocol):
 
 
 Leader: TypeAlias = tuple[str, str]
-"""A leader's name and its address."""
+"""A leader's name and address."""
 
 
 class LeaderWatcher(Protocol):
-    """Tells the executor which node leads."""
+    """Tracks the current leader for the executor."""
 
     def leader(self) -> Leader | None:
         """Return the leader's name and address, or None if no leader is known."""
@@ -195,11 +191,11 @@ class LeaderWatcher(Protocol):
         ...
 
     def report_failure(self, leader: Leader, /) -> None:
-        """Note that this leader could not be reached or did not renew the lease.
+        """Report that this leader was unreachable or failed to renew the lease.
 
-        A worker takes no part in Raft, so it now searches for another leader. A member ignores this call: Raft tells it
-        which node leads.
+        A worker reacts by searching for another leader. A member ignores the report, since it learns the leader from
+        Raft.
         """
 
     def report_success(self, leader: Leader, /) -> None:
-        """Note that this leader has renewed the lease, which proves that it is the leader."""
+        """Report that this leader renewed the lease, which confirms its leadership."""

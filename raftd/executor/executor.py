@@ -1,4 +1,4 @@
-"""The executor as the node uses it: start, stop, running attempts, and their output."""
+"""The executor facade: wires up the slots, supervisor, output store and Attach loop, and manages their lifecycle."""
 
 from __future__ import annotations
 
@@ -36,29 +36,29 @@ from raftd.slot.work_dirs import remove_trees
 log = logging.getLogger(__name__)
 
 SIGNALS = ("INT", "TERM", "HUP", "QUIT", "USR1", "USR2")
-"""The signals that a user can send to a program."""
+"""Signals that users may send to a shell task."""
 
 SHUTDOWN_MARGIN_MS = 1_000
-"""The part of the shutdown time that is left for the last reports and for the supervisor's end."""
+"""Time reserved at the end of shutdown for sending the final reports and stopping the supervisor."""
 
 _RELEASE_TIMEOUT_S = 3.0
-"""How long a worker that stops waits for a leader. This is enough for an election."""
+"""How long a stopping worker waits for a leader; long enough for an election."""
 
 
 class Executor:
     """Runs the attempts that the leader assigns to this node.
 
     Args:
-        incarnation: the incarnation of this run of the node; it must be durable already.
-        next_incarnation: is called when the lease is lost, before the executor registers again.
-        fatal: is called if the node must stop: its data directory is an old copy, its disk fails, or the cluster will
-            never accept this worker.
+        incarnation: the node's current incarnation, which must already be durable.
+        next_incarnation: called after the incarnation is lost, before re-registering.
+        fatal: called on errors that must stop the node: a stale data directory, a disk failure, or a permanently
+            rejected worker.
 
     Attributes:
-        logs: the output of the attempts that run or ran on this node.
-        slots: the attempts that have not ended.
+        logs: task output from current and past attempts on this node.
+        slots: tracks the unfinished attempts.
         attach: the connection to the leader.
-        supervisor: starts and kills the processes of the slots.
+        supervisor: spawns and kills slot processes.
     """
 
     def __init__(
@@ -100,12 +100,12 @@ class Executor:
         self._stall_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Start the supervisor, the slots and the Attach loop; do not wait for a leader.
+        """Start the supervisor, the slots and the Attach loop, without waiting for a leader.
 
-        Return when all processes that an earlier run of this node had started are dead.
+        Returns once all processes left over from a previous run are dead.
 
         Raises:
-            RaftdError: the supervisor cannot be started, or an earlier one does not end.
+            RaftdError: the supervisor failed to start, or its predecessor did not exit.
         """
         self.logs.load()
         work_dir = self.config.node.data_dir / "work"
@@ -117,12 +117,12 @@ class Executor:
         self._stall_task = asyncio.create_task(self._pool.stalls.run(), name="stalls")
 
     async def stop(self, grace_ms: int, leave: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Stop all attempts, report their ends, and stop the supervisor, within about ``grace_ms``.
+        """Stop and report all attempts, then stop the supervisor, within roughly ``grace_ms``.
 
-        Attempts get SIGTERM. They get SIGKILL early enough to leave one second for the reports.
+        Attempts receive SIGTERM, then SIGKILL early enough to leave ``SHUTDOWN_MARGIN_MS`` for reporting.
 
         Args:
-            leave: is awaited after the reports, while this node still has its lease. Its time is not limited here.
+            leave: a hook awaited after reporting, while the lease is still held. Not subject to ``grace_ms``.
         """
         try:
             async with asyncio.timeout(grace_ms / 1000):
@@ -141,11 +141,11 @@ class Executor:
 
     @property
     def is_attaching(self) -> bool:
-        """Whether this executor is connected to a leader, or is looking for one."""
+        """Whether the Attach loop is running, either attached or looking for a leader."""
         return self._attach_task is not None and not self._attach_task.done()
 
     async def release_lease(self) -> None:
-        """Tell the leader that this worker has stopped, and wait a short time until that is recorded."""
+        """Tell the leader that this worker has stopped, and wait briefly for the acknowledgement."""
         if self._attach_task is not None and self.attach.is_idle:
             self.attach.release_lease()
             await asyncio.wait((self._attach_task,), timeout=_RELEASE_TIMEOUT_S)
@@ -155,7 +155,7 @@ class Executor:
     def _on_attach_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or (error := task.exception()) is None:
             return
-        # This node cannot run tasks any more, so stop it. Otherwise the leader would still assign tasks to it.
+        # Stop the node, or the leader would keep assigning tasks that it cannot run.
         if isinstance(error, OldCopy | StoreTwice | NameTaken | StoreRemoved | StorageError | VersionTooOld):
             self._fatal(error)
         else:
@@ -166,14 +166,14 @@ class Executor:
         return self._pool.end_interpreters(program)
 
     def signal(self, task_id: int, name: str) -> None:
-        """Send a signal to the program of a task, as a terminal does: also to the processes that it has started.
+        """Send a signal to a task's program and its subprocesses, as a terminal would.
 
         Args:
             name: one of ``SIGNALS``.
 
         Raises:
-            NotRunning: this node does not run the task, or its program has not begun.
-            InvalidRequest: the task is not a program, or there is no such signal.
+            NotRunning: the task is not on this node, or its program has not started.
+            InvalidRequest: the task is not a shell task, or the signal is unsupported.
         """
         if name not in SIGNALS:
             raise InvalidRequest(f"{name[:20]!r} is not one of the signals {', '.join(SIGNALS)}")

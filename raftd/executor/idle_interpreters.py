@@ -1,8 +1,8 @@
-"""Decides which idle interpreters must end before an attempt begins.
+"""Eviction policy for idle interpreters that hold GPUs or memory.
 
-An interpreter keeps its GPU memory and its other memory between two calls, but the leader gives both to other tasks as
-soon as a call has ended. These tasks may run in any slot. So raftd chooses the interpreters, and the slot of the new
-attempt ends them and waits for this (``RunRequest.end_first``).
+An interpreter holds on to GPU and host memory between calls, but the leader reallocates both as soon as a call
+finishes, possibly to a task in another slot. raftd therefore picks the interpreters to evict, and the new attempt's
+slot terminates them and waits for their exit before it starts (``RunRequest.end_first``).
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from raftd.slot.frames import InterpreterOwner
 from raftd.slot.syscalls import ProcessId, is_running
 
 _Key = tuple[int, InterpreterOwner]
-"""A slot, and the owner of an interpreter. A slot has at most one interpreter for each owner."""
+"""(slot index, owner). A slot has at most one interpreter per owner."""
 
 
 class IdleInterpreters:
-    """The interpreters of a node whose attempts have asked for GPUs or memory."""
+    """Tracks the interpreters on this node whose attempts requested GPUs or memory."""
 
     def __init__(self) -> None:
-        self._running: dict[AttemptState, _Key] = {}  # also programs
-        self._cached: dict[_Key, ProcessId] = {}  # the one that was used last is at the end
+        self._running: dict[AttemptState, _Key] = {}  # includes shell tasks
+        self._cached: dict[_Key, ProcessId] = {}  # least recently used first
         self._evicting: tuple[ProcessId, ...] = ()
 
     def evict_for(self, attempt: AttemptState, owner: InterpreterOwner) -> tuple[ProcessId, ...]:
-        """Return the interpreters that must have ended before an attempt with GPUs or memory begins.
+        """Return the interpreters that must exit before an attempt with a GPU or memory request can start.
 
-        If it needs a new process or whole GPUs, these are all other idle ones with one of its GPUs, and as many as
-        needed to free its memory. Otherwise it gets nothing that its interpreter did not have before. So interpreters
-        that share a GPU do not end each other between their calls.
+        An attempt that needs a new process or exclusive GPUs evicts every other idle interpreter on those GPUs, plus
+        enough to free its memory. Any other attempt only reuses what its interpreter already holds and evicts nothing,
+        which keeps interpreters that share a GPU from thrashing.
 
-        Earlier choices are repeated until they have ended: their slot must not use them again, and the attempt for
-        which they were chosen may never begin.
+        Earlier victims are included until they exit: their slots must not reuse them, and the attempt that evicted them
+        may never start.
         """
         key = self._running[attempt] = attempt.assignment.slot, owner
         has_whole_gpus = owner.gpus and not attempt.assignment.shares_gpu
@@ -48,7 +48,7 @@ class IdleInterpreters:
         return self._evicting
 
     def on_ended(self, attempt: AttemptState) -> None:
-        """Note that nothing of an attempt runs any more. Its interpreter may stay."""
+        """Record a finished attempt, and mark its interpreter, if any, as most recently used."""
         key = self._running.pop(attempt, None)
         if key is not None and attempt.report is not None and attempt.report.interpreter is not None:
             self._cached.pop(key, None)

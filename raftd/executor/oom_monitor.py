@@ -1,4 +1,4 @@
-"""Notices when this machine has run out of memory, so that users learn why their task was killed."""
+"""OOM kill detection, used to tell users why their task died."""
 
 from __future__ import annotations
 
@@ -6,20 +6,17 @@ from raftd.executor.config import Clock
 from raftd.slot import syscalls
 
 RECENT_MS = 10_000
-"""If an attempt ends within this time after the kernel has killed a process, assume that the kill ended the attempt.
+"""A failure this soon after an OOM kill is attributed to it.
 
-Each heartbeat tells the leader whether there was a kill within this time. So this must be longer than the heartbeat
-interval: otherwise the leader could miss a kill.
+Heartbeats report whether a kill occurred within this window, so it must exceed the heartbeat interval.
 """
 
 
 class OomMonitor:
-    """Notices when the kernel kills processes on this machine for lack of memory.
+    """Polls the kernel's OOM kill counter.
 
-    The kernel only counts these kills. The count is for the whole machine, containers included, and does not say which
-    process was killed. So ``explain`` concludes from the end of an attempt whether this was the cause.
-
-    ``killed_recently`` must be called regularly, because the kernel does not tell when the count has changed.
+    The counter is machine-wide, including containers, and does not identify the victim, so ``explain`` infers the cause
+    from how an attempt died. There is no change notification; call ``killed_recently`` periodically.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -28,17 +25,17 @@ class OomMonitor:
         self._last_kill_ms: int | None = None
 
     def killed_recently(self) -> bool:
-        """Return whether the kernel has killed a process for lack of memory in the last 10 s."""
+        """Return whether the OOM killer ran within the last ``RECENT_MS``."""
         now_ms, kill_count = self._clock(), syscalls.count_oom_kills()
         if kill_count > self._kill_count:
             self._kill_count, self._last_kill_ms = kill_count, now_ms
         return self._last_kill_ms is not None and now_ms - self._last_kill_ms < RECENT_MS
 
     def explain(self, reason: str, *, sigkill: bool) -> str:
-        """Return the reason of a failure. If the machine has just run out of memory, the text says so.
+        """Annotate a failure reason if the OOM killer ran recently.
 
         Args:
-            sigkill: whether SIGKILL has ended the attempt, as it does if the kernel lacks memory.
+            sigkill: whether the attempt died from SIGKILL, as an OOM victim would.
         """
         if not self.killed_recently():
             return reason

@@ -1,39 +1,40 @@
-"""The slots of a node as a pure core: it decides which attempts are sent, stopped, killed and reported.
+"""Sans-I/O state machine for a node's slots: decides when attempts are sent, stopped, killed and reported.
 
-``SlotCore`` gets events as calls of its methods, and acts by calling its ``SlotPort``. It does no input or output
-itself, so tests can try every order of events. ``slot_pool.SlotPool`` is the port that leads to real processes.
+Events enter ``SlotCore`` as method calls, and all effects go through a ``SlotPort``, so tests can explore every
+interleaving. ``slot_pool.SlotPool`` implements the port with real processes.
 
-An attempt is in one of these phases (``slot_states.Phase``). It begins in UNSENT, and the core forgets it in ENDED.
+An attempt starts in UNSENT and is dropped once it reaches ENDED (``slot_states.Phase``):
 
     phase        event                                                     next phase
     -----------  --------------------------------------------------------  -----------
-    UNSENT       its process can take it, and the lease is valid           SENT
-                 it is stopped or discarded, or the one before it waits    ENDED
-    SENT         it is taken back from the queue                           UNSENT
-                 it is stopped, or times out: SIGTERM, and later a kill    SENT
-                 it is discarded: a kill                                   SENT
-                 report: a SIGTERM that raftd has not sent has ended it    INTERRUPTED
-                 report: its result is in a file, and is still needed      STORING
-                 any other report, or its process ends                     ENDED
-    INTERRUPTED  SIGTERM_WAIT_MS have passed: the report counts now        STORING or ENDED
-                 it is stopped or discarded                                ENDED
-    STORING      the result is stored, or can never be stored              ENDED
-                 it is stopped or discarded, or its grace period ends      ENDED
+    UNSENT       the process can accept it and the lease is valid          SENT
+                 stopped, discarded, or queued behind a waiting attempt    ENDED
+    SENT         taken back from the queue                                 UNSENT
+                 stopped or timed out: SIGTERM, later SIGKILL              SENT
+                 discarded: SIGKILL                                        SENT
+                 report: terminated by an external SIGTERM                 INTERRUPTED
+                 report: the result is in a file and still needed          STORING
+                 any other report, or the process exits                    ENDED
+    INTERRUPTED  SIGTERM_WAIT_MS elapse: the report is applied             STORING or ENDED
+                 stopped or discarded                                      ENDED
+    STORING      the upload succeeds or fails permanently                  ENDED
+                 stopped, discarded, or the grace period expires           ENDED
 
-The process of a slot (``slot_states.SlotProcessState``) begins in ABSENT, and gets attempts only in READY.
+A slot process starts in ABSENT and receives attempts only in READY (``slot_states.SlotProcessState``):
 
     state        event                                                     next state
     -----------  --------------------------------------------------------  -----------
-    ABSENT       a new process says that it is ready                       READY
+    ABSENT       a new process reports ready                               READY
     READY        the core kills it, or removes an idle added slot          DYING
-    any          the process and everything below it has ended             ABSENT
+    any          the whole process tree has exited                         ABSENT
 
-raftd sends several attempts to the process of a slot. They wait in a queue in the kernel, and the process takes the
-next one without asking. So SENT does not say whether an attempt has begun. If a decision depends on that, the core
-first takes the queue back. Example: 4, 5 and 6 are SENT, and 5 must be stopped. If the queue still has 5 and 6, then 5
-has not begun and ends at once. If it has only 6, then 5 runs or has just ended, and the report of 4 is on its way.
+Attempts are pipelined: raftd writes several to a socket queue, and the slot process dequeues them without a round trip.
+A SENT attempt therefore may or may not have started. When the difference matters, the core first takes back whatever is
+still queued. For example, suppose 4, 5 and 6 are SENT and 5 must be stopped. If the queue still holds 5 and 6, then 5
+never started and can finish immediately. If it holds only 6, then 5 is running or just finished, and the report for 4
+is in flight.
 
-All times are readings of ``SlotPort.now_ms``.
+All times come from ``SlotPort.now_ms``.
 """
 
 from __future__ import annotations
@@ -59,85 +60,83 @@ from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
 
 IDLE_MS = 10_000
-"""How long to keep the process of an added slot after its last attempt, because the next one often comes soon."""
+"""Idle timeout for an added slot's process, which is kept warm because another attempt often follows."""
 
 RESUME_MS = 50
-"""How long to wait before the leader is told that an attempt does not wait any more. Many attempts end or wait again
-within this time, and then the leader need not be told."""
+"""Debounce delay before reporting that an attempt has stopped waiting. Many finish or wait again within it."""
 
 SIGTERM_WAIT_MS = 1_000
-"""After a SIGTERM that raftd did not send, wait this long: the node may be about to shut down, too."""
+"""How long to defer the outcome after an external SIGTERM, in case the node is about to shut down too."""
 
 TERM_MARGIN_MS = 250
-"""Added to the grace period, so that the end of a task that ends at the last moment can still be reported."""
+"""Added to the grace period so that a task that exits at the last moment can still be reported."""
 
 
 class SlotPort(Protocol):
-    """What the core can do. No method may call the core before it returns: the core is in the middle of an event."""
+    """The core's side effects. The core is not reentrant, so no method may call back into it synchronously."""
 
     def now_ms(self) -> int:
-        """Return the time on the clock of leases."""
+        """Read the lease clock."""
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
         """Start a timer, and return a function that cancels it."""
 
     def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
-        """Put an attempt into the queue of its slot; return False if that is full. It must begin before this time."""
+        """Enqueue an attempt that must start before ``deadline_ms``. Return False if the slot's queue is full."""
 
     def take_back(self, slot: int) -> Collection[str]:
-        """Remove all attempts from the queue of a slot, and return their ``token_text``."""
+        """Drain a slot's queue and return the ``token_text`` of each removed attempt."""
 
     def stop(self, attempt: AttemptState) -> None:
-        """Ask the slot's process to stop this attempt, with SIGTERM. If another attempt runs, this does nothing."""
+        """Tell the slot process to stop this attempt with SIGTERM. No-op if another attempt is running."""
 
     def signal(self, attempt: AttemptState, number: int) -> None:
-        """Send a signal to the program of this attempt, which runs."""
+        """Send a signal to a running attempt's program."""
 
     def kill(self, slot: int) -> None:
-        """Kill the slot's process and everything below it. The supervisor starts another one."""
+        """Kill the slot's process tree. The supervisor respawns the slot."""
 
     def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
-        """Let the slot's process run until this time, even if the lease of the node ends before; 0: no longer."""
+        """Let the slot process outlive the node lease until ``deadline_ms``; 0 revokes the extension."""
 
     def continue_slot(self, slot: int) -> None:
-        """Tell the slot's process, which waits for this, that it may take the next attempt."""
+        """Unblock a slot process that is waiting for permission to dequeue its next attempt."""
 
     def set_added(self, slot: int, enabled: bool) -> None:
-        """Keep a process running for an added slot, or end that process."""
+        """Start or stop an added slot's process."""
 
     def capture_output(self, attempt: AttemptState) -> None:
-        """From now on, the output of the slot belongs to this attempt. This can happen twice, if it was taken back."""
+        """Attribute the slot's subsequent output to this attempt. May be repeated if the attempt was taken back."""
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:
-        """Begin to store the result of an attempt whose output is complete. Call ``SlotCore.on_stored`` later."""
+        """Close the attempt's output and start uploading its result. Completion calls ``SlotCore.on_stored``."""
 
     def remove_result(self, path: bytes) -> None:
-        """Remove the file of a result that is not needed."""
+        """Delete an unneeded result file."""
 
     def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
-        """Forget an attempt of which nothing runs any more, stop storing its result, and report its end.
+        """Release a finished attempt's resources, cancel its result upload, and report it.
 
         Args:
-            ended: what to report to the leader; None if the attempt was discarded.
-            can_wait: whether the slot still has enough attempts, so that the report can wait for a moment.
+            ended: the report for the leader; None if the attempt was discarded.
+            can_wait: whether the slot has enough queued work to delay the report briefly.
         """
 
     def report_waiting(self) -> None:
-        """Tell the leader which attempts wait for other tasks."""
+        """Tell the leader which attempts are waiting for other tasks."""
 
 
 class SlotCore:
-    """Decides what happens in the slots of a node.
+    """The state machine for all slots on a node.
 
-    An attempt can say that it waits for other tasks (``declare_waiting``). It still occupies its slot. Meanwhile the
-    leader may use an *added slot*, so that the node runs as many tasks as before. The process of an added slot starts
-    with its first attempt, and ends when it has had no attempt for some time.
+    An attempt that waits for other tasks (``declare_waiting``) keeps its slot. To maintain the node's concurrency, the
+    leader may then assign work to an *added slot*, whose process is spawned on demand and stopped after ``IDLE_MS``.
 
     Args:
-        name: the name of the node.
-        slot_count: how many slots the node has without added ones.
-        kinds: the kinds of task that the node offers.
-        stop_grace_ms: the time between SIGTERM and SIGKILL, for attempts that do not have their own.
+        name: the node name.
+        slot_count: the configured number of slots, excluding added slots.
+        kinds: the supported task kinds.
+        stop_grace_ms: the default grace period between SIGTERM and SIGKILL.
     """
 
     def __init__(
@@ -148,76 +147,76 @@ class SlotCore:
         self._base_count = slot_count
         self._kinds = frozenset(kinds)
         self._grace_ms = stop_grace_ms
-        # Added slots are at the end. They stay there without a process when they are not needed: they still know which
-        # attempts they have accepted.
+        # Added slots are appended and never removed, so that they keep rejecting stale tokens after their process
+        # exits.
         self._slots = [SlotState(index) for index in range(slot_count)]
         self._attempts: dict[FencingToken, AttemptState] = {}
-        self._waits: Counter[FencingToken] = Counter()  # how often each attempt has said that it waits
+        self._waits: Counter[FencingToken] = Counter()  # active declare_waiting blocks per attempt
         self._deadline_ms = 0
         self._closed = False
 
-    # --- questions --------------------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------------------
 
     @property
     def deadline_ms(self) -> int:
-        """When the lease ends."""
+        """When the node lease expires."""
         return self._deadline_ms
 
     @property
     def slots_ready(self) -> int:
-        """How many of the node's own slots have a process that accepts attempts. Added slots do not count."""
+        """The number of slots with a ready process, excluding added slots."""
         return sum(slot.process is SlotProcessState.READY for slot in self._slots[: self._base_count])
 
     @property
     def is_closed(self) -> bool:
-        """Whether the node shuts down."""
+        """Whether the node is shutting down."""
         return self._closed
 
     @property
     def is_empty(self) -> bool:
-        """Whether all attempts have ended, also the discarded ones."""
+        """Whether all attempts, including discarded ones, have finished."""
         return not self._attempts
 
     @property
     def grace_left_ms(self) -> int:
-        """How long it takes until the last grace period ends."""
+        """The time until the last grace period expires."""
         return max([0, *(attempt.kill_at_ms - self._port.now_ms() for attempt in self._attempts.values())])
 
     @property
     def has_discarded(self) -> bool:
-        """Whether a discarded attempt may still run."""
+        """Whether a discarded attempt may still be running."""
         return any(attempt.discarded for attempt in self._attempts.values())
 
     def running(self) -> tuple[RunningAttempt, ...]:
-        """Return every attempt that has not ended, in the order in which they were accepted."""
+        """Return the unfinished attempts in assignment order."""
         return tuple(attempt.snapshot() for attempt in self._attempts.values() if not attempt.discarded)
 
     def tokens(self) -> frozenset[FencingToken]:
-        """Return the tokens of all attempts that have not ended."""
+        """Return the fencing tokens of the unfinished attempts."""
         return frozenset(token for token, attempt in self._attempts.items() if not attempt.discarded)
 
     def is_running(self, token: FencingToken) -> bool:
-        """Return whether the attempt with this token is here and has not ended."""
+        """Return whether this attempt is unfinished and has not been discarded."""
         return token in self._attempts and not self._attempts[token].discarded
 
     def has_token(self, token: FencingToken, value: str) -> bool:
-        """Return whether an attempt is here, has not ended, and has the access token that a caller shows."""
+        """Return whether this attempt is unfinished and ``value`` matches its access token."""
         return self.is_running(token) and compare_digest(self._attempts[token].assignment.access_token, value)
 
     def waiting(self) -> tuple[FencingToken, ...]:
-        """Return the attempts that wait for other tasks, in ascending order."""
+        """Return the sorted tokens of the attempts that are waiting for other tasks."""
         return tuple(sorted(token for token in self._waits if token in self._attempts))
 
     def current(self, index: int) -> AttemptState | None:
-        """Return the attempt that runs in a slot or is about to begin, as far as raftd knows."""
+        """See ``SlotState.current``."""
         return self._slots[index].current
 
     def sent_count(self, index: int) -> int:
-        """Return how many attempts the process of a slot has, as far as raftd knows."""
+        """Return the number of attempts sent to a slot and not yet reported."""
         return len(self._slots[index].sent)
 
     def is_stale(self, assignment: Assignment) -> bool:
-        """Return whether the slot has already accepted the token of this assignment or a higher one."""
+        """Return whether the slot has already accepted this fencing token or a higher one."""
         if not 0 <= assignment.slot < len(self._slots):
             return False
         newest = self._slots[assignment.slot].newest
@@ -226,28 +225,29 @@ class SlotCore:
     # --- events from the leader -------------------------------------------------------------------------------------
 
     def set_deadline(self, deadline_ms: int, attempts: Mapping[FencingToken, int]) -> None:
-        """Set when the lease ends. If it is valid, unsent attempts can begin.
+        """Update the lease deadline, and send unsent attempts if the lease is valid.
 
         Args:
-            attempts: the attempts whose own lease ends later, and when.
+            attempts: the deadlines of attempts that have their own, longer lease.
         """
         self._deadline_ms = deadline_ms
         for slot in self._slots:
             if len(slot.sent) > 1:
-                # The requests in the queue contain the old deadline. They are sent again when the current attempt ends.
+                # Queued requests carry the old deadline. They are resent when the current attempt finishes.
                 self._take_back(slot)
             elif slot.sent and slot.sent[0].assignment.token in attempts:
-                # The supervisor knows only processes, not attempts. So the process can have the lease of its attempt
-                # only while it has no other one. It does not matter if the attempt has just ended.
+                # The supervisor tracks processes, not attempts, so a process can inherit an attempt's lease only if it
+                # has no other attempt. This is harmless if the attempt has just finished.
                 slot.has_lease = True
                 self._port.set_slot_lease(slot.index, attempts[slot.sent[0].assignment.token])
             if not slot.sent:
                 self._send(slot)
 
     def assign(self, assignment: Assignment) -> None:
-        """Accept an attempt. It begins when its slot is free and the lease is valid.
+        """Queue an attempt, to start once its slot is free and the lease is valid.
 
-        A stale or repeated assignment is ignored. An attempt that this node cannot run ends as ``not_started``.
+        Stale and duplicate assignments are ignored. An attempt that this node cannot run is reported as
+        ``not_started``.
         """
         if self.is_stale(assignment):
             return
@@ -269,9 +269,9 @@ class SlotCore:
             self._retract_after(slot.sent[-1])
 
     def stop(self, token: FencingToken, reason: StopReason) -> None:
-        """Stop an attempt: SIGTERM, then SIGKILL after the grace period. Ignore unknown tokens and repeated stops.
+        """Stop an attempt: SIGTERM, then SIGKILL after the grace period. Idempotent; unknown tokens are ignored.
 
-        ``StopReason.WITHDRAWN`` stops only an attempt that has not begun.
+        A retraction (``StopReason.WITHDRAWN``) has no effect on an attempt that has already started.
         """
         attempt = self._attempts.get(token)
         if attempt is not None:
@@ -279,7 +279,7 @@ class SlotCore:
                 self._stop(attempt, reason)
 
     def discard(self, tokens: Iterable[FencingToken]) -> None:
-        """Kill attempts at once and do not report their ends, because they do not count for the cluster any more."""
+        """Kill attempts that the cluster has abandoned, immediately and without reporting them."""
         attempts = [self._attempts[token] for token in tokens if self.is_running(token)]
         with self._queues_taken_back(attempts):
             for attempt in attempts:
@@ -290,19 +290,18 @@ class SlotCore:
                     self._finish(attempt, AttemptOutcome.LOST)
 
     def shut_down(self, reason: str, limit_ms: int | None = None) -> None:
-        """Stop all attempts and accept no more, because this node shuts down.
+        """Stop all attempts and reject new ones.
 
         Args:
-            limit_ms: the time until SIGKILL, also for attempts that have asked for more and are already being stopped.
-                With None, each attempt has its own grace period.
+            limit_ms: the time until SIGKILL. It also caps grace periods that are already in progress. None gives each
+                attempt its own grace period.
         """
         self._closed = True
         attempts = list(self._attempts.values())
         with self._queues_taken_back(attempts):
             for attempt in attempts:
                 grace_ms = self._grace_period_ms(attempt) if limit_ms is None else limit_ms
-                # If no user has cancelled the task, the scheduler treats this outcome as a returned attempt, and starts
-                # the task elsewhere without using up one of its retries.
+                # Unless a user cancelled the task, the scheduler requeues it on this outcome without consuming a retry.
                 self._begin_stop(attempt, AttemptOutcome.CANCELLED, reason, grace_ms)
                 if attempt.phase is Phase.SENT and attempt.kill_at_ms > self._port.now_ms() + grace_ms:
                     self._start_grace(attempt, grace_ms, "when its node shut down")
@@ -310,23 +309,23 @@ class SlotCore:
     # --- events from the slots --------------------------------------------------------------------------------------
 
     def on_slot_ready(self, index: int) -> None:
-        """Use the process of a slot, which accepts attempts now."""
+        """Start sending attempts to a slot process that has become ready."""
         slot = self._slots[index]
         if slot.process is SlotProcessState.ABSENT:
             slot.process = SlotProcessState.READY
             self._send(slot)
 
     def on_progress(self, index: int, token_text: str, fraction: float, message: str) -> None:
-        """Store the progress of the attempt that runs in a slot."""
+        """Record a progress update from a slot's current attempt."""
         attempt = self._slots[index].current
         if attempt is not None and attempt.token_text == token_text:
             attempt.fraction, attempt.message = fraction, message
 
     def on_report(self, index: int, report: Report) -> bool:
-        """Handle the end of an attempt. Nothing of it runs any more, and raftd has read all its output.
+        """Handle an attempt's final report. The attempt must have stopped running and its output must be drained.
 
         Returns:
-            False if the report was ignored, because the slot does not run this attempt.
+            False if the report was ignored because it is not for the slot's current attempt.
         """
         slot = self._slots[index]
         attempt = slot.current
@@ -336,8 +335,8 @@ class SlotCore:
             self._port.continue_slot(index)
         attempt.report = report
         if report.sigterm and attempt.stop_outcome is None:
-            # For example, systemd stops a node by sending SIGTERM to all its processes. The program may then end before
-            # raftd knows that the node shuts down. If raftd learns it soon, the attempt does not count as failed.
+            # systemd, for example, sends SIGTERM to all of a node's processes, so the program can exit before raftd
+            # notices the shutdown. Defer the outcome so that this does not count as a failure.
             self._leave_slot(attempt, Phase.INTERRUPTED)
             self._start_timer(attempt, SIGTERM_WAIT_MS, lambda: self._apply_report(attempt, report))
         else:
@@ -347,17 +346,17 @@ class SlotCore:
         return True
 
     def on_crash(self, index: int, outcome: AttemptOutcome, reason: str) -> None:
-        """Handle the end of the process that takes the attempts of a slot from the queue. The slot's own process lives.
+        """Handle the death of the child process that was consuming a slot's queue. The slot process itself survives.
 
-        If an attempt ran, it gets this outcome. raftd has read all its output.
+        The running attempt, if any, finishes with ``outcome``. Its output must already be drained.
         """
         self._crash(self._slots[index], outcome, reason)
         self._port.continue_slot(index)
 
     def on_slot_exited(self, index: int, outcome: AttemptOutcome, reason: str) -> None:
-        """Handle the end of a slot's process and of everything below it. Another process will take its place.
+        """Handle the exit of a slot's whole process tree. The supervisor will respawn the slot.
 
-        If an attempt ran, it gets this outcome. raftd has read all reports and all output.
+        The running attempt, if any, finishes with ``outcome``. All reports and output must already be drained.
         """
         slot = self._slots[index]
         slot.process, slot.has_lease = SlotProcessState.ABSENT, False
@@ -366,7 +365,7 @@ class SlotCore:
     # --- events in the node -----------------------------------------------------------------------------------------
 
     def on_stored(self, attempt: AttemptState, stored: BlobRef | str) -> None:
-        """Handle the end of ``SlotPort.store_result``: the blob, or why it can never be stored."""
+        """Complete ``SlotPort.store_result`` with the stored blob, or with the message of a permanent error."""
         report = attempt.report
         assert report is not None
         if isinstance(stored, str):
@@ -375,14 +374,14 @@ class SlotCore:
             self._finish(attempt, REPORTED_AS[report.outcome], report.reason, stored)
 
     def fail(self, attempt: AttemptState, reason: str) -> bool:
-        """Stop an attempt that runs, and let it fail for this reason. Return False if it has ended or is stopping."""
+        """Stop a running attempt and mark it failed. Return False if it has finished or is already stopping."""
         if attempt.phase is not Phase.SENT or attempt.stop_outcome is not None:
             return False
         self._begin_stop(attempt, AttemptOutcome.FAILED, reason, self._grace_period_ms(attempt))
         return True
 
     def signal(self, token: FencingToken, number: int) -> bool:
-        """Send a signal to the program of an attempt; return False if it does not run."""
+        """Send a signal to an attempt's program. Return False if it is not running."""
         attempt = self._attempts.get(token)
         if attempt is None:
             return False
@@ -394,11 +393,11 @@ class SlotCore:
 
     @contextmanager
     def declare_waiting(self, token: FencingToken) -> Iterator[None]:
-        """During the ``with`` block, this attempt waits for other tasks, and other attempts can run in its place.
+        """Mark an attempt as waiting for other tasks during the ``with`` block, so that others can run meanwhile.
 
         Raises:
-            StaleToken: this node does not run the attempt.
-            TooManyWaiting: too many attempts of this node wait.
+            StaleToken: the attempt is not running on this node.
+            TooManyWaiting: waiting attempts would occupy more than ``MAX_WAITING`` slots.
         """
         attempt = self._attempts.get(token)
         if attempt is None:
@@ -434,7 +433,7 @@ class SlotCore:
         return ""
 
     def _ensure_slot(self, index: int) -> SlotState:
-        """Return the slot with this index for a new attempt. An added slot gets a process if it has none."""
+        """Return the slot at ``index``, creating an added slot and starting its process if necessary."""
         while len(self._slots) <= index:
             self._slots.append(SlotState(len(self._slots)))
         if index >= self._base_count:
@@ -448,10 +447,10 @@ class SlotCore:
         self._port.set_added(slot.index, False)
 
     def _send(self, slot: SlotState) -> None:
-        """Send the unsent attempts of a slot, if its process accepts them and the lease is valid.
+        """Send a slot's unsent attempts if its process is ready and the lease is valid.
 
-        Call this only if the process is idle or has just ended an attempt. Otherwise a process with a long attempt
-        would get those behind it again after each renewal of the lease.
+        Call only when the process is idle or has just finished an attempt. Otherwise the attempts queued behind a long
+        one would be resent on every lease renewal.
         """
         if not slot.unsent or slot.process is not SlotProcessState.READY or self._closed:
             return
@@ -469,7 +468,7 @@ class SlotCore:
             self._mark_next_started(slot)
 
     def _take_back(self, slot: SlotState) -> None:
-        """Take back the queue of a slot's process. Afterwards, all attempts in ``slot.sent`` have begun."""
+        """Move queued attempts back to ``slot.unsent``. Afterwards, everything in ``slot.sent`` has started."""
         token_texts = self._port.take_back(slot.index)
         previous = slot.current
         unstarted = [attempt for attempt in slot.sent if attempt.token_text in token_texts]
@@ -480,13 +479,13 @@ class SlotCore:
             self._stop_timer(attempt)
         slot.unsent.extendleft(reversed(unstarted))
         if slot.current is not previous:
-            self._mark_next_started(slot)  # the process has already begun this one
+            self._mark_next_started(slot)  # the process has already dequeued it
 
     @contextmanager
     def _queues_taken_back(self, attempts: Iterable[AttemptState]) -> Iterator[None]:
-        """In the ``with`` block, each of these attempts has begun if its phase is ``SENT``.
+        """Guarantee that, within the block, any of these attempts that is still ``SENT`` has started.
 
-        After the block, a process that has nothing left to run gets the unsent attempts of its slot again.
+        On exit, idle slots are refilled.
         """
         indexes = {attempt.assignment.slot for attempt in attempts if attempt.phase is Phase.SENT}
         slots = [self._slots[index] for index in sorted(indexes)]
@@ -498,19 +497,19 @@ class SlotCore:
                 self._send(slot)
 
     def _retract_after(self, attempt: AttemptState) -> None:
-        """Return the later attempts of its slot to the leader, because this attempt may wait for them."""
+        """Retract the attempts queued behind a waiting attempt, which could otherwise deadlock on them."""
         with self._queues_taken_back([attempt]):
             if self._is_latest(attempt):
                 for unsent in list(self._slots[attempt.assignment.slot].unsent):
                     self._finish(unsent, AttemptOutcome.WITHDRAWN)
 
     def _mark_next_started(self, slot: SlotState) -> None:
-        """Record that the process of a slot begins the first of its attempts now. It may do so a little later."""
+        """Mark the slot's first sent attempt as started. The process may actually start it slightly later."""
         if slot.sent:
             attempt = slot.sent[0]
             attempt.started_at_ms = self._port.now_ms()
             self._port.capture_output(attempt)
-            # It can be stopped before raftd reads the report of the one before it. Keep the timer of that stop.
+            # A stop can arrive before the previous attempt's report is read. Do not replace its grace timer.
             if attempt.assignment.run_timeout_ms and attempt.stop_outcome is None:
                 self._start_timer(attempt, attempt.assignment.run_timeout_ms, lambda: self._time_out(attempt))
 
@@ -532,17 +531,17 @@ class SlotCore:
 
     def _time_out(self, attempt: AttemptState) -> None:
         with self._queues_taken_back([attempt]):
-            # If it was still in the queue, the process was busy for the whole time and has not begun it.
+            # If it was still queued, the process was busy throughout and never started it.
             if attempt.phase is Phase.SENT:
                 self._stop(attempt, StopReason.TIMED_OUT)
 
     def _begin_stop(self, attempt: AttemptState, outcome: AttemptOutcome, reason: str, grace_ms: int) -> None:
-        """Stop an attempt if it runs, and end it at once if it does not. Do nothing if it is being stopped already."""
+        """Signal a running attempt, or finish any other immediately. No-op if it is already stopping."""
         if attempt.stop_outcome is not None:
             return
         attempt.stop_outcome, attempt.stop_reason = outcome, reason
         if attempt.phase is Phase.SENT:
-            # If the next attempt has begun, SIGTERM would reach its handler. `fail` keeps the queue, so it cannot tell.
+            # Do not send SIGTERM to a successor that has started. `fail` leaves the queue intact, so it cannot check.
             if outcome is AttemptOutcome.FAILED or self._is_latest(attempt):
                 self._port.stop(attempt)
             self._start_grace(attempt, grace_ms, f"within the grace period of {grace_ms / 1000:g} s")
@@ -556,26 +555,26 @@ class SlotCore:
     def _on_grace_expired(self, attempt: AttemptState, when: str) -> None:
         with self._queues_taken_back([attempt]):
             if self._is_latest(attempt):
-                # Set the reason now: the slot may still report that its program was killed, before it is killed itself.
+                # Set the reason first: the slot may report its program's death before it is killed itself.
                 killed = f"killed because it had not ended {when}"
                 attempt.killed_after_grace = True
                 attempt.stop_reason = f"{attempt.stop_reason}; {killed}" if attempt.stop_reason else killed
             self._kill(attempt)
 
     def _is_latest(self, attempt: AttemptState) -> bool:
-        """Return whether the slot runs this attempt. If not, it has not begun, or it has ended and another one runs."""
+        """Return whether this is the slot's last started attempt. Exact only after the queue was taken back."""
         sent = self._slots[attempt.assignment.slot].sent
         return bool(sent) and sent[-1] is attempt
 
     def _kill(self, attempt: AttemptState) -> None:
-        """Kill the slot's process, if it runs this attempt."""
+        """Kill the slot process if it is running this attempt."""
         slot = self._slots[attempt.assignment.slot]
         if self._is_latest(attempt):
             slot.process = SlotProcessState.DYING
             self._port.kill(slot.index)
 
     def _crash(self, slot: SlotState, outcome: AttemptOutcome, reason: str) -> None:
-        """End the attempt that had begun in a process which has ended."""
+        """Finish the attempts that a dead process had started. Queued attempts are unaffected."""
         with self._queues_taken_back(slot.sent):
             for attempt in list(slot.sent):
                 if attempt.stop_outcome is None or outcome is AttemptOutcome.LOST:
@@ -583,12 +582,12 @@ class SlotCore:
                 else:
                     self._finish(attempt, attempt.stop_outcome, attempt.stop_reason or reason)
 
-    # --- the end of an attempt --------------------------------------------------------------------------------------
+    # --- completion -------------------------------------------------------------------------------------------------
 
     def _apply_report(self, attempt: AttemptState, report: Report) -> None:
-        """End an attempt as its report says: at once if the result is small, otherwise after it is stored."""
+        """Finish an attempt according to its report, first uploading the result if it is large."""
         stop = attempt.stop_outcome
-        # If this node has decided that the attempt fails, it does not matter how it has ended.
+        # A failure imposed by this node overrides the reported outcome.
         is_stopped = stop is not None and (
             stop is AttemptOutcome.FAILED or report.outcome == "stopped" or report.sigterm
         )
@@ -601,7 +600,7 @@ class SlotCore:
             self._leave_slot(attempt, Phase.STORING)
             self._port.store_result(attempt, report.path)
             if stop is not None:
-                # It has ended by itself after a stop was requested. The stop must still be over after the grace period.
+                # The attempt completed despite a stop request. The grace period still bounds the upload.
                 self._start_timer(
                     attempt, self._grace_ms, lambda: self._finish(attempt, stop, attempt.stop_reason)
                 )
@@ -616,7 +615,7 @@ class SlotCore:
         reason: str = "",
         result: bytes | BlobRef | None = None,
     ) -> None:
-        """Report the end of an attempt, unless it was discarded. Call this only if nothing of it runs any more."""
+        """Remove an attempt and report it unless it was discarded. It must no longer be running."""
         del self._attempts[attempt.assignment.token]
         self._leave_slot(attempt, Phase.ENDED)
         ended = None if attempt.discarded else attempt.end(outcome, reason, result, self._port.now_ms())
@@ -624,7 +623,7 @@ class SlotCore:
         self._port.end_attempt(attempt, ended, slot.attempt_count > slot.refill_at)
 
     def _leave_slot(self, attempt: AttemptState, phase: Phase) -> None:
-        """Move an attempt that does not run out of its slot, so that the next one can begin."""
+        """Detach an attempt that is not running from its slot, so that the next one can start."""
         self._stop_timer(attempt)
         previous, attempt.phase = attempt.phase, phase
         slot = self._slots[attempt.assignment.slot]
@@ -641,7 +640,7 @@ class SlotCore:
     def _start_timer(
         self, owner: AttemptState | SlotState, delay_ms: int, callback: Callable[[], None]
     ) -> None:
-        """Start the timer of an attempt or a slot. Each has at most one."""
+        """Start or replace the owner's single timer."""
 
         def fire() -> None:
             owner.cancel_timer = None

@@ -1,7 +1,7 @@
-"""raftd's end of one slot process: its messages, its output, and its results and blobs.
+"""raftd's connection to one slot process: control frames, output pipes and blob transfers.
 
-A task may write more than is kept. raftd then reads and drops the rest, one pipe buffer at a time with a pause after
-each. So the event loop is not blocked, and the task is neither blocked nor killed.
+Once a task exceeds its output retention limit, reads are throttled to one pipe buffer per ``_THROTTLE_S`` and the
+excess is dropped. This keeps the event loop responsive without blocking or killing the task.
 """
 
 from __future__ import annotations
@@ -37,23 +37,20 @@ _THROTTLE_S = 0.02
 _F_SETPIPE_SZ = 1031
 
 _COALESCE_S = 0.002
-"""How long to let the reports of a busy slot wait: handling 40 together takes half the time of handling each alone."""
+"""Read delay that coalesces a busy slot's reports. Handling 40 as a batch halves the cost per report."""
 
 
 class LinkHandler(Protocol):
-    """Handles what arrives from a slot process; ``slot_pool.SlotPool`` implements it."""
+    """Receives frames and output from a slot process. Implemented by ``slot_pool.SlotPool``."""
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
-        """Handle frames. Return True if the next frames of this slot can wait for a moment.
-
-        They can wait if the slot still has many attempts to run, because then it does not need new ones soon.
-        """
+        """Handle a batch of frames. Return True if the slot has enough queued work to delay the next read briefly."""
         ...
 
     def current_output(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
-        """Return the output of the attempt that runs in this process; None if none runs.
+        """Return the output sink for the slot's current attempt, or None if the slot is idle.
 
-        With ``pipes``, also return None if the attempt has another kind or program than these pipes.
+        If ``pipes`` is given, also return None unless the attempt's kind and program match it.
         """
         ...
 
@@ -62,12 +59,11 @@ class SlotLink:
     """The connection to one slot process.
 
     Args:
-        pipes: the sockets and pipes; this object closes them.
-        owner: handles frames and output.
+        pipes: the sockets and pipes. The link takes ownership of them.
 
     Attributes:
-        run_dir: the directory of the process; None until it is ready.
-        queue: the attempts that the process has not begun.
+        run_dir: the process's scratch directory; None until it is ready.
+        queue: the attempts that the process has not started yet.
     """
 
     def __init__(self, pipes: SlotPipes, handler: LinkHandler) -> None:
@@ -86,13 +82,13 @@ class SlotLink:
             _OutputPipe(self, handler, pipes.stdout, STDOUT),
             _OutputPipe(self, handler, pipes.stderr, STDERR),
         ]
-        self._received_fds: list[list[int]] = []  # for the calls of ``add_pipes``
+        self._received_fds: list[list[int]] = []  # consumed by ``add_pipes``
         self._resume_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._loop.add_reader(self._sock, self.read)
 
     def send(self, frame: Frame) -> None:
-        """Send a frame, or queue it if the socket is full. Do nothing if the process has died."""
+        """Send a frame, buffering it if the socket is full. No-op if the process has died."""
         if self._closed:
             return
         data = encode(frame)
@@ -110,7 +106,7 @@ class SlotLink:
             self._loop.add_writer(self._sock, self._write)
 
     def read(self) -> bool:
-        """Handle all frames that the process has sent so far; return whether there were any."""
+        """Dispatch all available frames, and return whether there were any."""
         frames: list[Frame] = []
         while not self._closed:
             try:
@@ -120,11 +116,11 @@ class SlotLink:
             except OSError:
                 data, fds, flags = b"", [], 0
             if not data:
-                # The slot is dying. The supervisor reports that when its whole process tree is gone.
+                # The slot is dying. The supervisor reports the exit once the whole process tree is gone.
                 self._loop.remove_reader(self._sock)
                 break
             frames += self._decoder.feed(data)
-            if fds or flags & socket.MSG_CTRUNC:  # the flag says that this process had no descriptor left
+            if fds or flags & socket.MSG_CTRUNC:  # MSG_CTRUNC: out of file descriptors
                 self._received_fds.append(fds)
             elif len(data) < _CHUNK_BYTES:
                 break
@@ -134,14 +130,14 @@ class SlotLink:
         return bool(frames)
 
     def add_pipes(self, pipes: OutputPipes) -> None:
-        """Read the pipes of a new interpreter, too, until all its processes have closed them."""
-        self.drain_output()  # until now, the interpreter has written to the pipes of the slot
+        """Start reading a new interpreter's output pipes until EOF."""
+        self.drain_output()  # the interpreter's earlier output went to the slot's pipes
         self._output_pipes = [pipe for pipe in self._output_pipes if pipe.fd >= 0]
         for fd, stream in zip(self._received_fds.pop(0), (STDOUT, STDERR), strict=False):
             self._output_pipes.append(_OutputPipe(self, self._handler, fd, stream, pipes))
 
     def live_interpreters(self, program: str) -> set[syscalls.ProcessId]:
-        """Return the interpreters of a program in this slot that have not ended."""
+        """Return a program's live interpreters in this slot."""
         registered = [pipe.pipes for pipe in self._output_pipes if pipe.pipes is not None]
         return {
             pipes.interpreter
@@ -155,12 +151,12 @@ class SlotLink:
             pipe.drain()
 
     def drain(self) -> None:
-        """Handle all frames and read all output that the process has left. The process must have ended."""
+        """Consume all remaining frames and output. The process must have exited."""
         self.read()
         self.drain_output()
 
     def close(self) -> None:
-        """Close everything."""
+        """Close all sockets and pipes."""
         self._closed = True
         if self._resume_timer is not None:
             self._resume_timer.cancel()
@@ -187,19 +183,19 @@ class SlotLink:
 
 
 class _OutputPipe:
-    """Reads one output pipe.
+    """Reader for one stdout or stderr pipe.
 
-    While a pipe is not empty, the slot does not begin the next attempt (see ``EndReport.has_output``). So everything in
-    the pipe belongs to one attempt: the first one whose end is not reported yet.
+    A slot does not start its next attempt until its pipes are empty (see ``EndReport.has_output``), so all buffered
+    output belongs to the oldest unreported attempt.
 
-    Threads and children of an interpreter can also print between its attempts. That is dropped, unless this first
-    attempt has the kind and the program of the interpreter.
+    An interpreter's threads and subprocesses can also write between attempts. That output is dropped unless the current
+    attempt has the same kind and program as the interpreter.
 
     Args:
-        pipes: says to which interpreter the pipe belongs; None for a pipe of the slot.
+        pipes: identifies the interpreter that owns the pipe; None for the slot's own pipes.
 
     Attributes:
-        fd: the read end; -1 when it is closed.
+        fd: the read end; -1 once closed.
     """
 
     def __init__(
@@ -213,12 +209,12 @@ class _OutputPipe:
         self._loop = asyncio.get_running_loop()
         self._resume_timer: asyncio.TimerHandle | None = None
         os.set_blocking(fd, False)
-        if pipes is None:  # with large pipes for all idle interpreters, the user's quota would be used up
+        if pipes is None:  # enlarging every idle interpreter's pipes would exhaust the per-user quota
             self._enlarge()
         self._loop.add_reader(fd, self._on_readable)
 
     def drain(self) -> None:
-        """Read what is in the pipe now; a process may still write."""
+        """Read what is currently buffered. Writers may still be active."""
         if self.fd >= 0:
             self._read(syscalls.unread_bytes(self.fd))
 
@@ -234,7 +230,7 @@ class _OutputPipe:
         if sys.platform.startswith("linux"):
             import fcntl
 
-            with suppress(OSError):  # the user's quota of pipe memory is used up; a small buffer works, too
+            with suppress(OSError):  # per-user pipe quota exceeded; the default size still works
                 fcntl.fcntl(self.fd, _F_SETPIPE_SZ, _PIPE_BYTES)
 
     def _on_readable(self) -> None:
@@ -244,9 +240,8 @@ class _OutputPipe:
                 self.close()
             return
         if self._link.read():
-            # The slot has also sent frames, perhaps the report that the attempt has ended. Then the output in the pipe
-            # may belong to the next attempt. Do not read it yet: the event loop calls this method again, and then
-            # ``current_output`` returns the right attempt.
+            # One of those frames may have finished the attempt, in which case the buffered output belongs to its
+            # successor. Wait for the next callback, when ``current_output`` is up to date.
             return
         output = self._handler.current_output(self._link, self.pipes)
         if output is not None and output.pause_if_full(self._resume_reading):
@@ -257,7 +252,7 @@ class _OutputPipe:
             self._read(min(size, _OUTPUT_BYTES))
             return
         if output is not None:
-            self._enlarge()  # otherwise the pauses would slow the task down
+            self._enlarge()  # so that throttling does not slow the task down
         self._read(size)
         self._loop.remove_reader(self.fd)
         self._resume_timer = self._loop.call_later(_THROTTLE_S, self._resume_reading)
@@ -274,7 +269,7 @@ class _OutputPipe:
             self._loop.add_reader(self.fd, self._on_readable)
 
     def _read(self, size: int) -> None:
-        """Read this many bytes, which must be in the pipe."""
+        """Read exactly ``size`` bytes, which must already be buffered."""
         output = self._handler.current_output(self._link, self.pipes) if size else None
         while size > 0:
             data = os.read(self.fd, min(size, _OUTPUT_BYTES))
@@ -296,10 +291,10 @@ T = TypeVar("T")
 
 
 class BlobTransfers:
-    """Transfers results and blobs for the slots, with retries.
+    """Uploads results and serves the slots' blob requests, with retries.
 
     Args:
-        fetch_timeout_ms: how long to retry the transfer of a blob while no node that has it can be reached.
+        fetch_timeout_ms: how long to retry a fetch while no replica is reachable.
     """
 
     def __init__(self, blobs: BlobStore, fetch_timeout_ms: int) -> None:
@@ -308,10 +303,10 @@ class BlobTransfers:
         self._transfers: dict[asyncio.Task[None], SlotLink] = {}
 
     async def store(self, path: bytes, task_id: int) -> BlobRef | str:
-        """Store a slot's result file and remove the file; retry until it succeeds or is cancelled.
+        """Upload and delete a result file, retrying transient errors until cancelled.
 
         Returns:
-            The stored result, or one line that says why it can never be stored.
+            The blob reference, or a one-line message on a permanent error.
         """
         try:
             file = Path(os.fsdecode(path))
@@ -321,7 +316,7 @@ class BlobTransfers:
         return await self._put(data, task_id)
 
     def remove_file(self, path: bytes) -> None:
-        """Remove a result file that is not needed; an empty path means that there is none."""
+        """Delete an unneeded result file. No-op for an empty path."""
         if path:
             Path(os.fsdecode(path)).unlink(missing_ok=True)
 
@@ -332,27 +327,24 @@ class BlobTransfers:
             )
         except RaftdError as error:
             return f"the result cannot be stored: {error.message}"
-        except Exception as error:  # a bug in the result store: log it, and let the attempt fail
+        except Exception as error:  # a bug in the blob store fails only this attempt
             log.exception("cannot store a result of %d bytes", len(data))
             return f"the result cannot be stored: {type(error).__name__}: {error}"
 
     def fetch_blob(self, link: SlotLink, request_id: str, digest: str) -> None:
-        """Fetch a blob for the task on this slot, and send the slot its path; retry for ``fetch_timeout_ms``."""
+        """Fetch a blob in the background and reply with its path. Retries for ``fetch_timeout_ms``."""
         self._serve(link, request_id, lambda: self._fetch(digest))
 
     def store_blob(self, link: SlotLink, request_id: str, path: bytes, task_id: int) -> None:
-        """Store a file as a blob for the task on this slot, and send the slot the blob's digest.
-
-        Retry until this succeeds.
-        """
+        """Upload a file in the background and reply with its digest. Retries transient errors indefinitely."""
         self._serve(link, request_id, lambda: self._put_file(Path(os.fsdecode(path)), task_id))
 
     def is_waiting(self, link: SlotLink) -> bool:
-        """Return whether the task on this slot is waiting for a blob."""
+        """Return whether this slot has a blob transfer in progress."""
         return link in self._transfers.values()
 
     def cancel_transfers(self, link: SlotLink) -> None:
-        """Cancel the transfers for this slot, because its attempt has ended."""
+        """Cancel a slot's transfers when its attempt finishes."""
         for task, task_link in list(self._transfers.items()):
             if task_link is link:
                 task.cancel()
@@ -365,7 +357,7 @@ class BlobTransfers:
                 response = BlobResponse("", error=error.message, retryable=error.retryable)
             except OSError as error:
                 response = BlobResponse("", error=str(error))
-            except Exception as error:  # a bug in a blob store: log it, and let the task's call fail
+            except Exception as error:  # a bug in the blob store fails only this request
                 log.exception("cannot transfer a blob for slot %d", link.slot)
                 response = BlobResponse("", error=f"{type(error).__name__}: {error}")
             response.question = request_id
@@ -387,7 +379,7 @@ class BlobTransfers:
 
 
 async def _retry(work: Callable[[], Awaitable[T]], action: str, timeout_s: float = math.inf) -> T:
-    """Retry ``work`` after retryable errors, until ``timeout_s`` seconds after the first; then raise the last."""
+    """Run ``work``, retrying transient errors with backoff for up to ``timeout_s`` after the first failure."""
     backoff = ExponentialBackoff(_INITIAL_BACKOFF_S, _MAX_BACKOFF_S)
     loop = asyncio.get_running_loop()
     deadline = math.inf

@@ -1,7 +1,4 @@
-"""The slot pool: it connects ``slot_core.SlotCore``, which decides, to the processes of the slots.
-
-The pool tells the core what has happened in these processes, and it is the port through which the core acts.
-"""
+"""I/O driver for ``slot_core.SlotCore``: feeds it events from the slot processes and executes its effects."""
 
 from __future__ import annotations
 
@@ -53,38 +50,38 @@ from raftd.slot.work_dirs import remove_slot_files
 log = logging.getLogger(__name__)
 
 BECAME_DAEMON = "the task ended its process: it called os._exit(0), or it turned itself into a daemon"
-"""Tells the user why an attempt has failed whose process exited with status 0 and without a report."""
+"""The failure reason when a process exits with status 0 without sending a report."""
 
 _OUTPUT_EXCERPT_BYTES = 1024
-"""How much of the output of a failed function its caller gets. It becomes a part of the task's record."""
+"""How much of a failed function's output is returned to its caller. The excerpt is stored in the task record."""
 _COALESCE_THRESHOLD = 16
-"""If a slot still has this many attempts, raftd waits for a moment and handles several of its reports together."""
+"""Reports are read in batches while a slot has at least this many attempts outstanding."""
 
 
 class SlotControl(Protocol):
-    """Controls the processes of the slots; ``supervisor_client.SupervisorClient`` implements it."""
+    """Process control for slots. Implemented by ``supervisor_client.SupervisorClient``."""
 
     def term(self, serial: int) -> None:
         """Send SIGTERM to a slot process."""
 
     def kill(self, serial: int) -> None:
-        """Kill a slot's process tree, and start a new process for the slot."""
+        """Kill a slot's process tree and respawn the slot."""
 
     def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
-        """Let a slot's process run until this time, even if the lease of the node ends before."""
+        """Let a slot process outlive the node lease until ``deadline_ms``."""
 
     def set_added(self, index: int, enabled: bool) -> None:
-        """Keep a process running for an added slot, or end that process."""
+        """Start or stop an added slot's process."""
 
 
 class SlotPool(SlotPort):
-    """Runs attempts on the slots of this node.
+    """Runs attempts in this node's slots.
 
     Attributes:
-        core: knows the attempts, and decides what happens to them.
+        core: the slot state machine.
         control: the supervisor; must be set before the first attempt.
         attach: the connection to the leader; must be set before the first attempt.
-        stalls: finds stalled attempts while its ``run`` is active.
+        stalls: the stall monitor, which the owner must run.
     """
 
     def __init__(
@@ -100,7 +97,7 @@ class SlotPool(SlotPort):
         self._blobs = blobs
         self._logs = logs
         self._oom = oom
-        self._links: dict[int, SlotLink] = {}  # the connection to the process of each slot that has one
+        self._links: dict[int, SlotLink] = {}  # by slot index, for slots that have a process
         self._outputs: dict[AttemptState, AttemptOutput] = {}
         self._storing: dict[AttemptState, asyncio.Task[None]] = {}
         self._exiting: set[ProcessId] = set()
@@ -112,7 +109,7 @@ class SlotPool(SlotPort):
         self.stalls = StallMonitor(config.stall_timeouts_ms, self._stall_candidates, self._stop_stalled)
 
     def end_interpreters(self, program: str) -> bool:
-        """Begin to end the idle interpreters of a program. Return whether it still has any, idle or not."""
+        """Stop a program's idle interpreters in the background. Return whether any remain, idle or busy."""
         self._exiting = set(filter(is_running, self._exiting))
         has_any, idle = False, list[ProcessId]()
         for link in self._links.values():
@@ -122,23 +119,23 @@ class SlotPool(SlotPort):
                 idle += live - self._exiting
         if idle:
             self._exiting.update(idle)
-            # Not in the loop's pool of threads: slow exit handlers would delay blobs and snapshots.
+            # Avoid the default thread pool, where slow exit handlers would delay blob and snapshot I/O.
             arguments = idle, self._config.node.stop_grace_ms
             threading.Thread(target=stop_interpreters, args=arguments, daemon=True).start()
         return has_any
 
-    # --- called by the supervisor's client (SlotListener) -----------------------------------------------------------
+    # --- supervisor_client.SlotListener -----------------------------------------------------------------------------
 
     def on_ready(self) -> None:
-        """Handle the start of a new supervisor: all processes of the previous one are gone."""
+        """Drop all links when a new supervisor starts; its predecessor's processes are gone."""
         self._disconnect_all("the supervisor died")
 
     def on_spawned(self, pipes: SlotPipes) -> None:
-        """Connect to a new slot process; it sends ``SlotReady`` when it accepts attempts."""
+        """Connect to a new slot process, which sends ``SlotReady`` once it accepts attempts."""
         self._links[pipes.slot] = SlotLink(pipes, self)
 
     def on_exited(self, slot: int, serial: int, status: int, cause: ExitCause) -> None:
-        """Handle the end of a slot's process tree."""
+        """Handle the exit of a slot's process tree."""
         link = self._links.get(slot)
         if link is None or link.serial != serial:
             return
@@ -151,7 +148,7 @@ class SlotPool(SlotPort):
             self._disconnect(link, *self._classify_exit(link, "its slot's process", status))
 
     def close(self) -> None:
-        """Close the connections to the slots. The supervisor must have ended."""
+        """Close all links. The supervisor must have exited."""
         self._disconnect_all("the executor stopped")
 
     def _disconnect_all(self, reason: str) -> None:
@@ -160,7 +157,7 @@ class SlotPool(SlotPort):
             self._disconnect(link, AttemptOutcome.CRASHED, reason)
 
     def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
-        """End the attempt that ran in a slot process, after the process and everything below it has ended."""
+        """Finish a dead slot's attempt and clean up. The whole process tree must have exited."""
         crashed = self.core.current(link.slot)
         self.core.on_slot_exited(link.slot, outcome, reason)
         del self._links[link.slot]
@@ -168,21 +165,21 @@ class SlotPool(SlotPort):
         self._blobs.cancel_transfers(link)
         if link.run_dir is None:
             return
-        if self.core.is_closed:  # the next start removes the files
+        if self.core.is_closed:  # the files are deleted at the next startup
             remove_leaked(link.run_dir.glob("python-*"))
         else:
             token = "" if crashed is None else crashed.token_text
             asyncio.get_running_loop().run_in_executor(None, remove_slot_files, link.run_dir, token)
 
     def _classify_exit(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
-        """Return how an attempt ends whose process has ended with this wait status; None means unknown."""
+        """Map a wait status (None if unknown) to an attempt outcome and reason."""
         description = "unknown status" if status is None else describe_status(status, self._config.limits)
         if not description:
             return AttemptOutcome.FAILED, BECAME_DAEMON
         reason = self._with_last_line(link, f"{process} ended: {description}")
         return AttemptOutcome.CRASHED, self._oom.explain(reason, sigkill=is_sigkill(status))
 
-    # --- called by the connections to the slots (slot_link.LinkHandler) -----------------------------------------------
+    # --- slot_link.LinkHandler --------------------------------------------------------------------------------------
 
     def current_output(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
         """See ``LinkHandler.current_output``."""
@@ -228,14 +225,14 @@ class SlotPool(SlotPort):
             self.core.on_crash(link.slot, *self._classify_exit(link, "its process", frame.status))
         elif isinstance(frame, SlotReady):
             run_dir = Path(os.fsdecode(frame.run_dir))
-            # raftd removes this directory when the process has ended. A task can write to the socket, too. So use only
-            # the first frame, which the slot has sent before it ran a task, and only a directory for slots.
+            # raftd later deletes this directory, and a task could forge the frame. Trust only the first one, which
+            # precedes any task, and only a path directly under the work directory.
             if link.run_dir is None and run_dir.parent == self._work_dir:
                 link.run_dir = run_dir
             self.core.on_slot_ready(link.slot)
 
     def _enrich_report(self, link: SlotLink, report: EndReport) -> None:
-        """Read the rest of an attempt's output, and add to the report what only raftd knows."""
+        """Drain an attempt's output, and add the output excerpts and OOM diagnosis to its report."""
         self._blobs.cancel_transfers(link)
         if report.has_output:
             link.drain_output()
@@ -254,12 +251,12 @@ class SlotPool(SlotPort):
             report.reason = self._with_last_line(link, report.reason)
         if report.outcome == "failed":
             report.reason = self._oom.explain(report.reason, sigkill=report.sigkill)
-        # Do this last: the reason must contain the program's own last line, and not this one.
+        # Must come last, so that the reason quotes the program's final line rather than this one.
         if report.killed and (output := self.current_output(link)) is not None:
             output.write(STDERR, f"raftd: {report.killed}\n".encode())
 
     def _with_last_line(self, link: SlotLink, reason: str) -> str:
-        """Append the last line of the attempt's stderr to the reason, because it usually explains a failure."""
+        """Append the last line of stderr, which usually explains a failure, to the reason."""
         output = self.current_output(link)
         line = "" if output is None else last_line(output.tail(STDERR))
         return f"{reason}: {line}" if line else reason
@@ -267,9 +264,9 @@ class SlotPool(SlotPort):
     # --- stalled attempts -------------------------------------------------------------------------------------------
 
     def _stall_candidates(self) -> dict[AttemptState, int]:
-        """Return the attempts that run, each with the process id of its slot.
+        """Map each running attempt to its slot's pid.
 
-        Attempts that wait for this node are left out: for a blob, or until the client has read their output.
+        Skips attempts that are blocked on this node, either by a blob transfer or by output backpressure.
         """
         candidates = {}
         for link in self._links.values():
@@ -286,7 +283,7 @@ class SlotPool(SlotPort):
         if self.core.fail(attempt, reason):
             self._outputs[attempt].write(STDERR, f"raftd: {reason}\n".encode())
 
-    # --- called by the core (slot_core.SlotPort, which describes these methods) -------------------------------------
+    # --- slot_core.SlotPort -----------------------------------------------------------------------------------------
 
     def now_ms(self) -> int:
         return self._clock()
@@ -356,7 +353,6 @@ class SlotPool(SlotPort):
         self.core.on_stored(attempt, stored)
 
     def _build_request(self, attempt: AttemptState, deadline_ms: int) -> RunRequest:
-        """Return the message that starts an attempt on its slot."""
         assignment, config = attempt.assignment, self._config
         request = RunRequest(
             task_id=assignment.task_id,

@@ -1,4 +1,4 @@
-"""The states of the attempts and slots of a node. Only ``slot_core.SlotCore`` changes them."""
+"""Per-attempt and per-slot state, mutated only by ``slot_core.SlotCore``."""
 
 from __future__ import annotations
 
@@ -18,45 +18,45 @@ from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, S
 STOPPED_AS = {
     StopReason.CANCELLED: AttemptOutcome.CANCELLED,
     StopReason.TIMED_OUT: AttemptOutcome.TIMED_OUT,
-    # Only the attempt is cancelled. The scheduler starts the task on another node.
+    # Only the attempt is cancelled; the scheduler requeues the task.
     StopReason.DRAINED: AttemptOutcome.CANCELLED,
     StopReason.WITHDRAWN: AttemptOutcome.WITHDRAWN,
 }
-"""The outcome of an attempt that was stopped for this reason."""
+"""Maps a stop reason to the attempt's outcome."""
 
 REPORTED_AS = {
     "succeeded": AttemptOutcome.SUCCEEDED,
     "failed": AttemptOutcome.FAILED,
-    "stopped": AttemptOutcome.FAILED,  # for example, because the task has interrupted itself
+    "stopped": AttemptOutcome.FAILED,  # for example, the task interrupted itself
     "not_started": AttemptOutcome.NOT_STARTED,
 }
-"""The outcome of an attempt that raftd has not stopped, by what its slot has reported."""
+"""Maps a slot's reported outcome to the attempt's outcome, unless raftd stopped the attempt."""
 
 
 class Phase(Enum):
-    """The state of an attempt. The docstring of ``slot_core`` has a table of the transitions."""
+    """An attempt's lifecycle phase. See ``slot_core`` for the transitions."""
 
     UNSENT = "unsent"
-    """raftd has not sent it to the process of its slot, or has taken it back. It has not begun."""
+    """Not started: not yet sent to the slot process, or taken back from its queue."""
     SENT = "sent"
-    """It is in the queue of its slot's process, or it runs, or it has ended and the report is on its way."""
+    """Queued in the slot process, running, or finished with its report in flight."""
     INTERRUPTED = "interrupted"
-    """A SIGTERM that raftd had not sent has ended it. raftd waits a moment, because the node may be shutting down."""
+    """Terminated by an external SIGTERM. The outcome is deferred in case the node is shutting down."""
     STORING = "storing"
-    """It has ended, and its result is being stored."""
+    """Finished; the result is being uploaded."""
     ENDED = "ended"
-    """Its end was reported, or it was discarded."""
+    """Reported or discarded."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunningAttempt:
-    """An attempt that has not ended, as status queries show it.
+    """A snapshot of an unfinished attempt, for status queries.
 
     Attributes:
-        started_at_ms: when it began (``kernel.boottime_ms``); 0 if it has not begun.
-        fraction: its progress, 0 to 1; negative if unknown.
-        message: its latest progress message.
-        stopping: why it is being stopped; None if it is not.
+        started_at_ms: the start time (``syscalls.boottime_ms``); 0 if not started.
+        fraction: progress from 0 to 1; negative if unknown.
+        message: the latest progress message.
+        stopping: the pending stop request, if any.
     """
 
     task_id: int
@@ -71,7 +71,7 @@ class RunningAttempt:
 
 
 class Report(Protocol):
-    """What the core reads of the report with which an attempt ends; ``frames.EndReport`` describes the fields."""
+    """The subset of ``frames.EndReport`` that the core reads."""
 
     token: str
     outcome: Literal["succeeded", "failed", "stopped", "not_started"]
@@ -90,20 +90,19 @@ class Report(Protocol):
 
 
 class AttemptState(Struct, eq=False):
-    """The state of one attempt.
+    """The mutable state of one attempt.
 
     Attributes:
-        token_text: the fencing token, as the messages to and from the slots contain it.
-        started_at_ms: when it began, as far as raftd knows; 0 if it has not begun.
-        stopping: why the leader wants it to stop.
-        stop_outcome: the outcome that it gets because it was stopped; None if it was not.
-        stop_reason: the reason that goes with ``stop_outcome``.
-        kill_at_ms: when its grace period ends; 0 if it has none.
-        killed_after_grace: whether it still ran at that time.
-        discarded: whether the cluster ignores the attempt from now on, for example because the lease has expired. Then
-            its end is not reported.
-        report: the report of its end, which is handled later.
-        cancel_timer: cancels its timer; None if it has none.
+        token_text: the fencing token as it appears in slot frames.
+        started_at_ms: raftd's estimate of the start time; 0 if not started.
+        stopping: the pending stop request, if any.
+        stop_outcome, stop_reason: what to report for a stopped attempt. The outcome is None unless it was stopped.
+        kill_at_ms: when the grace period expires; 0 if none is in progress.
+        killed_after_grace: whether the attempt outlasted its grace period.
+        discarded: whether the cluster has abandoned the attempt, for example after lease expiry. Discarded attempts are
+            not reported.
+        report: the slot's final report, once received.
+        cancel_timer: cancels the pending timer, if any.
     """
 
     assignment: Assignment
@@ -129,7 +128,7 @@ class AttemptState(Struct, eq=False):
     def end(
         self, outcome: AttemptOutcome, reason: str, result: bytes | BlobRef | None, now_ms: int
     ) -> AttemptEnded:
-        """Return the message that reports the end of the attempt to the leader."""
+        """Build the attempt's final report for the leader."""
         report = self.report
         output_files: tuple[tuple[str, BlobRef], ...] = ()
         measured = NOT_MEASURED if report is None else report.measured
@@ -140,8 +139,8 @@ class AttemptState(Struct, eq=False):
         else:
             started_ms, ended_ms = report.started_at_ms, report.ended_at_ms
             if outcome is self.stop_outcome:
-                # raftd may start the timer for the timeout before the process begins the attempt. Report the earlier
-                # time. Otherwise an attempt that timed out would seem to have run for less than its timeout.
+                # raftd's timeout timer can start before the process starts the attempt. Report the earlier time, so
+                # that a timed-out attempt never appears shorter than its timeout.
                 started_ms = min(started_ms, self.started_at_ms)
             if report.killed:
                 reason = f"{reason}; {report.killed}" if reason else report.killed
@@ -169,30 +168,30 @@ class AttemptState(Struct, eq=False):
 
 
 class SlotProcessState(Enum):
-    """The state of a slot's process."""
+    """A slot process's lifecycle state."""
 
     ABSENT = "absent"
-    """There is none, or it is starting."""
+    """Not running, or still starting."""
     READY = "ready"
-    """It accepts attempts."""
+    """Accepting attempts."""
     DYING = "dying"
-    """It was told to end. Another one may take its place when all its processes are gone."""
+    """Being killed. It can be replaced once its whole process tree has exited."""
 
 
 class SlotState(Struct, eq=False):
-    """The state of one slot.
+    """The mutable state of one slot.
 
     Attributes:
-        process: the state of its process.
-        unsent: the attempts that its process does not have, in order.
-        sent: the attempts that were sent to its process and have not reported their end, in order. The first one runs
-            or is about to begin, as far as raftd knows. There can be a later one that runs already.
-        newest: the highest token that the slot has accepted.
-        refill_at: if at most this many attempts are left, report ended ones at once, so that the leader sends new ones.
-        resend_at: if at most this many attempts are left in ``sent``, send more. It is low if the queue was full.
-        has_lease: whether its process may run longer than the lease of the node. This is because of the attempt that
-            it runs, so it gets no other attempt.
-        cancel_timer: cancels the timer after which the process of an idle added slot ends.
+        unsent: attempts not yet sent to the process, in order.
+        sent: attempts sent but not yet reported, in order. raftd treats the first as current, although the process may
+            already be running a later one.
+        newest: the highest fencing token accepted.
+        refill_at: low-water mark for ``attempt_count``. At or below it, reports are sent immediately so that the leader
+            refills the slot.
+        resend_at: low-water mark for ``sent``, at which more attempts are sent. Lowered if the queue was full.
+        has_lease: whether the process may outlive the node lease. The extension belongs to the current attempt, so no
+            other attempt is sent while it applies.
+        cancel_timer: cancels an added slot's idle timer.
     """
 
     index: int
@@ -207,10 +206,10 @@ class SlotState(Struct, eq=False):
 
     @property
     def current(self) -> AttemptState | None:
-        """The attempt that runs or is about to begin, as far as raftd knows."""
+        """The attempt that is running or about to start, as far as raftd knows."""
         return self.sent[0] if self.sent else None
 
     @property
     def attempt_count(self) -> int:
-        """The number of attempts that occupy the slot or wait for it."""
+        """The number of running and queued attempts."""
         return len(self.unsent) + len(self.sent)

@@ -1,4 +1,4 @@
-"""Finds stalled attempts: their processes all wait, and use no CPU time."""
+"""Watchdog for stalled attempts, whose processes are all blocked and use no CPU time."""
 
 from __future__ import annotations
 
@@ -13,23 +13,19 @@ from raftd.slot.resource_limits import sleeping_trees_cpu_ms
 log = logging.getLogger(__name__)
 
 _CHECKS_PER_TIMEOUT = 30
-"""How many times to check whether attempts use CPU time, within the shortest stall timeout of all kinds of tasks."""
+"""CPU samples per stall timeout, based on the shortest timeout of any task kind."""
 
 _MIN_CPU_SHARE = 0.001
-"""An attempt has stalled if it uses less than this share of one CPU: a waiting process may still wake up sometimes."""
+"""Usage below this fraction of a core counts as idle, because a blocked process may still wake occasionally."""
 
 
 class StallMonitor:
-    """Finds stalled attempts: all processes of an attempt wait, and have used no CPU time for a while.
-
-    raftd does this, because a stalled process cannot check itself.
+    """Detects stalls by sampling CPU time. Runs in raftd because a hung process cannot monitor itself.
 
     Args:
-        timeouts_ms: for each kind of task, the time without CPU use after which an attempt counts as stalled. Attempts
-            of other kinds are not checked.
-        running: returns the attempts that run, each with the process id of its slot. Attempts that wait for this node
-            are left out.
-        on_stalled: is called with each stalled attempt.
+        timeouts_ms: the stall timeout per task kind. Unlisted kinds are not monitored.
+        running: returns the slot pid of each running attempt, excluding attempts that are blocked on this node.
+        on_stalled: called with each stalled attempt.
     """
 
     def __init__(
@@ -43,13 +39,12 @@ class StallMonitor:
         self._on_stalled = on_stalled
 
     async def run(self) -> None:
-        """Run until cancelled. On systems without /proc, return at once."""
+        """Run until cancelled. Returns immediately on systems without /proc."""
         if not self._timeouts_ms or not syscalls.LINUX:
             return
         interval_ms = min(self._timeouts_ms.values()) / _CHECKS_PER_TIMEOUT
-        # For each attempt: how long it has been idle, and how much CPU time it had used before that. To get the idle
-        # time, add the interval at each check. A clock would also count the time for which the machine or this node was
-        # suspended.
+        # (idle time, baseline CPU time) per attempt. Idle time is a sum of sampling intervals, because a clock would
+        # also count time during which the machine or this node was suspended.
         idle: dict[AttemptState, tuple[float, int]] = {}
         while True:
             await asyncio.sleep(interval_ms / 1000)
@@ -76,6 +71,6 @@ class StallMonitor:
             return {}
         try:
             return await asyncio.to_thread(sleeping_trees_cpu_ms, pids)
-        except OSError as error:  # too many open files, for example; the next check may work
+        except OSError as error:  # possibly transient, such as too many open files
             log.warning("cannot check for stalled tasks: %s", error)
             return {}

@@ -1,23 +1,23 @@
-"""The supervisor: a small process outside raftd that starts the slots and enforces the lease.
+"""The supervisor: a small, separate process that spawns the slots and enforces the lease.
 
-raftd starts it as ``python -m raftd.executor.supervisor``. It must start in milliseconds, stay small, and work when
-everything else has failed, so it imports no library. It guarantees that **nothing that it started runs after the lease
-has ended, or without raftd.** At the deadline, or when raftd's socket closes, it kills every slot with its whole
-process tree. A slot whose attempt has a longer lease has a later deadline. It kills idle slots too, because of a race:
-raftd can be paused after it has checked its lease and before it writes an attempt to a slot. When raftd continues, this
-slot is dead, so the attempt does not start.
+raftd runs it as ``python -m raftd.executor.supervisor``, and the two exchange fixed-size messages over a socket pair.
+It must start in milliseconds, stay small, and keep working when everything else has failed, so it has no third-party
+imports.
 
-The supervisor and its slots hold a lock while any of them lives. The next supervisor of the same data directory takes
-the lock and kills what an earlier one has left. Only then does it report that it is ready, and only then does raftd
-register with the leader.
+It guarantees that **nothing it spawned outlives the lease or raftd.** At the deadline, or when raftd's socket closes,
+it kills every slot's process tree. A slot whose attempt has a longer lease gets a later deadline. Idle slots are killed
+too, which closes a race: raftd can be suspended between checking its lease and sending an attempt. By the time it
+resumes, the slot is dead and the attempt cannot start.
 
-The parent of the supervisor is the guard. If the supervisor is killed, the guard kills everything that was below it.
-The guard's name, command line and session differ from raftd's. So it survives a kill of all processes called raftd.
-Orphans become its children, so it finds daemons as well. If the guard is killed, too, the kernel kills the programs
-that run as tasks (see ``programs``). The next supervisor kills all other processes of tasks, which it finds by a
-mark (see ``kernel.mark_process``).
+The supervisor and its slots share a file lock, held as long as any of them is alive. The next supervisor for the data
+directory acquires the lock and kills any leftover processes before it reports ready. Only then does raftd register with
+the leader.
 
-raftd and its supervisor exchange records of a fixed size on a socket pair.
+The supervisor's parent is the *guard*, which kills all descendants if the supervisor dies. The guard has its own
+process name, command line and session, so it survives when all raftd processes are killed by name. As a subreaper, it
+also catches daemonized processes. If the guard is killed as well, the kernel kills the task programs (see
+``raftd.slot.programs``), and the next supervisor finds the remaining processes by their mark (see
+``syscalls.mark_process``).
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _LAYOUT = struct.Struct("!BBHIIxxxxq")
 MESSAGE_BYTES = _LAYOUT.size
 
 FDS_COUNT = 5
-"""The number of descriptors in a ``SPAWNED`` record. They have the order of ``supervisor_client.SlotPipes``."""
+"""The number of file descriptors passed with ``SPAWNED``, in ``supervisor_client.SlotPipes`` field order."""
 
 _QUEUE_TYPE = socket.SOCK_SEQPACKET if syscalls.LINUX else socket.SOCK_DGRAM  # macOS has no SOCK_SEQPACKET
 
@@ -64,64 +64,64 @@ GUARD_NAME = "slot-guard"
 _FIRST_FREE_FD = 10
 _KILL_INTERVAL_MS = 10
 _KILL_INTERVAL_MAX_MS = 1_000
-"""The longest pause between two kills of a process that does not die, for example because it waits for a disk."""
+"""The maximum backoff between SIGKILLs for a process that will not die, such as one blocked on disk I/O."""
 _LOCK_POLL_MS = 20
 _LOCK_TIMEOUT_MS = 1_000
-"""After waiting this long for the lock, kill the earlier supervisor. Normally it ends within milliseconds."""
+"""How long to wait for the lock before killing the previous supervisor, which normally exits within milliseconds."""
 _LEASE_POLL_MS = 100
-"""Check the lease at least this often, because poll() does not count time in which the machine is suspended."""
+"""The maximum interval between lease checks. Needed because poll() timeouts do not advance during system suspend."""
 _MIN_UPTIME_MS = 2_000
 _RESPAWN_INITIAL_MS = 100
 _RESPAWN_MAX_MS = 5_000
 
 
 class Op(IntEnum):
-    """The kind of a record. raftd sends the kinds from ``LEASE`` to ``SLOT_LEASE``; the supervisor sends the others."""
+    """Message opcodes. raftd sends ``LEASE`` through ``SLOT_LEASE``; the supervisor sends the rest."""
 
     LEASE = 1
-    """Kill all slots when ``kernel.boottime_ms`` reaches ``value``. If this time has passed, kill them at once."""
+    """Kill all slots when ``syscalls.boottime_ms`` reaches ``value``, or immediately if it already has."""
     TERM = 2
-    """Send SIGTERM to this slot process. Its signal handler then reads raftd's request to stop the attempt."""
+    """Send SIGTERM to a slot process, whose signal handler then reads raftd's stop request."""
     KILL = 3
-    """Kill this slot's process tree and start a new process for the slot."""
+    """Kill a slot's process tree and respawn the slot."""
     QUIT = 4
     """Kill all slots and exit."""
     ADD = 5
-    """Start a process for this additional slot, unless it has one."""
+    """Spawn a process for an added slot, unless it has one."""
     REMOVE = 6
-    """Kill the process of this additional slot, and do not replace it."""
+    """Kill an added slot's process without respawning it."""
     SLOT_LEASE = 7
-    """Do not kill this slot process before ``value`` because of ``LEASE``. The last record for a process counts."""
+    """Exempt a slot process from ``LEASE`` until ``value``. Replaces any previous exemption."""
     READY = 16
-    """The supervisor is ready to start slots, and no process of an earlier supervisor is left."""
+    """All leftover processes are gone, and the supervisor is ready to spawn slots."""
     SPAWNED = 17
-    """A slot process was started."""
+    """A slot process was spawned."""
     EXITED = 18
-    """A slot's process tree is gone; ``value`` is the wait status of the slot process."""
+    """A slot's process tree is gone. ``value`` is the slot process's wait status."""
 
 
 class ExitCause(IntEnum):
-    """Why a slot process ended."""
+    """Why a slot process exited."""
 
     EXITED = 0
-    """The process exited by itself, or something other than the supervisor killed it."""
+    """It exited on its own, or was killed by something other than the supervisor."""
     KILLED = 1
     """raftd sent ``KILL``."""
     EXPIRED = 2
     """The lease expired."""
     CLOSED = 3
-    """The supervisor shuts down."""
+    """The supervisor is shutting down."""
 
 
 class SupervisorMessage:
     """One message between raftd and the supervisor.
 
-    This is not a dataclass: importing ``dataclasses`` would take a quarter of the supervisor's memory and half of its
-    start time.
+    Not a dataclass, because importing ``dataclasses`` would account for a quarter of the supervisor's memory and half
+    its startup time.
 
     Attributes:
-        slot: the index of the slot.
-        serial: the number of the slot process; each process that this supervisor starts gets a new number.
+        slot: the slot index.
+        serial: identifies a slot process; unique within one supervisor's lifetime.
     """
 
     __slots__ = ("cause", "op", "pid", "serial", "slot", "value")
@@ -143,25 +143,25 @@ class SupervisorMessage:
         self.cause = cause
 
     def encode(self) -> bytes:
-        """Return the record as ``MESSAGE_BYTES`` bytes."""
+        """Serialize to exactly ``MESSAGE_BYTES`` bytes."""
         return _LAYOUT.pack(self.op, self.cause, self.slot, self.serial, self.pid, self.value)
 
 
 def decode(data: bytes) -> SupervisorMessage:
-    """Parse the bytes of ``SupervisorMessage.encode``. An invalid record is a bug and raises."""
+    """Deserialize a message. Invalid input indicates a bug and raises."""
     op, cause, slot, serial, pid, value = _LAYOUT.unpack(data)
     return SupervisorMessage(Op(op), slot, serial, pid, value, ExitCause(cause))
 
 
 class SlotProcess:
-    """One slot process, from its start until its process tree is gone.
+    """One slot process, tracked from spawn until its whole process tree is gone.
 
     Attributes:
-        status: the wait status, once the process has ended.
-        lease_ms: until when it may run although the lease of the node has ended; 0 if it may not.
-        outlived: whether the lease of the node has ended since the process was started, and was not renewed.
-        dying: whether its process tree is being killed.
-        tree: the processes that belonged to this slot process when the process table was last read.
+        status: the wait status, once reaped.
+        lease_ms: the deadline from ``SLOT_LEASE``; 0 if none.
+        outlived: whether the node lease expired during this process's lifetime and has not been renewed.
+        dying: whether the process tree is being killed.
+        tree: the pids attributed to this slot at the last process table scan.
     """
 
     __slots__ = (
@@ -191,14 +191,14 @@ class SlotProcess:
 
 
 class Supervisor:
-    """The main loop. It has one thread, and every wait has a timeout.
+    """The single-threaded event loop. Every wait has a timeout.
 
     Args:
         control: the socket to raftd.
         directory: the node's data directory.
-        mark: the mark of all processes of this data directory (see ``kernel.mark_process``).
+        mark: identifies this data directory's processes (see ``syscalls.mark_process``).
         slots: the number of slots.
-        nice: the niceness of the slots.
+        nice: the niceness for slot processes.
     """
 
     def __init__(self, control: socket.socket, directory: str, mark: int, slots: int, nice: int) -> None:
@@ -213,21 +213,21 @@ class Supervisor:
         self._closing = False
         self._serial = 0
         self._slots: list[SlotProcess] = []
-        self._start_at_ms = dict.fromkeys(range(slots), 0)  # by slot: when to start its process
+        self._start_at_ms = dict.fromkeys(range(slots), 0)  # scheduled spawn time by slot index
         self._start_backoffs: defaultdict[int, ExponentialBackoff[int]] = defaultdict(
             lambda: ExponentialBackoff(_RESPAWN_INITIAL_MS, _RESPAWN_MAX_MS)
         )
-        self._desired = set(range(slots))  # the slots that must have a process
-        self._next_kill_ms = 0  # while a slot is dying: when to call _kill_dying next
+        self._desired = set(range(slots))  # slots that should have a process
+        self._next_kill_ms = 0  # next _kill_dying round, while any slot is dying
         self._kill_backoff = ExponentialBackoff(_KILL_INTERVAL_MS, _KILL_INTERVAL_MAX_MS)
-        self._survivors: set[int] = set()  # the processes to which _kill_dying last sent SIGKILL
+        self._survivors: set[int] = set()  # pids signalled in the last _kill_dying round
         self._inbox = b""
         self._outbox: deque[tuple[bytes, tuple[int, ...]]] = deque()
         self._wake_fd = -1
         self._poll = select.poll()
 
     def run(self) -> None:
-        """Run until raftd has closed the socket or sent ``QUIT``, and no slot process is left."""
+        """Run until raftd closes the socket or sends ``QUIT``, and all slot processes have exited."""
         self._catch_signals()
         self._control.setblocking(False)
         self._poll.register(self._control, select.POLLIN)
@@ -242,15 +242,15 @@ class Supervisor:
             self._check_lease()
             self._kill_dying()
 
-    # --- waiting ----------------------------------------------------------------------------------------------------
+    # --- polling ----------------------------------------------------------------------------------------------------
 
     def _catch_signals(self) -> None:
         reader, writer = os.pipe()
         for fd in (reader, writer):
             os.set_blocking(fd, False)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        # When the machine shuts down, all processes get SIGTERM. raftd then stops the attempts and closes the socket,
-        # so the supervisor ignores the signal. It uses handlers and not SIG_IGN, because slots would inherit SIG_IGN.
+        # System shutdown sends SIGTERM to every process. Ignore it, and let raftd stop the attempts and close the
+        # socket. Use no-op handlers because slots would inherit SIG_IGN.
         for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, lambda *_: None)
         self._wake_fd = reader
@@ -325,7 +325,7 @@ class Supervisor:
                         slot.lease_ms = message.value
 
     def _report(self, message: SupervisorMessage, fds: tuple[int, ...] = ()) -> None:
-        # Never block here: a suspended raftd must not stop this loop.
+        # Never block: a suspended raftd must not stall this loop.
         self._outbox.append((message.encode(), fds))
         self._flush()
 
@@ -336,7 +336,7 @@ class Supervisor:
                 sent = socket.send_fds(self._control, [data], list(fds)) if fds else self._control.send(data)
             except BlockingIOError:
                 return
-            except OSError:  # raftd has ended; the next read from the socket handles that
+            except OSError:  # raftd has exited; the next read handles that
                 sent = len(data)
             for fd in fds:
                 os.close(fd)
@@ -352,10 +352,10 @@ class Supervisor:
         for slot in self._slots:
             self._start_killing(slot, ExitCause.CLOSED)
 
-    # --- the lock, and processes of an earlier supervisor -----------------------------------------------------------
+    # --- locking and leftover processes -----------------------------------------------------------------------------
 
     def _acquire_lock(self) -> bool:
-        """Wait for the lock; return False if raftd has ended meanwhile."""
+        """Wait for the lock. Return False if raftd exits first."""
         self._lock_fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         deadline = syscalls.boottime_ms() + _LOCK_TIMEOUT_MS
         while not self._closing:
@@ -370,7 +370,7 @@ class Supervisor:
         return False
 
     def _clear_leftovers(self) -> None:
-        """Kill all processes that an earlier supervisor has left, and wait until they are gone."""
+        """Kill all processes left over from a previous supervisor and wait for them to exit."""
         while self._kill_leftovers():
             self._wait(_KILL_INTERVAL_MS)
             self._receive()
@@ -467,11 +467,11 @@ class Supervisor:
         if not dying or syscalls.boottime_ms() < self._next_kill_ms:
             return
         table = process_table()
-        # The orphans of a dying slot become children of this process. So kill all children that are not healthy slots.
-        # The orphans of a healthy slot stay below that slot, because slots adopt orphans, too.
+        # A dying slot's orphans are reparented to this process, so kill every child that is not a healthy slot. Healthy
+        # slots are subreapers and keep their own orphans.
         healthy = {slot.pid for slot in self._slots if not slot.dying}
         roots = children(os.getpid(), table) - healthy
-        # Kill parents first. Otherwise a slot could still report the death of its child as a crash of the task.
+        # Kill parents first, or a slot could report its child's death as a task crash.
         in_order = [*roots, *syscalls.descendants_in_order(roots, table)]
         to_kill = set(in_order)
         update_trees(self._slots, to_kill, table)
@@ -493,7 +493,7 @@ class Supervisor:
             if slot.dying and slot.status is None:
                 try:
                     os.killpg(slot.pid, signal.SIGKILL)
-                except OSError:  # the slot has not created its process group yet, or has ended
+                except OSError:  # the slot has exited, or has no process group yet
                     send_signal((slot.pid,), signal.SIGKILL)
 
     def _report_exit(self, slot: SlotProcess) -> None:
@@ -502,7 +502,7 @@ class Supervisor:
         )
         if self._closing or slot.index not in self._desired:
             return
-        # A slot exits with status 0 to be replaced after a task. Only other quick exits are start failures.
+        # A slot exits with status 0 to be recycled after a task. Any other early exit is a startup failure.
         failed_early = slot.status != 0 and syscalls.boottime_ms() - slot.spawned_at_ms < _MIN_UPTIME_MS
         if slot.cause is ExitCause.EXITED and failed_early:
             self._schedule_respawn(slot.index)
@@ -512,16 +512,11 @@ class Supervisor:
 
 
 def update_trees(slots: list[SlotProcess], to_kill: set[int], table: ProcessTable) -> None:
-    """Update ``SlotProcess.tree`` of all slots. A dying slot is replaced when all processes in its tree are dead.
+    """Attribute the processes in ``to_kill`` to slots. A dying slot is respawned once its whole ``tree`` is dead.
 
-    A process that was once seen below a slot still belongs to that slot when it is an orphan. If it does not die, only
-    this slot is blocked. An orphan that was not seen before can belong to any dying slot, or to a slot that has just
-    died and is not reaped yet. So it is added to the trees of all slots.
-
-    Args:
-        slots: all slot processes.
-        to_kill: the processes that are being killed.
-        table: the process table.
+    A process once seen under a slot stays with that slot after it is orphaned, so an unkillable process blocks only
+    that slot. An unknown orphan could belong to any dying slot, or to one that has died but is not yet reaped, so it is
+    added to every tree.
     """
     dying = [slot for slot in slots if slot.dying]
     for slot in dying:
@@ -533,12 +528,12 @@ def update_trees(slots: list[SlotProcess], to_kill: set[int], table: ProcessTabl
 
 
 def fork_guard(control_fd: int) -> None:
-    """Fork. The child returns and becomes the supervisor; the parent becomes the guard and never returns.
+    """Fork. The child returns as the supervisor; the parent becomes the guard and never returns.
 
-    The kernel kills the supervisor when the guard dies, so raftd always replaces both.
+    The kernel kills the supervisor when the guard dies, so raftd always restarts both together.
 
     Args:
-        control_fd: the socket to raftd. Only the child keeps it open, so that it closes when the supervisor dies.
+        control_fd: the socket to raftd. Only the child keeps it open, so raftd sees EOF when the supervisor dies.
     """
     guard = os.getpid()
     child = os.fork()
@@ -552,8 +547,8 @@ def fork_guard(control_fd: int) -> None:
 
 
 def _guard(supervisor: int) -> NoReturn:
-    # When the machine shuts down, all processes get SIGTERM. The guard must ignore this signal: if it ended, the kernel
-    # would kill the supervisor while raftd still stops the attempts.
+    # System shutdown sends SIGTERM to every process. If the guard exited, the kernel would kill the supervisor while
+    # raftd is still stopping attempts.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     syscalls.set_process_title(GUARD_NAME)
@@ -569,10 +564,10 @@ def main(arguments: list[str]) -> int:
     control_fd, directory, mark, slots, nice, open_files, counts_sleep = arguments
     if not int(counts_sleep):
         syscalls.exclude_suspend()
-    # If raftd was started with ignored SIGCHLD, this process has inherited that. Then the kernel would reap all
-    # children, and the guard could not wait for the supervisor.
+    # An ignored SIGCHLD is inherited. It would make the kernel reap children automatically, and the guard could not
+    # wait for the supervisor.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    # raftd has raised its limit of open files. Tasks get the original limit.
+    # raftd raised its open file limit; restore the original for tasks.
     resource.setrlimit(
         resource.RLIMIT_NOFILE, (int(open_files), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     )
@@ -587,13 +582,12 @@ def main(arguments: list[str]) -> int:
             file=sys.stderr,
             flush=True,
         )
-    if syscalls.LINUX:  # only there, orphans become children of the guard, which can then kill them
+    if syscalls.LINUX:  # the guard relies on subreapers, which are Linux-only
         fork_guard(int(control_fd))
     control = socket.socket(fileno=fcntl.fcntl(int(control_fd), fcntl.F_DUPFD_CLOEXEC, _FIRST_FREE_FD))
     os.close(int(control_fd))
-    # Slots inherit descriptors with the numbers from SOCKET_FD to QUEUE_FD. ``_spawn`` copies descriptors of this
-    # process to these numbers, one after the other. A copy could overwrite a descriptor that must still be copied. So
-    # occupy all low numbers with /dev/null: descriptors that are opened later then have higher numbers.
+    # ``_spawn`` duplicates descriptors onto SOCKET_FD through QUEUE_FD one by one, which could clobber a source that is
+    # still needed. Fill the low numbers with /dev/null so that all sources are allocated above them.
     while (fd := os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)) < _FIRST_FREE_FD:
         continue
     os.close(fd)

@@ -1,7 +1,6 @@
-"""Starts the supervisor, exchanges messages with it, and starts another one if it dies.
+"""raftd's side of the supervisor protocol: launches the supervisor, talks to it, and restarts it if it dies.
 
-A ``SlotListener`` receives the events about slot processes. The messages to the slots themselves go through
-``slot_link``.
+Slot process events go to a ``SlotListener``. Messages to the slots themselves go through ``slot_link``.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from raftd.slot import syscalls
 log = logging.getLogger(__name__)
 
 STORE_VARIABLE = "RAFTD_SLOT_OF"
-"""The environment variable with the node's store id, so that people can see to which node a process belongs."""
+"""Environment variable that holds the store id, so that operators can tell which node a process belongs to."""
 
 _RESTART_INITIAL_S = 0.1
 _RESTART_MAX_S = 5.0
@@ -39,7 +38,7 @@ _STABLE_UPTIME_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class SlotPipes:
-    """raftd's ends of the sockets and pipes to a slot process. The code that receives this object must close them.
+    """raftd's ends of a slot process's sockets and pipes. The recipient must close them.
 
     Attributes:
         queue_writer, queue_reader: see ``frames.QueueWriter``.
@@ -56,29 +55,28 @@ class SlotPipes:
 
 
 class SlotListener(Protocol):
-    """Receives events about slot processes, on the event loop."""
+    """Callbacks for slot process events, invoked on the event loop."""
 
     def on_ready(self) -> None:
-        """Handle the start of a supervisor: all earlier slots and their process trees are gone."""
+        """Called when a supervisor is ready. All previous slots and their process trees are gone."""
 
     def on_spawned(self, pipes: SlotPipes) -> None:
-        """Handle the start of a slot process."""
+        """Called when a slot process has been spawned."""
 
     def on_exited(self, slot: int, serial: int, status: int, cause: ExitCause) -> None:
-        """Handle the end of a slot process; its process tree is gone.
+        """Called when a slot's whole process tree has exited.
 
         Args:
-            slot: the index of the slot.
-            serial: the number of the process, as in ``SlotPipes``.
+            slot: the slot index.
+            serial: identifies the process, as in ``SlotPipes``.
             status: the wait status.
-            cause: why it ended.
         """
 
 
 def process_mark(config: ExecutorConfig) -> int:
-    """Return the mark of everything that this node's supervisors start (see ``kernel.mark_process``).
+    """Return the mark inherited by every process under this node's supervisors (see ``syscalls.mark_process``).
 
-    It depends on the store id and on the inode of the data directory, so a copy of the directory has another mark.
+    It is derived from the store id and the data directory's inode, so a copied directory has a different mark.
     """
     inode = config.node.data_dir.stat().st_ino
     digest = hashlib.sha256(f"{config.store_id} {inode}".encode()).digest()
@@ -86,12 +84,7 @@ def process_mark(config: ExecutorConfig) -> int:
 
 
 class SupervisorClient:
-    """Keeps one supervisor running.
-
-    Args:
-        config: the executor's settings.
-        listener: receives events about slot processes.
-    """
+    """Keeps one supervisor running, restarting it with exponential backoff."""
 
     def __init__(self, config: ExecutorConfig, listener: SlotListener) -> None:
         self._config = config
@@ -110,14 +103,14 @@ class SupervisorClient:
 
     @property
     def pid(self) -> int:
-        """The process id of the supervisor; 0 before it is ready."""
+        """The supervisor's pid; 0 until it is ready."""
         return self._pid
 
     async def start(self, timeout_s: float = 30.0) -> None:
-        """Start the supervisor; return when it is ready and all processes of an earlier one are gone.
+        """Start the supervisor and wait until it is ready and all leftover processes are gone.
 
         Raises:
-            Unavailable: it is not ready in time.
+            Unavailable: it was not ready within ``timeout_s``.
         """
         self._restart_task = asyncio.create_task(self._restart_loop(), name="supervisor")
         try:
@@ -142,20 +135,20 @@ class SupervisorClient:
                 await asyncio.shield(self._restart_task)
         except TimeoutError:
             if self._process is not None:
-                self._process.kill()  # this is the guard; the supervisor and its slots end with it
+                self._process.kill()  # killing the guard takes down the supervisor and its slots
             await self._restart_task
 
     def set_lease(self, deadline_ms: int) -> None:
-        """Have all slots without a lease of their own killed at this time (``kernel.boottime_ms``)."""
+        """Set the deadline (``syscalls.boottime_ms``) at which slots without their own lease are killed."""
         self._deadline_ms = deadline_ms
         self._send(SupervisorMessage(Op.LEASE, value=deadline_ms))
 
     def term(self, serial: int) -> None:
-        """Send SIGTERM to a slot process. It does not end, but interrupts its task to read a stop from its socket."""
+        """Send SIGTERM to a slot process, which interrupts its task to read a stop request instead of exiting."""
         self._send(SupervisorMessage(Op.TERM, serial=serial))
 
     def kill(self, serial: int) -> None:
-        """Kill a slot's process tree; the supervisor then starts a new process for the slot."""
+        """Kill a slot's process tree and respawn the slot."""
         self._send(SupervisorMessage(Op.KILL, serial=serial))
 
     def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
@@ -163,7 +156,7 @@ class SupervisorClient:
         self._send(SupervisorMessage(Op.SLOT_LEASE, serial=serial, value=deadline_ms))
 
     def set_added(self, index: int, enabled: bool) -> None:
-        """Keep a process running for an added slot, or end that process."""
+        """Start or stop an added slot's process."""
         if not enabled:
             self._added.discard(index)
             self._send(SupervisorMessage(Op.REMOVE, slot=index))
@@ -171,7 +164,7 @@ class SupervisorClient:
             self._added.add(index)
             self._send(SupervisorMessage(Op.ADD, slot=index))
 
-    # --- the process ------------------------------------------------------------------------------------------------
+    # --- process lifecycle ------------------------------------------------------------------------------------------
 
     async def _restart_loop(self) -> None:
         loop = asyncio.get_running_loop()
@@ -226,13 +219,13 @@ class SupervisorClient:
     def _env(self) -> Mapping[str, str]:
         env = self._config.base_env()
         env[STORE_VARIABLE] = f"{self._config.store_id:016x}"
-        # If raftd runs from a checkout and is not installed, the new interpreter does not find it by itself.
+        # When raftd runs from an uninstalled checkout, the child needs PYTHONPATH to import it.
         root = str(Path(raftd.__file__).absolute().parent.parent)
         if root not in (*site.getsitepackages(), site.getusersitepackages()):
             env["PYTHONPATH"] = os.pathsep.join(part for part in (root, env.get("PYTHONPATH", "")) if part)
         return env
 
-    # --- records ----------------------------------------------------------------------------------------------------
+    # --- messages ---------------------------------------------------------------------------------------------------
 
     def _send(self, message: SupervisorMessage) -> None:
         if self._sock is None:
@@ -240,13 +233,13 @@ class SupervisorClient:
         try:
             self._sock.send(message.encode())
         except BlockingIOError:
-            # The socket is full of unread records, so the supervisor is suspended or hangs. It would not kill the slots
-            # when the lease ends. So kill its parent, the guard: this ends the supervisor and all slots.
+            # A full socket buffer means that the supervisor is suspended or hung and cannot enforce the lease. Kill the
+            # guard, which takes down the supervisor and all slots.
             log.error("supervisor is unresponsive; killing it")
             if self._process is not None:
                 self._process.kill()
         except OSError:
-            return  # the supervisor has died, and _on_readable handles that
+            return  # the supervisor has died; _on_readable handles that
 
     def _on_readable(self) -> None:
         assert self._sock is not None
@@ -296,9 +289,9 @@ class SupervisorClient:
             self._listener.on_exited(message.slot, message.serial, message.value, message.cause)
 
     def _replace_unreachable(self, message: SupervisorMessage, fds: list[int]) -> None:
-        """Restart a slot process whose sockets and pipes raftd could not receive, because it has too many open files.
+        """Respawn a slot whose descriptors were lost because raftd hit its open file limit.
 
-        Wait a few seconds before the restart: raftd may have fewer open files then.
+        The respawn is delayed to give raftd time to free descriptors.
         """
         log.error("too many open files: cannot connect to slot %d; it will be restarted", message.slot)
         for fd in fds:

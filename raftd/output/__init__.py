@@ -1,6 +1,7 @@
-"""The stdout and stderr of attempts: their files on the node that ran them, and their copies on other nodes.
+"""Task output (stdout and stderr): local storage and replication to other nodes.
 
-Results and files of tasks do not belong here: they are blobs. ``raftd.services.scheduler.logs`` answers the clients.
+Task results and files are blobs and live in ``raftd.blobs``. ``raftd.services.scheduler.logs`` serves output to
+clients.
 
-Read ``streams`` first, then ``batches``, ``copier`` and ``hand_over``.
+Start with ``store``, then ``replicas``, ``replicator`` and ``handoff``.
 """

@@ -1,4 +1,4 @@
-"""Sends all output that a member has to the next voters, before it is removed (``raftd.leader.decommission``)."""
+"""Hands off a member's task output to the new voters during decommissioning (``raftd.leader.decommission``)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 class OutputHandoff:
-    """The hand-over during one change of the members. It remembers the answers, so a repetition sends only the rest."""
+    """The handoff for one membership change. Remembers each voter's responses, so a retry sends only what remains."""
 
     def __init__(self, logs: OutputStore, replicas: ReplicaStore, client: PeerClient) -> None:
         self._logs = logs
@@ -29,9 +29,9 @@ class OutputHandoff:
     async def run(
         self, voters: Sequence[RemoteNode], replica_count: int
     ) -> AsyncIterator[pb.HandOverLogsResponse]:
-        """Send each output to one voter after the other, until enough have it. Yield progress, and then the result."""
-        unread_count = len(self._logs.unread)  # these cannot be copied yet
-        # Send the newest tasks first, because there may not be room for all.
+        """Send output to successive voters until it has enough replicas. Yield keepalives, then the result."""
+        unread_count = len(self._logs.unread)  # not yet eligible for replication
+        # Newest tasks first, in case the receivers run out of capacity.
         pending = sorted(
             (*local_outputs(self._logs), *self._replicas.outputs()), key=lambda item: item.key, reverse=True
         )
@@ -45,7 +45,7 @@ class OutputHandoff:
             for batch in make_batches(output for output in pending if output.key not in is_stored):
                 yield pb.HandOverLogsResponse()
                 keys = {(piece.task_id, piece.attempt) for piece, _, _ in batch.pieces}
-                for key in keys:  # if the rest of a long output cannot be sent, the next run must try again
+                for key in keys:  # if an output spans batches and this one fails, the next run must resend it
                     is_stored.pop(key, None)
                 try:
                     incomplete = await self._send(voter, await asyncio.to_thread(batch.read))
@@ -58,7 +58,7 @@ class OutputHandoff:
         )
 
     async def _send(self, voter: RemoteNode, batch: bytes) -> set[AttemptKey]:
-        """Send a batch, and return its attempts of which the voter still lacks output."""
+        """Send a batch, and return the attempts in it whose replica on the voter is still incomplete."""
         if not batch:
             return set()
         request = pb.StoreLogsRequest(batch=batch, is_handed_over=True).SerializeToString()

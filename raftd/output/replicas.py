@@ -1,8 +1,8 @@
-"""Copies of output: other nodes store the output of ended attempts, in case the node that ran an attempt is lost.
+"""Batch format and storage for task output replicas, which survive the loss of the node that ran an attempt.
 
-Output is copied in batches. A batch is a line of JSON, which lists pieces of the output of many attempts, followed by
-the bytes of all these pieces. ``Outbox`` makes the batches. ``ReplicaStore`` keeps each batch in one file, because a file
-for each attempt would take several times as much CPU time.
+A batch is a one-line JSON header that lists output pieces from many finished attempts, followed by their concatenated
+bytes. ``Outbox`` builds batches on the sender. ``ReplicaStore`` writes one file per batch, because one file per attempt
+would cost several times as much CPU.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 60)]
 
 
 class Piece(NamedTuple):
-    """A piece of a stream, as the first line of a batch describes it.
+    """A batch header entry: one contiguous byte range of a stream.
 
     Attributes:
         task_id, attempt: the attempt that wrote it.
         stream: ``stdout`` or ``stderr``.
-        start: the position of its first byte in the stream.
-        size: its size in bytes. 0 only if it marks the end of a stream; see ``Segment``.
-        piece_count: how many pieces the whole output of this attempt has.
+        start: the offset in the stream.
+        size: the length in bytes; 0 only for an end-of-stream marker (see ``Segment``).
+        piece_count: the total number of pieces in this attempt's output.
     """
 
     task_id: Natural
@@ -63,13 +63,12 @@ _PIECES = msgspec.json.Decoder(Annotated[list[Piece], msgspec.Meta(max_length=BA
 
 @dataclass(slots=True)
 class OutputBatch:
-    """Output that is about to be copied.
+    """A planned batch whose data has not been read yet.
 
     Attributes:
-        ended_ns: the highest ``ended_ns`` (see ``streams.Ended``) up to which a node has all output when it has this
-            batch and the earlier ones.
-        pieces: each piece, with the file that contains it and its position in this file.
-        size_bytes: the size of all pieces.
+        ended_ns: the receiver's watermark (see ``Outbox``) once it has this batch and all earlier ones.
+        pieces: (piece, file, offset in the file) triples.
+        size_bytes: the total payload size.
     """
 
     ended_ns: int
@@ -77,9 +76,9 @@ class OutputBatch:
     size_bytes: int = 0
 
     def read(self) -> bytes:
-        """Read the pieces from the disk and return the encoded batch.
+        """Read the pieces from disk and return the encoded batch.
 
-        Leave out pieces that were removed from the disk meanwhile. If none is left, the result is empty.
+        Pieces that have since been evicted are skipped. Returns ``b""`` if none remain.
         """
         contents = []
         for piece, path, offset in self.pieces:
@@ -94,7 +93,7 @@ class OutputBatch:
 
 
 class StoredOutput(NamedTuple):
-    """Where the output of an ended attempt is on this node's disk. ``ended_ns`` is 0 for a copy."""
+    """The location of a finished attempt's output on the local disk. ``ended_ns`` is 0 for a replica."""
 
     key: AttemptKey
     segments: SegmentMap
@@ -103,13 +102,13 @@ class StoredOutput(NamedTuple):
 
 
 def local_outputs(logs: OutputStore, after_ns: int = 0) -> Iterator[StoredOutput]:
-    """Yield the output of this node's attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
+    """Yield the output of local attempts that finished after ``after_ns``, oldest first."""
     for key, ended in logs.ended_after(after_ns):
         yield StoredOutput(key, ended.segments, partial(logs.locate, key), ended.ended_ns)
 
 
 def make_batches(outputs: Iterable[StoredOutput], watermark_ns: int = 0) -> Iterator[OutputBatch]:
-    """Cut output into pieces, and yield them in batches."""
+    """Split outputs into pieces and pack them into bounded batches."""
     batch = OutputBatch(watermark_ns)
     for output in outputs:
         spans = [
@@ -132,13 +131,10 @@ def make_batches(outputs: Iterable[StoredOutput], watermark_ns: int = 0) -> Iter
 
 
 class Outbox:
-    """Records which output of this node was copied to which other node, also across restarts.
+    """Tracks replication progress per peer, across restarts.
 
-    For each other node there is an empty file. Its modification time is the ``ended_ns`` of the last output that was
-    copied to that node. One time is enough, because output is copied in the order in which the attempts ended.
-
-    Args:
-        logs: the output of the attempts of this node.
+    Output is replicated in completion order, so one *watermark* per peer is enough: the ``ended_ns`` of the last output
+    that it received (see ``store.FinishedOutput``). The watermark is persisted as the mtime of an empty file.
     """
 
     def __init__(self, logs: OutputStore) -> None:
@@ -147,27 +143,27 @@ class Outbox:
 
     @property
     def is_empty(self) -> bool:
-        """Whether this node has no output of ended attempts."""
+        """Whether this node has no finished output."""
         return not self._logs.latest_ended_ns
 
     def watermark_ns(self, store_id: int) -> int | None:
-        """Return the highest ``ended_ns`` up to which a node has all output, or None if it has everything."""
+        """Return a peer's watermark, or None if the peer is caught up."""
         if store_id not in self._watermarks:
             try:
                 self._watermarks[store_id] = self._watermark_file(store_id).stat().st_mtime_ns
-            except OSError:  # sending output twice is harmless
+            except OSError:  # resending is idempotent
                 self._watermarks[store_id] = 0
         watermark_ns = self._watermarks[store_id]
         return watermark_ns if watermark_ns < self._logs.latest_ended_ns else None
 
     def batches(self, watermark_ns: int) -> Iterator[OutputBatch]:
-        """Yield the output of all attempts with a higher ``ended_ns`` than this, in the order of ``ended_ns``."""
+        """Yield batches of all output after the watermark, oldest first."""
         return make_batches(local_outputs(self._logs, watermark_ns), watermark_ns)
 
     def confirm(self, store_id: int, batch: OutputBatch) -> None:
-        """Record that the node with this store id has received a batch."""
+        """Advance a peer's watermark after it has stored a batch."""
         self._watermarks[store_id] = batch.ended_ns
-        with suppress(OSError):  # without the file, the output is copied again after a restart
+        with suppress(OSError):  # best effort: at worst, output is resent after a restart
             self._watermark_file(store_id).touch(0o600)
             os.utime(self._watermark_file(store_id), ns=(batch.ended_ns, batch.ended_ns))
 
@@ -177,12 +173,11 @@ class Outbox:
 
 @dataclass(slots=True)
 class Replica:
-    """The copied output of one attempt.
+    """The index entry for one attempt's replicated output.
 
     Attributes:
-        kept: the pieces of each stream, in order.
-        places: the place of each piece, by its stream and its start: the number of the batch, and the position in the
-            file of this batch.
+        segments: each stream's pieces, in order.
+        locations: maps (stream, start) to (batch number, offset in the batch file).
         is_complete: whether all pieces have arrived.
     """
 
@@ -192,13 +187,13 @@ class Replica:
 
 
 def batch_attempts(batch: bytes) -> set[AttemptKey]:
-    """Return the attempts whose output is in a batch. Raises ``InvalidRequest``."""
+    """Return the attempts in a batch. Raises ``InvalidRequest`` if it is malformed."""
     line = batch[: batch.find(b"\n") + 1]
     return {(piece.task_id, piece.attempt) for piece in _parse(line, len(batch))}
 
 
 def filter_batch(batch: bytes, attempts: set[AttemptKey]) -> bytes:
-    """Return a batch with only the output of these attempts. Raises ``InvalidRequest``."""
+    """Return a batch restricted to ``attempts``. Raises ``InvalidRequest`` if it is malformed."""
     end = batch.find(b"\n") + 1
     selected = []
     for piece in _parse(batch[:end], len(batch)):
@@ -214,12 +209,12 @@ def _encode(pieces: list[tuple[Piece, bytes]]) -> bytes:
 
 
 class ReplicaStore:
-    """Stores copies of output from other nodes. Output that arrives twice is stored only once.
+    """Stores and deduplicates output replicated from other nodes.
 
     Args:
-        directory: the directory of the files. Their names are numbers; later batches have higher numbers. Batches
-            that were handed over have negative numbers, and count as the oldest.
-        max_attempts, max_bytes: how many copies, and how many bytes, are kept. The oldest batch is removed first.
+        directory: holds one file per batch, named by sequence number. Handoff batches have negative numbers and count
+            as the oldest.
+        max_attempts, max_bytes: retention limits. The oldest batch is evicted first.
     """
 
     def __init__(self, directory: Path, max_attempts: int = MAX_ATTEMPTS, max_bytes: int = MAX_BYTES) -> None:
@@ -227,14 +222,12 @@ class ReplicaStore:
         self._max_attempts = max_attempts
         self._max_bytes = max_bytes
         self._replicas: dict[AttemptKey, Replica] = {}
-        self._batches: OrderedDict[int, tuple[int, set[AttemptKey]]] = (
-            OrderedDict()
-        )  # their sizes and attempts
+        self._batches: OrderedDict[int, tuple[int, set[AttemptKey]]] = OrderedDict()  # (size, attempts)
         self._total_bytes = 0
-        self._latest = 0  # the number of the latest batch, without its sign
+        self._latest = 0  # absolute value of the last sequence number
 
     def load(self) -> None:
-        """Find the copies from earlier runs of this node. Delete batches that a crash has interrupted."""
+        """Rebuild the index from disk, deleting batches torn by a crash."""
         self._directory.mkdir(0o700, parents=True, exist_ok=True)
         for number in sorted(
             int(name) for name in os.listdir(self._directory) if name.removeprefix("-").isdecimal()
@@ -249,14 +242,15 @@ class ReplicaStore:
             self._latest = max(self._latest, abs(number))
 
     async def store(self, batch: bytes, *, is_handed_over: bool = False) -> None:
-        """Store a batch. If this node already has all its pieces, do nothing.
+        """Store a batch. No-op if all its pieces are already present.
 
         Args:
-            is_handed_over: store only what fits, and remove it first. It may be older than all other copies.
+            is_handed_over: store only what fits without eviction, and evict it first, since it may be older than every
+                other replica.
 
         Raises:
-            InvalidRequest: this is not a batch.
-            OSError: the disk is full or fails.
+            InvalidRequest: the batch is malformed.
+            OSError: the write failed, for example on a full disk.
         """
         if is_handed_over:
             batch = filter_batch(batch, self._select_fitting(batch))
@@ -264,12 +258,11 @@ class ReplicaStore:
         pieces = _parse(line, len(batch))
         if all(self._has(piece) for piece in pieces):
             return
-        # If the caller gives up, its call is cancelled. The thread still writes the file, so `_add` must record it:
-        # otherwise nothing would ever delete it.
+        # Cancelling the RPC does not stop the writer thread. The file must still be indexed, or it would leak.
         await asyncio.shield(self._write_and_add(batch, pieces, len(line), is_oldest=is_handed_over))
 
     def _select_fitting(self, batch: bytes) -> set[AttemptKey]:
-        """Return the attempts of a batch for which there is room without removing anything."""
+        """Return the attempts in a batch that fit without eviction."""
         line = batch[: batch.find(b"\n") + 1]
         sizes: Counter[AttemptKey] = Counter()
         for piece in _parse(line, len(batch)):
@@ -301,10 +294,10 @@ class ReplicaStore:
         return replica is not None and (piece.stream, piece.start) in replica.locations
 
     def open(self, task_id: int, attempt: int) -> OutputReader:
-        """Return the output of an attempt.
+        """Return a reader for an attempt's output.
 
         Raises:
-            LogsGone: this node has no complete copy.
+            LogsGone: this node has no complete replica.
         """
         replica = self._replicas.get((task_id, attempt))
         if replica is None or not replica.is_complete:
@@ -312,7 +305,7 @@ class ReplicaStore:
         return OutputReader((task_id, attempt), replica.segments, partial(self._locate, replica), None)
 
     def outputs(self) -> Iterator[StoredOutput]:
-        """Yield all complete copies."""
+        """Yield all complete replicas."""
         for key, replica in self._replicas.items():
             if replica.is_complete:
                 yield StoredOutput(key, replica.segments, partial(self._locate, replica))
@@ -331,7 +324,7 @@ class ReplicaStore:
     def _add(
         self, number: int, pieces: list[Piece], offset: int, size_bytes: int, *, is_oldest: bool = False
     ) -> None:
-        """Add the pieces of a batch. The first one begins at ``offset`` in the file."""
+        """Index a batch whose payload starts at file offset ``offset``, then enforce the retention limits."""
         keys = set()
         for piece in pieces:
             key = (piece.task_id, piece.attempt)
@@ -342,7 +335,7 @@ class ReplicaStore:
                 keys.add(key)
                 position = (piece.stream, piece.start)
                 if position not in replica.locations:
-                    # Two nodes may send the same output at once, so the pieces can arrive in any order.
+                    # Two nodes may send the same output concurrently, so pieces can arrive out of order.
                     segments = replica.segments.setdefault(piece.stream, [])
                     insort(segments, Segment(piece.start, piece.size), key=lambda segment: segment.start)
                 replica.locations[position] = (number, offset)
@@ -365,10 +358,10 @@ class ReplicaStore:
 
 
 def _parse(line: bytes, size_bytes: int) -> list[Piece]:
-    """Return the pieces that the first line of a batch lists.
+    """Parse a batch header.
 
     Raises:
-        InvalidRequest: the line is damaged, or the batch does not have this size.
+        InvalidRequest: the header is corrupt or does not match ``size_bytes``.
     """
     try:
         pieces = _PIECES.decode(line)

@@ -1,7 +1,7 @@
-"""Copies the output of attempts to other nodes, soon after the attempts have ended.
+"""Asynchronous replication of task output, shortly after each attempt finishes.
 
-With the copies, the output is on a majority of the voters, like a result. But a result is copied before the end of the
-attempt is reported, and the output is copied afterwards. If the node is lost in between, no other node has the output.
+Like results, output ends up on a majority of the voters. Unlike results, it is replicated *after* the attempt is
+reported, so it is lost if the node is lost within that window.
 """
 
 from __future__ import annotations
@@ -25,24 +25,23 @@ log = logging.getLogger(__name__)
 STORE_LOGS = "/raftd.v1.Scheduler/StoreLogs"
 
 POLL_INTERVAL_S = 1.0
-"""How often to look for new output. All output that has arrived since then is sent together."""
+"""How often to poll for new output, which is then sent in batches."""
 
 STORE_TIMEOUT_S = 10.0
-"""How long another node may take to store 1 MiB."""
+"""The timeout for a peer to store one batch (1 MiB)."""
 
 RETRY_DELAY_S = 5.0
-"""How long to wait after a node could not store a copy."""
+"""The delay before retrying a peer after a failure."""
 
 FLUSH_TIMEOUT_S = 2.0
-"""How long a node that stops may take to copy its latest output."""
+"""The timeout for the final flush at shutdown."""
 
 
 def choose_targets(name: str, voters: Sequence[str]) -> list[str]:
-    """Return the voters that get copies of a node's output, so that the output is on a majority of the voters.
+    """Return the voters that must replicate a node's output for a majority to hold it.
 
-    The choice changes only if the voters change. Each voter sends its output to the next ones in the order of the
-    names, so each voter stores the output of equally many others. For a worker, a hash of its name decides which voter
-    is the first.
+    Placement is stable until the voters change. The voters form a ring sorted by name, and each replicates to its
+    successors, which balances the load. A worker's position on the ring is a hash of its name.
     """
     others = sorted(voter for voter in voters if voter != name)
     if not others:
@@ -54,13 +53,13 @@ def choose_targets(name: str, voters: Sequence[str]) -> list[str]:
 
 
 class OutputReplicator:
-    """Copies the output of this node's attempts to other nodes.
+    """Replicates this node's task output to its target voters.
 
-    If a node is down, it gets its copies later, and no other node gets them instead. Even then, at least one node with
-    the output is left as long as a majority of the voters works.
+    A target that is down catches up later; no other node substitutes for it. Even so, at least one node with the output
+    survives as long as a majority of the voters is up.
 
     Args:
-        outbox: says which output each node has.
+        outbox: tracks each peer's progress.
         voters: returns the current voters.
         check_s, retry_s: see ``POLL_INTERVAL_S`` and ``RETRY_DELAY_S``.
     """
@@ -79,12 +78,12 @@ class OutputReplicator:
         self._client = client
         self._check_s = check_s
         self._retry_s = retry_s
-        self._inflight: set[int] = set()  # the store ids of the nodes to which output is being sent
+        self._inflight: set[int] = set()  # store ids with a transfer in progress
         self._retry_at_s: dict[int, float] = {}
         self._failures: dict[int, str] = {}
 
     async def run(self) -> None:
-        """Copy output whenever another node lacks some, until cancelled."""
+        """Replicate to lagging targets until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
                 for watermark_ns, nodes in self._find_lagging():
@@ -92,7 +91,7 @@ class OutputReplicator:
                 await asyncio.sleep(until_next_multiple_s(self._check_s))
 
     async def finish(self) -> None:
-        """Copy the latest output before this node stops. Give up after ``FLUSH_TIMEOUT_S``."""
+        """Flush pending output at shutdown, for at most ``FLUSH_TIMEOUT_S``."""
         with suppress(TimeoutError):
             async with asyncio.timeout(FLUSH_TIMEOUT_S):
                 await asyncio.gather(
@@ -100,9 +99,9 @@ class OutputReplicator:
                 )
 
     async def replicate_to_quorum(self) -> None:
-        """Wait until a majority of the voters has all output of this worker.
+        """Replicate until a majority of the voters have all of this worker's output.
 
-        A worker that ends for good cannot send copies later. So if a voter fails, all others get them.
+        A worker that leaves permanently cannot retry later, so if one target fails, it falls back to all voters.
         """
         while not self._outbox.is_empty:
             voters = self._voters()
@@ -114,10 +113,10 @@ class OutputReplicator:
             await asyncio.sleep(0 if lagging else self._check_s / 10)
 
     def _find_lagging(self, *, all_voters: bool = False) -> list[tuple[int, list[RemoteNode]]]:
-        """Return the nodes that lack output, grouped by ``Outbox.watermark_ns``: the nodes of a group lack the same.
+        """Return the lagging peers that are ready for a transfer, grouped by watermark so that they share batches.
 
         Args:
-            all_voters: whether to look at all voters, and not only at those of ``choose_targets``.
+            all_voters: consider every voter, not just those from ``choose_targets``.
         """
         if self._outbox.is_empty:
             return []
@@ -133,7 +132,7 @@ class OutputReplicator:
         return list(groups.items())
 
     async def _send(self, watermark_ns: int, nodes: list[RemoteNode]) -> None:
-        """Send all output after ``watermark_ns`` to these nodes. If a node fails to store a batch, send it no more now."""
+        """Send all output after the watermark to these peers. A peer that fails is skipped for this round."""
         store_ids = {node.store_id for node in nodes}
         self._inflight |= store_ids
         try:
@@ -157,7 +156,7 @@ class OutputReplicator:
         self._retry_at_s[node.store_id] = asyncio.get_running_loop().time() + self._retry_s
 
     async def _store(self, node: RemoteNode, request: bytes) -> bool:
-        """Store a batch on another node. Return whether this succeeded."""
+        """Send one batch to a peer, and return whether it was stored."""
         try:
             await self._client.unary(node, STORE_LOGS, request, STORE_TIMEOUT_S, Purpose.LOGS)
         except (RaftdError, RpcFailed) as failure:

@@ -1,20 +1,20 @@
-"""The output of attempts: the beginning and the end of stdout and stderr, in files below ``<data>/attempts``.
+"""Local storage for task output: the head and tail of stdout and stderr, in files under ``<data>/attempts``.
 
-A stream is cut into segments. The first segment stays. Of the others only the newest two stay, so a long output loses
-its middle. An attempt that writes nothing has no files.
+Each stream is split into segment files. Rotation retains the first segment and the newest two, so long output is
+truncated in the middle. An attempt with no output has no files.
 
-There is no index: it would cost another write for each attempt, and after a crash it could disagree with the files.
-So the files themselves record all that must survive a restart, and ``OutputStore.load`` reads it from the directory:
+There is no index file, which would cost an extra write per attempt and could be inconsistent after a crash. All
+persistent state is encoded in file metadata instead, and ``OutputStore.load`` recovers it by scanning the directory:
 
-    fact                                     where it is recorded
-    ---------------------------------------  ------------------------------------------------------------------------
-    the position of a segment in its stream  the name of its file: ``t17.2.stdout.524288`` (``OutputStore.path``)
-    the attempt has ended                    the last file of each stream is read-only (``OutputStore._add``)
-    the order in which the attempts ended    the modification time of these files, which only rises (``FinishedOutput``)
-    a client still needs all of the output   a stream has more than three segments, and no file is read-only
-    what another node has a copy of          the modification time of ``copied-to-STORE_ID`` (``batches.Outbox``)
+    state                            encoding
+    -------------------------------  ----------------------------------------------------------------
+    a segment's stream offset        the file name: ``t17.2.stdout.524288`` (``OutputStore.path``)
+    the attempt has finished         each stream's last file is read-only (``OutputStore._add``)
+    completion order                 those files' strictly increasing mtimes (``FinishedOutput``)
+    a client still needs all output  a stream has more than three segments, and no file is read-only
+    a peer's replication progress    the mtime of ``copied-to-STORE_ID`` (``replicas.Outbox``)
 
-If the node crashes before it has marked an attempt as ended, the next start does that, as if it had ended just then.
+Attempts that were still running at a crash are marked finished at the next startup.
 """
 
 from __future__ import annotations
@@ -53,19 +53,18 @@ _MAX_LINE_BYTES = 4096
 MAX_ATTEMPTS = 10_000
 MAX_BYTES = 256 * 1024 * 1024
 CLIENT_TIMEOUT_S = 600.0
-"""How long a program waits for a client that does not read its complete output.
+"""How long a disconnected client of a ``CompleteOutput`` may block the program.
 
-If a client is stopped with Ctrl-Z, gRPC closes its connection after about 80 s, because the client answers no pings.
-And a machine may sleep or be without a network for some minutes.
+The timeout is generous because gRPC drops a client that was suspended with Ctrl-Z after about 80 s of missed pings, and
+a client machine may be asleep or offline for several minutes.
 """
 
 MAX_UNREAD_OUTPUTS = 1_000
 UNREAD_FACTOR = 4
-"""After its end, an attempt's complete output waits for its client. At most 1,000 of them wait without a reader, and
-their size is at most four times the limit of a single one."""
+"""Limits on finished ``CompleteOutput`` buffers with no reader: count, and total size in per-attempt limits."""
 
 RESERVED_BYTES = 1024 * 1024 * 1024
-"""Complete outputs do not use the last part of the disk."""
+"""Free disk space that ``CompleteOutput`` buffers must leave untouched."""
 
 _NAME = re.compile(r"t([0-9]+)\.([0-9]+)\.(stdout|stderr)(?:\.([0-9]+))?")
 
@@ -75,11 +74,11 @@ AttemptKey = tuple[int, int]
 
 @dataclass(slots=True)
 class Segment:
-    """A part of a stream.
+    """A contiguous byte range of a stream.
 
     Attributes:
-        start: the position of its first byte in the stream.
-        size: its size in bytes. 0 only if it marks the end of a stream whose last bytes could not be written.
+        start: the offset in the stream.
+        size: the length in bytes; 0 only for the end-of-stream marker that follows a failed final write.
     """
 
     start: int
@@ -87,25 +86,24 @@ class Segment:
 
     @property
     def end(self) -> int:
-        """The position after its last byte."""
+        """The exclusive end offset."""
         return self.start + self.size
 
 
 SegmentPath = Callable[[int], Path]
-"""Returns the file of the segment that starts at a position."""
+"""Maps a segment's start offset to its file."""
 
 
 class SegmentWriter:
-    """Writes a stream to segments. Of a long stream, only the beginning and the end are kept.
+    """Writes a stream to rotating segment files, retaining only the head and tail.
 
     Args:
-        get_path: returns the file of a segment.
-        limit_bytes: the size of all files together.
-        segments: what an earlier run of this node has written.
+        limit_bytes: the maximum total size on disk.
+        segments: segments recovered from a previous run.
 
     Attributes:
-        segments: the segments on disk, in order. Readers use this same list.
-        position: the length of the stream so far, including the parts that were dropped.
+        segments: the segments on disk, in order. Readers share this list.
+        position: the stream length so far, including dropped bytes.
     """
 
     __slots__ = ("_fd", "_get_path", "_limit", "_retain_from", "position", "segments")
@@ -121,7 +119,7 @@ class SegmentWriter:
         self._fd = -1
 
     def retain_from(self, position: float) -> None:
-        """Keep everything from this position on, even if it is more than ``limit_bytes``; infinity ends this."""
+        """Retain everything from ``position`` on, even beyond ``limit_bytes``. Infinity restores normal rotation."""
         self._retain_from = position
         self._remove_middle()
 
@@ -129,8 +127,7 @@ class SegmentWriter:
         """Append to the stream.
 
         Raises:
-            OSError: a part of the data was not written. Later calls can succeed, for example when the disk has space
-                again.
+            OSError: some data was dropped. Later writes may succeed, for example once disk space is freed.
         """
         start = 0
         while start < len(data):
@@ -147,13 +144,13 @@ class SegmentWriter:
             self._remove_middle()
 
     def close(self) -> None:
-        """Finish the stream.
+        """Close the stream.
 
-        If the last write failed, for example on a full disk, the files end before the stream does. Then add an empty
-        segment. The name of its file contains the position at which the stream ends.
+        If the last write failed, the files are shorter than the stream. An empty marker segment then records the true
+        length in its file name.
 
         Raises:
-            OSError: that empty segment cannot be created.
+            OSError: the marker cannot be created.
         """
         self._close_segment()
         if self.position > (self.segments[-1].end if self.segments else 0):
@@ -165,11 +162,7 @@ class SegmentWriter:
             self._get_path(self.segments.pop(1).start).unlink(missing_ok=True)
 
     def _append(self, data: bytes, start: int) -> tuple[int, bool]:
-        """Write the part of the data that belongs to the current segment.
-
-        Returns:
-            The size of that part, and whether the segment is then complete.
-        """
+        """Write as much of ``data[start:]`` as fits in the current segment. Returns the same as ``_split``."""
         if self._fd < 0:
             flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
             self._fd = os.open(self._get_path(self.position), flags, 0o600)
@@ -182,7 +175,7 @@ class SegmentWriter:
         return size, is_full
 
     def _close_segment(self) -> None:
-        """Close the current segment, and remove it if it is empty."""
+        """Close the current segment, deleting it if it is empty."""
         if self._fd < 0:
             return
         os.close(self._fd)
@@ -191,10 +184,9 @@ class SegmentWriter:
             self._get_path(self.segments.pop().start).unlink(missing_ok=True)
 
     def _split(self, data: bytes, start: int) -> tuple[int, bool]:
-        """Return how much of the data belongs to the current segment, and whether the segment is then complete.
+        """Return how many bytes fit in the current segment, and whether they fill it.
 
-        A full segment still gets the rest of its last line. So ``write`` removes only whole lines when it later deletes
-        a segment.
+        A full segment is extended to the next line break, so that rotation drops only whole lines.
         """
         slack = min(_MAX_LINE_BYTES, self._limit // 16)
         capacity = self._limit // (2 if len(self.segments) == 1 else 2 * _TAIL_SEGMENTS) - slack
@@ -210,16 +202,16 @@ class SegmentWriter:
 
 
 SegmentMap = Mapping[str, list[Segment]]
-"""The segments of each stream that are on disk."""
+"""The on-disk segments by stream name."""
 
 
 class FinishedOutput(NamedTuple):
-    """The output of an attempt that has ended.
+    """A finished attempt's output.
 
     Attributes:
-        kept: its segments; they do not change any more.
-        ended_ns: the latest modification time of its files, in ns since 1970. If another attempt ended later, its value
-            is higher, even if the clock was set back.
+        segments: the segments, which are now immutable.
+        ended_ns: the files' latest mtime, in nanoseconds since the epoch. Strictly increasing in completion order, even
+            if the clock steps backwards.
     """
 
     segments: SegmentMap
@@ -227,7 +219,7 @@ class FinishedOutput(NamedTuple):
 
 
 class AttemptOutput:
-    """The output of a running attempt; ``OutputStore.begin`` creates it. It costs little until something is written."""
+    """The output sink for a running attempt, created by ``OutputStore.begin``. Files are opened lazily."""
 
     __slots__ = (
         "_changed",
@@ -251,41 +243,41 @@ class AttemptOutput:
         self._tails: dict[str, bytes] = {}
         self._failed = False
         self._changed: asyncio.Event | None = None
-        self._quota_bytes = 0  # how many more bytes may be written before _on_exceeded is called
+        self._quota_bytes = 0  # bytes remaining until _on_exceeded is called
         self._on_exceeded: Callable[[], object] | None = None
 
     @property
     def segments(self) -> SegmentMap:
-        """The segments of each stream on disk. While the attempt writes, new segments are added to these lists."""
+        """A live view of each stream's on-disk segments."""
         return {stream: self._writer(stream).segments for stream in STREAMS}
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing was written so far."""
+        """Whether nothing has been written."""
         return not any(writer.position for writer in self._writers.values())
 
     @property
     def is_full(self) -> bool:
-        """Whether the program must wait for its client. See ``CompleteOutput``."""
+        """Whether backpressure applies. See ``CompleteOutput``."""
         return False
 
     def pause_if_full(self, callback: Callable[[], None]) -> bool:
-        """Return whether raftd must not read more output now, so that the program waits. See ``CompleteOutput``.
+        """Return whether the caller must stop reading the program's pipes. See ``CompleteOutput``.
 
-        If so, call ``callback`` once, when this may have changed, or the attempt has ended.
+        If so, ``callback`` is called once, when space may be available or the attempt finishes.
         """
         return False
 
     def reading(self) -> AbstractContextManager[None]:
-        """Return a context manager for the time in which the client of ``CompleteOutput`` reads."""
+        """Register a reader for the duration of the block. See ``CompleteOutput``."""
         return nullcontext()
 
     def set_quota(self, limit_bytes: int, callback: Callable[[], object]) -> None:
-        """Call ``callback`` once, as soon as both streams together are longer than ``limit_bytes``."""
+        """Call ``callback`` once, when the combined size of both streams exceeds ``limit_bytes``."""
         self._quota_bytes, self._on_exceeded = limit_bytes, callback
 
     def write(self, stream: str, data: bytes) -> None:
-        """Append output to a stream. If it cannot be written to disk, log that and go on."""
+        """Append to a stream. Disk errors are logged, not raised."""
         self._tails[stream] = (self.tail(stream) + data[-STDOUT_RESULT_BYTES:])[-STDOUT_RESULT_BYTES:]
         try:
             self._writer(stream).write(data)
@@ -299,15 +291,15 @@ class AttemptOutput:
             callback()
 
     def is_over_limit(self, stream: str) -> bool:
-        """Return whether this stream is longer than the limit, so that only a part of it is kept."""
+        """Return whether this stream exceeds the retention limit and is being truncated."""
         return stream in self._writers and self._writers[stream].position > self._limit
 
     def tail(self, stream: str) -> bytes:
-        """Return the last 4 KiB of a stream, also if they could not be written to disk."""
+        """Return a stream's last 4 KiB, from memory, so that disk errors do not affect it."""
         return self._tails.get(stream, b"")
 
     def end(self) -> None:
-        """Finish the files of stdout and stderr."""
+        """Close both streams and wake any readers."""
         for writer in self._writers.values():
             try:
                 writer.close()
@@ -319,7 +311,7 @@ class AttemptOutput:
         self._finalize()
 
     def _finalize(self) -> None:
-        """Let the store keep the output like that of other attempts that have ended."""
+        """Hand the output to the store for normal retention."""
         self._store.on_ended(self)
 
     def _writer(self, stream: str) -> SegmentWriter:
@@ -330,7 +322,7 @@ class AttemptOutput:
         return writer
 
     async def changed(self) -> None:
-        """Wait until there is more output, or the attempt has ended."""
+        """Wait until more output arrives or the attempt finishes."""
         if self.ended:
             return
         if self._changed is None or self._changed.is_set():
@@ -338,23 +330,23 @@ class AttemptOutput:
         await self._changed.wait()
 
     def _log_failure(self, error: OSError) -> None:
-        """Log the first error only. The task goes on without this part of its output."""
+        """Log only the first write error. The task keeps running, and the affected output is lost."""
         if not self._failed:
             self._failed = True
             log.warning("dropping output of t%d, attempt %d: %s", *self.key, error)
 
 
 class CompleteOutput(AttemptOutput):
-    """The output of an attempt whose client wants all of it (``TaskSpec.complete_output``).
+    """Lossless output for a client that requested all of it (``TaskSpec.complete_output``).
 
-    What the client has not confirmed stays on disk, also after the attempt has ended. If it reaches a limit, the
-    program waits for the client, as with a pipe.
+    Output is buffered on disk until the client acknowledges it, even after the attempt finishes. A full buffer blocks
+    the program, as a pipe would (backpressure).
 
-    The client is gone if it has not read for ``CLIENT_TIMEOUT_S``. Then the program does not wait any more, and only
-    the beginning and the end are kept. If the client comes back, everything from then on is kept again.
+    A client that is absent for ``CLIENT_TIMEOUT_S`` is dropped: the program is unblocked, and only the head and tail
+    are retained. If the client reconnects, lossless buffering resumes from that point.
 
     Args:
-        found: the output that an earlier run of this node has left; the attempt has ended with that run.
+        on_disk: segments recovered after a node restart, which implies that the attempt has finished.
     """
 
     __slots__ = (
@@ -383,7 +375,7 @@ class CompleteOutput(AttemptOutput):
         self._waiters: list[Callable[[], None]] = []
         self._timer: asyncio.TimerHandle | None = None
         for stream, segments in on_disk.items():
-            # The first segment always stays. The client has confirmed what is missing after it.
+            # The first segment is always retained, so a gap after it covers acknowledged output.
             if len(segments) > 1 and segments[1].start > segments[0].end:
                 self._confirmed[stream] = segments[1].start
             self._writers[stream] = SegmentWriter(partial(store.path, key, stream), limit_bytes, segments)
@@ -393,7 +385,7 @@ class CompleteOutput(AttemptOutput):
 
     @property
     def unread_bytes(self) -> int:
-        """How much the client has not confirmed. Output that could not be written to disk does not count."""
+        """The number of unacknowledged bytes, excluding output that could not be written to disk."""
         return sum(
             max(writer.segments[-1].end - self._confirmed[stream], 0)
             for stream, writer in self._writers.items()
@@ -402,24 +394,24 @@ class CompleteOutput(AttemptOutput):
 
     @property
     def has_reader(self) -> bool:
-        """Whether a client reads it now."""
+        """Whether a client is currently connected."""
         return self._reader_count > 0
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a client reads it now, or may come back to read it."""
+        """Whether a client is connected or may reconnect."""
         return self.has_reader or not self._is_released
 
     @property
     def is_full(self) -> bool:
-        """Whether the program must wait for the client."""
+        """Whether the program must block until the client catches up."""
         unread_bytes = self.unread_bytes if self._has_client else 0
         return unread_bytes >= self._store.unread_limit_bytes or (
             unread_bytes > self._limit and self._store.disk_is_nearly_full()
         )
 
     def is_over_limit(self, stream: str) -> bool:
-        """Return whether only a part of this stream is kept."""
+        """Return whether this stream is being truncated."""
         return not self._has_client and super().is_over_limit(stream)
 
     def pause_if_full(self, callback: Callable[[], None]) -> bool:
@@ -433,7 +425,7 @@ class CompleteOutput(AttemptOutput):
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """During the ``with`` block, the client reads, or will do so when it has time."""
+        """Register a reader for the duration of the block. This suspends the client timeout, however slow it is."""
         self._reader_count += 1
         if self._timer is not None:
             self._timer.cancel()
@@ -449,7 +441,7 @@ class CompleteOutput(AttemptOutput):
                 self._start_client_timer()
 
     def confirm(self, positions: Mapping[str, int]) -> None:
-        """Record up to which position of each stream the client has the output, and remove what it does not need."""
+        """Record the client's acknowledged offset for each stream, and delete segments that are no longer needed."""
         for stream, writer in self._writers.items():
             confirmed = min(max(positions[stream], self._confirmed[stream]), writer.position)
             self._confirmed[stream] = confirmed
@@ -458,23 +450,23 @@ class CompleteOutput(AttemptOutput):
         self._finalize()
 
     def release(self) -> None:
-        """Never let the program wait for the client again, because the client has ended. Idempotent.
+        """Disable backpressure permanently because the client has exited. Idempotent.
 
-        Keep the output as long as there is room: a user whose terminal was closed may still fetch it.
+        Output is still buffered while it fits, so that a user whose terminal was closed can fetch it later.
         """
         self._is_released = True
         if self.is_full:
             self.drop_client()
 
     def drop_client(self) -> None:
-        """Stop waiting for the client."""
+        """Stop buffering for the client and fall back to normal rotation."""
         self._has_client = False
         for writer in self._writers.values():
             writer.retain_from(math.inf)
         self._finalize()
 
     def _finalize(self) -> None:
-        """Let the program go on. If the attempt has ended and the client has everything, keep only the usual parts."""
+        """Resume paused pipe readers, and switch to normal retention once finished output is no longer awaited."""
         callbacks, self._waiters = self._waiters, []
         for callback in callbacks:
             callback()
@@ -503,11 +495,11 @@ class CompleteOutput(AttemptOutput):
 
 
 Locator = Callable[[str, int], tuple[Path, int]]
-"""Returns the file of a segment and its position in this file, given the stream and the start of the segment."""
+"""Maps (stream, segment start) to (file, offset in the file)."""
 
 
 class OutputReader:
-    """Reads the output of one attempt, also while it runs; ``OutputStore.open`` creates it."""
+    """Reads a running or finished attempt's output. Created by ``OutputStore.open`` and ``ReplicaStore.open``."""
 
     def __init__(
         self, key: AttemptKey, segment_map: SegmentMap, locate: Locator, output: AttemptOutput | None
@@ -519,26 +511,26 @@ class OutputReader:
 
     @property
     def ended(self) -> bool:
-        """Whether the output is complete."""
+        """Whether the attempt has finished, so that no more output will arrive."""
         return self._output is None or self._output.ended
 
     def end(self, stream: str) -> int:
-        """Return the position after the last byte of a stream that is on disk."""
+        """Return the end offset of a stream's data on disk."""
         segments = self._segments.get(stream)
         return segments[-1].end if segments else 0
 
     def read(self, stream: str, offset: int, limit_bytes: int = 65_536) -> tuple[int, bytes]:
-        """Read ``stdout`` or ``stderr``, starting at a position.
+        """Read ``stdout`` or ``stderr`` from ``offset``.
 
         Returns:
-            The position of the data, and the data, which is empty at the current end of the stream. The position is
-            higher than ``offset`` if the output between the two was dropped.
+            (actual offset, data). The actual offset is greater than ``offset`` if output was dropped in between. The
+                data is empty at the current end of the stream.
 
         Raises:
-            LogsGone: the output has been removed meanwhile.
+            LogsGone: the output has been evicted.
         """
         segments = self._segments.get(stream, ())
-        # A complete output can have thousands of segments. An empty one counts as one byte, so that it is found.
+        # A CompleteOutput can have thousands of segments. Count an empty marker as one byte so that bisection finds it.
         number = bisect_right(segments, offset, key=lambda item: item.start + max(item.size, 1))
         if number == len(segments):
             return offset, b""
@@ -558,30 +550,28 @@ class OutputReader:
             ) from None
 
     def reading(self) -> AbstractContextManager[None]:
-        """Return a context manager for the client that wants the complete output. See ``CompleteOutput.reading``."""
+        """Register as the consumer of lossless output. See ``CompleteOutput.reading``."""
         return nullcontext() if self._output is None else self._output.reading()
 
     async def changed(self) -> None:
-        """Wait until there is more to read, or the attempt has ended.
+        """Wait until more output arrives or the attempt finishes.
 
-        First read until there is no more data, then check ``ended``, then call this method. Do not await anything else
-        between these steps: this method does not report output that arrived before the call.
+        This is edge-triggered. To avoid a lost wakeup, read until no data is left, check ``ended``, and call this
+        method with no ``await`` in between.
         """
         if self._output is not None:
             await self._output.changed()
 
 
 class OutputStore:
-    """The output of attempts, in the files of one directory.
+    """Stores the output of this node's attempts in one directory.
 
     Args:
-        directory: the directory of the files.
-        limit_bytes: how much of one stream of one attempt is kept.
-        max_attempts, max_bytes: how many ended attempts, and how many bytes of their output, are kept. The oldest output
-            is removed first.
-        unread_limit_bytes: how much of a complete output may wait for its client before the program waits, too.
-        client_timeout_s: after this time without a reader, the client of a complete output is gone.
-        free_bytes: returns the free space of the disk.
+        limit_bytes: the retention limit per stream and attempt.
+        max_attempts, max_bytes: retention limits for all finished attempts. The oldest output is evicted first.
+        unread_limit_bytes: how much a ``CompleteOutput`` buffers before it blocks the program.
+        client_timeout_s: see ``CLIENT_TIMEOUT_S``.
+        free_bytes: returns the free disk space.
     """
 
     def __init__(
@@ -603,18 +593,13 @@ class OutputStore:
         self._max_attempts = max_attempts
         self._max_bytes = max_bytes
         self._running: dict[AttemptKey, AttemptOutput] = {}
-        self._ended: OrderedDict[AttemptKey, FinishedOutput] = OrderedDict()  # in the order of `ended_ns`
-        self._silent: OrderedDict[AttemptKey, None] = (
-            OrderedDict()
-        )  # ended attempts that have written nothing
+        self._ended: OrderedDict[AttemptKey, FinishedOutput] = OrderedDict()  # sorted by `ended_ns`
+        self._silent: OrderedDict[AttemptKey, None] = OrderedDict()  # finished attempts with no output
         self._total_bytes = 0
-        self._latest_ns = 0  # the latest modification time of all files
+        self._latest_ns = 0  # the highest mtime of any file
 
     def load(self) -> None:
-        """Find the output from earlier runs of this node.
-
-        If an attempt was still running when the node stopped, treat its output as if the attempt had ended just now.
-        """
+        """Rebuild the index from disk. Attempts that were running when the node stopped are marked finished now."""
         self.directory.mkdir(0o700, parents=True, exist_ok=True)
         recovered: dict[AttemptKey, dict[str, list[Segment]]] = {}
         mtimes: dict[AttemptKey, int] = {}
@@ -642,7 +627,7 @@ class OutputStore:
         self._evict_oldest()
 
     def begin(self, task_id: int, attempt: int, *, complete: bool = False) -> AttemptOutput:
-        """Create the output of an attempt that is about to run."""
+        """Create the output sink for an attempt that is about to start."""
         key = (task_id, attempt)
         self._remove(key)
         output = (CompleteOutput if complete else AttemptOutput)(self, key, self._limit)
@@ -650,10 +635,10 @@ class OutputStore:
         return output
 
     def open(self, task_id: int, attempt: int) -> OutputReader:
-        """Return the output of an attempt that runs or ran on this node.
+        """Return a reader for a local attempt's output.
 
         Raises:
-            LogsGone: this node has no output of this attempt.
+            LogsGone: this node has no output for the attempt.
         """
         key = (task_id, attempt)
         running = self._running.get(key)
@@ -668,42 +653,36 @@ class OutputStore:
         return OutputReader(key, segments, partial(self.locate, key), running)
 
     def locate(self, key: AttemptKey, stream: str, start: int) -> tuple[Path, int]:
-        """Return the file of a segment, and its position in this file."""
+        """Return a segment's file and its offset in that file."""
         return self.path(key, stream, start), 0
 
     def is_silent(self, task_id: int, attempt: int) -> bool:
-        """Return whether an attempt has run on this node, and has ended without any output."""
+        """Return whether an attempt finished on this node without writing any output."""
         return (task_id, attempt) in self._silent
 
     def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
-        """Record up to which position of each stream a client has the complete output of an attempt.
-
-        If the output is not complete any more, there is nothing to do.
-        """
+        """Record a client's acknowledged offsets. No-op unless the output is still buffered as a ``CompleteOutput``."""
         output = self._running.get((task_id, attempt))
         if isinstance(output, CompleteOutput):
             output.confirm({STDOUT: stdout_bytes, STDERR: stderr_bytes})
 
     def release(self, task_id: int, attempt: int) -> None:
-        """Record that the client of a complete output reads no more; see ``CompleteOutput.release``."""
+        """Record that a client has stopped reading. See ``CompleteOutput.release``."""
         output = self._running.get((task_id, attempt))
         if isinstance(output, CompleteOutput):
             output.release()
 
     @property
     def unread(self) -> list[CompleteOutput]:
-        """The complete outputs of ended attempts that their clients do not have yet. They are not copied until then."""
+        """Finished outputs that are still buffered for their clients. They are not replicated until consumed."""
         return [item for item in self._running.values() if isinstance(item, CompleteOutput) and item.ended]
 
     def disk_is_nearly_full(self) -> bool:
-        """Return whether the rest of the disk is needed for other things, such as the log."""
+        """Return whether the remaining disk space is reserved for other data, such as the Raft log."""
         return self._free_bytes(self.directory) < RESERVED_BYTES
 
     def on_unread(self) -> None:
-        """Limit the output that waits for clients after its attempt has ended.
-
-        Give up the clients that do not read now, the oldest first, until the others are within the limits.
-        """
+        """Enforce the limits on finished, unread output by dropping disconnected clients, oldest first."""
         waiting = [output for output in self.unread if not output.has_reader]
         total_bytes = sum(output.unread_bytes for output in waiting)
         while len(waiting) > MAX_UNREAD_OUTPUTS or total_bytes > UNREAD_FACTOR * self.unread_limit_bytes:
@@ -712,9 +691,9 @@ class OutputStore:
             oldest.drop_client()
 
     def on_ended(self, output: AttemptOutput) -> None:
-        """Keep the output of an attempt that has ended; ``AttemptOutput.end`` calls this."""
+        """Move a finished attempt's output to normal retention. Called by ``AttemptOutput.end``."""
         self._running.pop(output.key, None)
-        if output.is_empty:  # thousands of attempts without output must not displace the output of others
+        if output.is_empty:  # tracked separately, so that thousands of silent attempts evict no real output
             self._silent[output.key] = None
             if len(self._silent) > self._max_attempts:
                 self._silent.popitem(last=False)
@@ -722,10 +701,10 @@ class OutputStore:
         self._add(output.key, {stream: segments for stream, segments in output.segments.items() if segments})
 
     def _add(self, key: AttemptKey, segment_map: SegmentMap) -> None:
-        """Keep the output of an attempt that has ended, and make the last file of each stream read-only.
+        """Index a finished output, and mark it on disk by making each stream's last file read-only.
 
-        These files get a later modification time than all others, even if the clock was set back. ``load`` sorts by
-        these times. So the oldest output is removed first, also after a restart.
+        Those files get a strictly increasing mtime, even if the clock steps backwards. ``load`` sorts by it, so the
+        eviction order survives restarts.
         """
         self._latest_ns = max(self._latest_ns + 1, time.time_ns())
         for stream, segments in segment_map.items():
@@ -739,11 +718,11 @@ class OutputStore:
 
     @property
     def latest_ended_ns(self) -> int:
-        """The highest ``ended_ns`` of all output; 0 if there is none."""
+        """The highest ``ended_ns``; 0 if there is no finished output."""
         return self._ended[next(reversed(self._ended))].ended_ns if self._ended else 0
 
     def ended_after(self, ended_ns: int) -> list[tuple[AttemptKey, FinishedOutput]]:
-        """Return the output with a higher ``ended_ns`` than this, in the order in which the attempts ended."""
+        """Return the outputs that finished after ``ended_ns``, oldest first."""
         newer = []
         for key in reversed(self._ended):
             if self._ended[key].ended_ns <= ended_ns:
@@ -752,7 +731,7 @@ class OutputStore:
         return newer[::-1]
 
     def path(self, key: AttemptKey, stream: str, start: int) -> Path:
-        """Return the file of a segment: ``t17.2.stdout`` for the first one, ``t17.2.stdout.524288`` for a later one."""
+        """Return a segment's path: ``t17.2.stdout`` for the first segment, ``t17.2.stdout.524288`` for a later one."""
         name = f"t{key[0]}.{key[1]}.{stream}"
         return self.directory / (f"{name}.{start}" if start else name)
 
@@ -775,7 +754,7 @@ def _total_size(segment_map: SegmentMap) -> int:
 
 
 def _parse_name(name: str) -> tuple[AttemptKey, str, int] | None:
-    """Parse a file name into attempt, stream and the position of the first byte; None for another kind of file."""
+    """Parse a segment file name into (attempt, stream, start offset). Return None for other files."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None
@@ -784,13 +763,13 @@ def _parse_name(name: str) -> tuple[AttemptKey, str, int] | None:
 
 
 def last_lines(stdout: bytes, stderr: bytes, limit: int) -> bytes:
-    """Return the last lines of both streams, together at most `limit` bytes. Those of stderr come last."""
+    """Return the last lines of stdout followed by those of stderr, at most ``limit`` bytes in total."""
     errors = _tail_lines(stderr, limit // 2 if stdout else limit)
     return _tail_lines(stdout, limit - len(errors)) + errors
 
 
 def _tail_lines(data: bytes, limit: int) -> bytes:
-    """Return the last whole lines of some output that fit into the limit, or the end of a line that is longer."""
+    """Return the last whole lines that fit in ``limit``, or the tail of a single overlong line."""
     if len(data) <= limit:
         return data
     end = data[len(data) - limit :]
@@ -798,9 +777,9 @@ def _tail_lines(data: bytes, limit: int) -> bytes:
 
 
 def last_line(stderr: bytes) -> str:
-    """Return the last line with any text, because that line usually says why a program has failed.
+    """Return the last non-blank line, which usually explains a failure, or an empty string.
 
-    The line has no escape sequences or control characters, and at most 200 characters. It is empty if no line has text.
+    Escape sequences and control characters are stripped, and the line is truncated to 200 characters.
     """
     for line in reversed(_ESCAPE_SEQUENCE.sub("", stderr.decode("utf-8", "replace")).splitlines()):
         text = " ".join("".join(char if char.isprintable() else " " for char in line).split())

@@ -1,6 +1,6 @@
-"""The calls that a node makes to other nodes, over gRPC, and the simulated cuts between nodes.
+"""The client side of node-to-node gRPC, and network partition injection.
 
-The answering side of each call does not belong here but in ``raftd.services``. ``protos/`` describes the messages.
+The server side is in ``raftd.services``, and the messages are defined in ``protos/``.
 
-Read ``raft_sender`` first, then ``caller`` for all calls that are not Raft's.
+Start with ``raft_sender`` for Raft traffic, then ``peer_client`` for all other RPCs.
 """

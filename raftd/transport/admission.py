@@ -1,8 +1,8 @@
-"""Decides whether the sender of a call belongs to this cluster.
+"""Peer admission: checks that an RPC's sender belongs to this cluster.
 
-Only what is certainly wrong is refused, for example a message from another cluster. A sender that this node does not
-know as a member is accepted. This node's log may be old, and the sender may have become a member since. The cluster may
-need both this node and the sender for a majority (the paper, §6).
+Only senders that are definitely invalid, such as nodes from another cluster, are rejected. Unknown senders are
+accepted: this node's log may be stale, and a quorum may need both this node and a member that it has not yet heard of
+(Raft paper §6).
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ STALE_COPY_HINT = (
 
 
 class StoreDirectory(Protocol):
-    """The stores (data directories of nodes) that this node knows, from its applied state."""
+    """Looks up stores (node data directories) in this node's applied state."""
 
     def name_of(self, store_id: NodeId) -> str:
-        """Return the name of the member with this store id; empty if there is none."""
+        """Return the member name for a store id, or an empty string."""
 
     def is_removed(self, store_id: NodeId) -> bool:
-        """Return whether the store was removed from the cluster; it can never come back."""
+        """Return whether the store was permanently removed from the cluster."""
 
 
 class LogOnce:
-    """Logs each message once, so that a peer that tries again and again does not fill the log."""
+    """Deduplicates log messages, so that a retrying peer cannot flood the log."""
 
     def __init__(self) -> None:
         self._reasons: set[str] = set()
@@ -51,7 +51,7 @@ class LogOnce:
 
 
 class Admission:
-    """Checks the senders of calls."""
+    """Validates peer identities."""
 
     def __init__(self, local: LocalNode, stores: StoreDirectory) -> None:
         self._local = local
@@ -59,14 +59,14 @@ class Admission:
         self._log = LogOnce()
 
     def check(self, sender: CallerIdentity, *, require_store_id: bool) -> None:
-        """Refuse a sender that does not belong to the cluster.
+        """Reject a sender that does not belong to the cluster.
 
         Args:
-            require_store_id: whether the call must contain this node's store id. The id may be missing in a call that is
-                meant for the leader, whichever node leads.
+            require_store_id: whether the RPC must name this node's store id. RPCs addressed to whichever node is the
+                leader may omit it.
 
         Raises:
-            WrongIdentity: the cluster or the store is wrong, or the sender's name and store do not belong together.
+            WrongIdentity: the cluster id or target store is wrong, or the sender's name does not match its store.
             StoreRemoved: the sender was removed from the cluster.
         """
         local, store_id, name = self._local, sender.store_id, sender.name
@@ -85,7 +85,7 @@ class Admission:
         self.check_store(name, store_id)
 
     def check_store(self, name: str, store_id: NodeId) -> None:
-        """Make the part of ``check`` whose result can change while a stream is open."""
+        """Run the checks whose result can change while a stream is open."""
         if self._stores.is_removed(store_id):
             self._raise(
                 StoreRemoved(
@@ -98,7 +98,7 @@ class Admission:
             self.reject(f"{name} uses store {hex_id(store_id)}, which is the store of {member}")
 
     def log_if_unknown(self, name: str, store_id: NodeId, member_store_id: NodeId) -> None:
-        """Log once if the sender's store belongs to no known member. ``member_store_id`` is that of the member of this name."""
+        """Log once if the sender is not a known member. ``member_store_id`` is the store registered for ``name``."""
         if self._stores.name_of(store_id):
             return
         detail = f"; the member of that name is store {hex_id(member_store_id)}" if member_store_id else ""
@@ -109,11 +109,11 @@ class Admission:
         )
 
     def reject(self, reason: str) -> Never:
-        """Refuse a sender; log each reason once."""
+        """Raise ``WrongIdentity``, logging each reason once."""
         self._raise(WrongIdentity(reason, try_="check which data directory each node uses"))
 
     def reject_stale_copy(self, reason: str) -> Never:
-        """Refuse a sender because its data directory is an old copy."""
+        """Reject a sender whose data directory is a stale copy."""
         self._raise(OldCopy(reason, try_=STALE_COPY_HINT))
 
     def _raise(self, error: RaftdError) -> Never:

@@ -1,6 +1,7 @@
-"""The executor's end of the Attach stream to the leader.
+"""gRPC client for the executor's Attach stream to the leader.
 
-``raftd.executor.attach_loop`` handles the messages, and ``raftd.services.scheduler.attach_stream`` is the other end.
+The protocol logic is in ``raftd.executor.attach_loop``, and the server side in
+``raftd.services.scheduler.attach_stream``.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from raftd.wire.stream import Stream
 
 
 class GrpcAttachStream:
-    """One stream to a leader, on a connection of its own (``raftd.executor.config.GrpcAttachStream``).
+    """Implements ``raftd.executor.config.AttachStream`` on a dedicated connection.
 
-    When the stream has ended, ``send`` and ``receive`` raise a ``RaftdError`` whose type says why, for example
+    Once the stream closes, ``send`` and ``receive`` raise the cause as a typed ``RaftdError``, such as
     ``IncarnationLost``.
 
     Args:
-        check: raises an error if the leader has been proved by a signing key that may not be valid any more.
+        check: raises if the signing key that authenticated the leader may no longer be valid.
     """
 
     def __init__(self, channel: grpc.aio.Channel, metadata: Metadata, check: Callable[[], None]) -> None:
@@ -34,7 +35,7 @@ class GrpcAttachStream:
         self._stream = Stream(SchedulerStub(channel).Attach(metadata=metadata))
 
     async def send(self, message: AttachUp) -> None:
-        """Send one message, and wait if the leader is slow."""
+        """Send one message, subject to flow control."""
         self._check()
         try:
             await self._stream.write(UP.to_message(message))
@@ -42,7 +43,7 @@ class GrpcAttachStream:
             raise wrap_rpc_error(error).error() from None
 
     async def receive(self) -> AttachDown:
-        """Return the next message. Raises ``UnknownFormat`` if this version cannot read it."""
+        """Return the next message. Raises ``UnknownFormat`` if this version cannot decode it."""
         try:
             message = await self._stream.read()
         except grpc.aio.AioRpcError as error:
@@ -51,13 +52,13 @@ class GrpcAttachStream:
         return DOWN.from_message(message)
 
     async def close(self) -> None:
-        """End the stream. Idempotent."""
+        """Close the stream. Idempotent."""
         self._stream.call.cancel()
         await self._channel.close()
 
 
 class GrpcAttachTransport:
-    """Connects the executor to leaders (``raftd.executor.config.GrpcAttachTransport``)."""
+    """Implements ``raftd.executor.config.AttachTransport`` over gRPC."""
 
     def __init__(self, client: PeerClient) -> None:
         self._client = client

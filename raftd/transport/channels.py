@@ -1,6 +1,6 @@
-"""The headers that identify nodes in calls between them, and the options of connections between nodes.
+"""Node identity metadata and gRPC channel options for node-to-node RPCs.
 
-Calls of clients do not have these headers. That is how a node distinguishes them from calls of other nodes.
+Clients do not send the identity metadata, which is how a node tells them apart from peers.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from raftd.security.tls import TlsConfig
 from raftd.wire.stream import MAX_MESSAGE_BYTES
 
 RECONNECT_MAX_MS = 500
-"""The longest pause before connecting again. gRPC's default is 120 s, too long after a partition has healed."""
+"""The maximum reconnect backoff. gRPC's default of 120 s would delay recovery after a partition heals."""
 
 CONNECT_TIMEOUT_MS = 2_000
-"""The timeout of one attempt to connect. Without it, gRPC may give up after 100 ms, too early on a busy machine."""
+"""The timeout per connection attempt. Without it, gRPC may give up after 100 ms, too soon on a busy machine."""
 
 FROM_NAME = "raftd-from"
 FROM_STORE = "raftd-from-store"
@@ -27,27 +27,27 @@ TO_STORE = "raftd-to-store"
 CLUSTER = "raftd-cluster"
 
 VERSION_KEY = "raftd-version"
-"""The version of the caller, which can also be a client."""
+"""The caller's version. Sent by both nodes and clients."""
 
 USER_KEY = "raftd-user"
-"""The name that a client gives itself. Metadata only contains ASCII, so the name is quoted as in URLs."""
+"""A client's self-declared user name, percent-encoded because metadata must be ASCII."""
 
 NODE_KEY = "raftd-node"
-"""With this key, a client asks a member to pass ``NodeInfo`` on to the node with this name."""
+"""Tells a member to proxy a client's ``NodeInfo`` request to the named node."""
 
 
 Metadata = tuple[tuple[str, str], ...]
 
 
 class LocalNode(Struct, frozen=True):
-    """This node, as it presents itself to other nodes.
+    """This node's identity and credentials.
 
     Attributes:
-        encryption: its certificate, and the signing certificates that it accepts.
-        tokens: the cluster's token for each of ``TlsConfig.keys``; empty on a worker. Nodes never send them.
-        address: the address that it serves on.
-        start: a random number that this process chose when it started, so that others notice a restart; 0 if unknown.
-        own_starts: the numbers of all starts in the data directory of a member; only needed for Raft's streams.
+        tls: the node's certificate and the signing certificates that it trusts.
+        tokens: the cluster token for each of ``TlsConfig.keys``; empty on a worker. Nodes never send them.
+        address: the address that the node serves on.
+        start: a random per-process nonce that lets peers detect a restart; 0 if unknown.
+        own_starts: all start nonces recorded in a member's data directory. Used only by Raft streams.
     """
 
     cluster_id: int
@@ -61,7 +61,7 @@ class LocalNode(Struct, frozen=True):
 
 
 class RemoteNode(Struct, frozen=True):
-    """Another node, as this node knows it; ``store_id`` is 0 if unknown."""
+    """A peer's identity and address. ``store_id`` is 0 if unknown."""
 
     name: str
     store_id: int
@@ -69,12 +69,12 @@ class RemoteNode(Struct, frozen=True):
 
 
 def hex_id(number: int) -> str:
-    """Return a cluster id or store id as people see it."""
+    """Format a cluster id or store id for display."""
     return f"{number:016x}"
 
 
 def rpc_metadata(local: LocalNode, remote: RemoteNode) -> Metadata:
-    """Return the metadata of a call from this node to another one. It has no token: the certificate is the proof."""
+    """Return the metadata for an RPC to a peer. There is no token, since nodes authenticate by certificate."""
     pairs = [
         (CLUSTER, hex_id(local.cluster_id)),
         (FROM_NAME, local.name),
@@ -87,7 +87,7 @@ def rpc_metadata(local: LocalNode, remote: RemoteNode) -> Metadata:
 
 
 class CallerIdentity(Struct, frozen=True):
-    """The sender of an incoming call, from its metadata; ``name`` is empty for a client."""
+    """The sender identity in an incoming RPC's metadata. ``name`` is empty for a client."""
 
     name: str = ""
     store_id: int = 0
@@ -96,7 +96,7 @@ class CallerIdentity(Struct, frozen=True):
 
 
 def caller_identity(metadata: Mapping[str, str | bytes]) -> CallerIdentity:
-    """Return the sender's identity from the metadata of an incoming call; malformed numbers become 0."""
+    """Parse the sender identity from RPC metadata. Malformed ids become 0."""
 
     def number(key: str) -> int:
         try:
@@ -113,32 +113,30 @@ def caller_identity(metadata: Mapping[str, str | bytes]) -> CallerIdentity:
 
 
 _SHORT_PING_TIMEOUT: list[tuple[str, int | str]] = [
-    # How long to wait for the answer to a ping. The default is a minute; `grpc.keepalive_timeout_ms` has no effect on
-    # it.
+    # The ping timeout defaults to one minute and is not affected by `grpc.keepalive_timeout_ms`.
     ("grpc.http2.ping_timeout_ms", 5_000),
-    # Do not measure the bandwidth. gRPC would send pings for that while it receives data. On a slow connection, other
-    # data can delay the answer for longer than the timeout above. gRPC would then close a working connection.
+    # Disable bandwidth probing, which sends pings while data is arriving. On a slow link, the ack can queue behind that
+    # data for longer than the timeout above, and gRPC would close a healthy connection.
     ("grpc.http2.bdp_probe", 0),
 ]
 
 
 def channel_options(*, bulk: bool = False) -> list[tuple[str, int | str]]:
-    """Return the options of a channel between nodes.
+    """Return the options for a node-to-node channel.
 
-    Keepalive notices a peer that disappeared without closing its connection. The local subchannel pool keeps the
-    connections of different purposes apart, so that large transfers never share a connection with Raft.
+    Keepalive detects half-open connections. The local subchannel pool disables connection sharing between channels, so
+    bulk transfers never share a connection with Raft.
 
     Args:
-        bulk: the channel carries large transfers. The answer to a ping may have to wait for them, so the timeout is a
-            minute, and the sender checks the progress itself. Without ``bulk``, a connection is closed if the peer has
-            been silent for 15 s.
+        bulk: the channel carries large transfers. These can delay ping acks, so the ping timeout stays at one minute
+            and the sender must detect stalls itself. Other channels drop an unresponsive peer after 15 s.
     """
     return [
         *([] if bulk else _SHORT_PING_TIMEOUT),
         ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
         ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
         ("grpc.initial_reconnect_backoff_ms", 100),
-        # Despite its name, this is the timeout of one attempt to connect.
+        # Despite its name, this is the timeout per connection attempt.
         ("grpc.min_reconnect_backoff_ms", CONNECT_TIMEOUT_MS),
         ("grpc.max_reconnect_backoff_ms", RECONNECT_MAX_MS),
         ("grpc.keepalive_time_ms", 10_000),
@@ -153,10 +151,10 @@ def channel_options(*, bulk: bool = False) -> list[tuple[str, int | str]]:
 def open_channel(
     address: str, tls_config: TlsConfig, store_id: int = 0, *, bulk: bool = False
 ) -> grpc.aio.Channel:
-    """Open a channel with a connection of its own, which the caller must close.
+    """Open a channel on a dedicated connection. The caller must close it.
 
     Args:
-        address, secured, store_id: see ``raftd.security.tls.open_channel``.
+        address, tls_config, store_id: see ``raftd.security.tls.open_channel``.
         bulk: see ``channel_options``.
     """
     return tls.open_channel(address, channel_options(bulk=bulk), tls_config, store_id)

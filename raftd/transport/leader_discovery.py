@@ -1,13 +1,13 @@
-"""How a worker finds the leader: it has no log, so it asks the members, one at a time.
+"""Leader discovery for workers, which do not take part in Raft.
 
-The member that it asks reports each new leader at once, so the worker need not ask again and again. If members name
-different leaders, the one of the highest term counts: an isolated member may still name an older one. The worker
-switches to another member if the current one
+A worker watches one member at a time, and that member pushes leader changes, so there is no polling. If members
+disagree, the highest term wins, since a partitioned member may report a stale leader. The worker fails over to another
+member if the current one
 
 - does not respond,
 - knows no leader,
-- names a leader of an older term than another member has named, or
-- names a leader that does not work: the member may be cut off together with that leader.
+- reports a leader from a stale term, or
+- reports an unresponsive leader, as both may be on the wrong side of a partition.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from raftd.transport.member_client import MemberReport
 log = logging.getLogger(__name__)
 
 NO_LEADER_TIMEOUT_S = 1.0
-"""Switch to another member if the current one names no usable leader for this long. An election takes less time."""
+"""Fail over after the watched member has reported no usable leader for this long. Elections take less time."""
 
 INITIAL_BACKOFF_S = 0.05
 MAX_BACKOFF_S = 0.5
-"""The longest pause between two rounds of asking all members."""
+"""The maximum backoff between passes over the member list."""
 
 Leader = tuple[str, str]
 """A leader's name and address."""
 
 
 class LeaderDiscovery:
-    """The members and the leader, as reported by members.
+    """A worker's view of the leader and the cluster membership.
 
     Args:
-        reports: asks a member for the leader and the members (``member_calls.watch_members``).
-        join: returns the addresses of members that the join file contains now.
-        known: members that were stored during an earlier run.
-        remember: stores the members for the next run; may block.
+        reports: opens a watch on a member (``member_client.watch_members``).
+        join: returns the seed addresses currently in the join file.
+        known: the member list persisted by a previous run.
+        persist: saves the member list for the next run; may block.
     """
 
     def __init__(
@@ -66,12 +66,12 @@ class LeaderDiscovery:
         self._changed = asyncio.Event()
         self._wake = asyncio.Event()
 
-    # --- raftd.executor.config.LeaderWatcher -------------------------------------------------------------------
+    # --- raftd.executor.config.LeaderWatcher ------------------------------------------------------------------------
 
     def leader(self) -> Leader | None:
-        """Return the newest leader that any member has named.
+        """Return the latest leader reported by any member.
 
-        During an election, this is still the previous leader, because that node may win again.
+        During an election, this remains the previous leader, which may be re-elected.
         """
         return self._leader
 
@@ -82,47 +82,44 @@ class LeaderDiscovery:
         return self._leader
 
     def report_failure(self, leader: Leader) -> None:
-        """Record that the leader did not respond.
-
-        The member that has named this leader may soon name a new one. If it does not, the worker asks another member.
-        """
+        """Mark the leader as unconfirmed. Unless the watched member soon reports a new one, the worker fails over."""
         if leader == self._leader:
             self._mark_unconfirmed()
 
     def report_success(self, leader: Leader) -> None:
-        """Record that this leader has renewed this node's lease, which proves that it leads."""
+        """Mark the leader as confirmed, because it has renewed this node's lease."""
         if leader == self._leader and not self._is_confirmed:
             self._mark_confirmed()
 
-    # --- raftd.rpc.server.LeaderStatus ----------------------------------------------------------------------
+    # --- raftd.rpc.server.LeaderStatus ------------------------------------------------------------------------------
 
     @property
     def term(self) -> int:
-        """The term of the newest leader."""
+        """The latest leader's term."""
         return self._term
 
     @property
     def leader_name(self) -> str:
-        """The leader's name; empty while it is not certain which node leads."""
+        """The leader's name; empty while unconfirmed."""
         return self._leader[0] if self._leader is not None and self._is_confirmed else ""
 
     @property
     def leader_known(self) -> bool:
-        """Whether the leader is known for certain."""
+        """Whether there is a confirmed leader."""
         return bool(self.leader_name)
 
     async def leader_changed(self) -> None:
         """Wait until ``leader_name`` or ``leader_known`` has changed."""
         await self._changed.wait()
 
-    # --- the members --------------------------------------------------------------------------------------------
+    # --- membership -------------------------------------------------------------------------------------------------
 
     def members(self) -> tuple[Member, ...]:
         """Return all members."""
         return self._members
 
     def voters(self) -> Sequence[str]:
-        """Return the names of the voters, in the order of the membership."""
+        """Return the voter names in membership order."""
         return [member.name for member in self._members if member.voter]
 
     def remote(self, name: str) -> RemoteNode | None:
@@ -131,23 +128,23 @@ class LeaderDiscovery:
         return None if member is None else RemoteNode(member.name, member.store_id, member.address)
 
     def name_of(self, store_id: int) -> str:
-        """Return the name of the member with this store id, or an empty string."""
+        """Return the member name for a store id, or an empty string."""
         return next((member.name for member in self._members if member.store_id == store_id), "")
 
     def is_removed(self, store_id: int) -> bool:
         """Return whether this store was removed from the cluster."""
         return store_id in self._removed_stores
 
-    # --- the search ---------------------------------------------------------------------------------------------
+    # --- discovery loop ---------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Listen to one member after another, until cancelled. Raises ``StoreRemoved`` if this worker must leave."""
+        """Watch one member at a time until cancelled. Raises ``StoreRemoved`` if this worker was removed."""
         backoff = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
         idle_rounds = 0
         while True:
             idle_rounds += 1
             for remote in self._candidates():
-                # Skip a member that was removed while others were asked.
+                # Skip members that were removed during this pass.
                 if remote in self._candidates() and await self._watch(remote):
                     backoff.reset()
                     idle_rounds = 0
@@ -157,10 +154,10 @@ class LeaderDiscovery:
             await asyncio.sleep(backoff.next_delay() * random.uniform(0.5, 1.0))
 
     def _candidates(self) -> list[RemoteNode]:
-        """Return all members in random order, with the leader last.
+        """Return the members in random order with the leader last, followed by any other seed addresses.
 
-        ``run`` listens to the first member that knows the leader. This should not be the leader itself: if the leader
-        fails, another member must report the new one.
+        ``run`` stays with the first member that knows the leader. A follower is preferable, because it can report the
+        successor when the leader fails.
         """
         remotes = [RemoteNode(member.name, member.store_id, member.address) for member in self._members]
         known = {remote.address for remote in remotes}
@@ -169,9 +166,9 @@ class LeaderDiscovery:
         return remotes + [RemoteNode("", 0, address) for address in self._join() if address not in known]
 
     async def _watch(self, remote: RemoteNode) -> bool:
-        """Read the reports of one member until it fails or names no usable leader for ``NO_LEADER_TIMEOUT_S``.
+        """Watch one member until it fails or reports no usable leader for ``NO_LEADER_TIMEOUT_S``.
 
-        Return whether it has named a usable leader.
+        Return whether it ever reported a usable leader.
         """
         self._unconfirmed_at_s = 0.0
         self._mark_unconfirmed()
@@ -213,7 +210,7 @@ class LeaderDiscovery:
         except RaftdError as error:
             log.debug("leader discovery through %s failed: %s", peer, error.message)
         except Exception:
-            # A bug in the code for one member must not end the search. Log it, and try the next member.
+            # A bug triggered by one member must not stop discovery.
             log.exception("unexpected error in leader discovery through %s", peer)
 
     async def _handle(self, report: MemberReport) -> None:
@@ -222,8 +219,7 @@ class LeaderDiscovery:
             self._members = report.members
             await self._save_members(report.members)
         if report.leader is None or report.term < self._term:
-            # This member may not know the new leader yet, or it may be cut off. ``_watch`` waits for a better
-            # answer.
+            # The member may be lagging or partitioned. ``_watch`` waits for a better report.
             self._mark_unconfirmed()
             return
         if report.term > self._term or report.leader != self._leader:
@@ -237,7 +233,7 @@ class LeaderDiscovery:
         try:
             await asyncio.to_thread(self._persist, members)
         except RaftdError as error:
-            # The node can continue. Only after a restart it may need a new join file, to find the members.
+            # Not fatal: at worst, the node needs a fresh join file after a restart.
             log.error("cannot persist the member list: %s", error.message)
 
     def _mark_confirmed(self) -> None:
@@ -245,10 +241,7 @@ class LeaderDiscovery:
         self._notify()
 
     def _mark_unconfirmed(self) -> None:
-        """Record that another node may lead by now.
-
-        ``NO_LEADER_TIMEOUT_S`` counts from the first such call. Further calls do not start it again.
-        """
+        """Record that leadership may have changed. Repeated calls do not restart ``NO_LEADER_TIMEOUT_S``."""
         if self._is_confirmed or self._unconfirmed_at_s == 0.0:
             self._unconfirmed_at_s = asyncio.get_running_loop().time()
         self._is_confirmed = False

@@ -1,7 +1,7 @@
-"""Calls to other nodes: check an identity, get a read index, compare states, ask who leads and who is a member.
+"""Typed RPCs to members: identity checks, ReadIndex, consistency checks, output handoff, discovery and joining.
 
-Only workers ask for the leader and the members, because they have no log. ``raftd.transport.leader_discovery`` decides which
-member to ask, and which answer to believe.
+Only workers need discovery, because they have no Raft log. ``raftd.transport.leader_discovery`` chooses which member to
+watch and which reports to trust.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ HAND_OVER_LOGS = "/raftd.v1.Scheduler/HandOverLogs"
 IDENTITY_TIMEOUT_S = 5.0
 
 HANDOFF_STALL_S = 20.0
-"""A member reports after each batch of output. This is longer than it waits for the receiver of one."""
+"""A handoff reports progress after each batch, so this must exceed ``replicator.STORE_TIMEOUT_S``."""
 
 
 class GrpcMemberClient:
-    """Calls other members (``raftd.node.protocols.MemberClient``).
+    """Implements ``raftd.node.protocols.MemberClient`` over gRPC.
 
     Args:
-        remote: returns the node of a store id, or None if it is not known.
+        remote: resolves a store id to a node, or None if unknown.
     """
 
     def __init__(self, client: PeerClient, remote: Callable[[NodeId], RemoteNode | None]) -> None:
@@ -46,40 +46,40 @@ class GrpcMemberClient:
         self._remote = remote
 
     async def read_index(self, leader: NodeId, timeout_s: float) -> int:
-        """Return the index that this node must have applied before it answers the read (thesis §6.4).
+        """Return the index that this node must apply before it serves a linearizable read (thesis §6.4).
 
         Raises:
-            PeerUnreachable: the leader cannot be reached.
-            Unavailable: the leader refuses calls from this node.
-            RaftdError: the other node is not the leader, or no quorum confirmed its leadership in time.
+            PeerUnreachable: the leader is unreachable.
+            Unavailable: the leader rejects RPCs from this node.
+            RaftdError: the peer is not the leader, or could not confirm its leadership with a quorum in time.
         """
         data = await self._unary(leader, READ_INDEX, consensus_pb2.ReadIndexRequest(), timeout_s)
         return consensus_pb2.ReadIndexResponse.FromString(data).index
 
     async def exchange(self, member: NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
-        """Send the digest of this node to a member, and return that of the member.
+        """Send this node's state digest to a member and return the member's digest.
 
         Raises:
-            PeerUnreachable: the member cannot be reached.
-            RaftdError: it refuses the call, or its version does not know it.
+            PeerUnreachable: the member is unreachable.
+            RaftdError: it rejected the RPC, or its version does not implement it.
         """
         data = await self._unary(member, COMPARE_STATES, DIGEST.to_message(own), timeout_s)
         return DIGEST.from_message(consensus_pb2.StateDigest.FromString(data))
 
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
-        """Return if the node at this address belongs to this cluster and has this name and store.
+        """Verify the cluster id, name and store id of the node at ``remote.address``.
 
-        The leader asks this before it adds a member. Otherwise a node of another cluster would become a learner that
-        never receives the log, and after its removal its store id could not be used again.
+        The leader does this before adding a member. Otherwise a node from another cluster would become a learner that
+        never catches up, and removing it would permanently ban its store id.
 
         Raises:
-            PeerUnreachable: no node answers at the address.
-            WrongIdentity: the node has another cluster, name or store.
-            RaftdError: the node refuses to answer.
+            PeerUnreachable: nothing responds at the address.
+            WrongIdentity: the cluster id, name or store id does not match.
+            RaftdError: the node rejected the RPC.
         """
         request = admin_pb2.NodeInfoRequest().SerializeToString()
         limit_s = min(timeout_s, IDENTITY_TIMEOUT_S)
-        # Without a store id, the node must show the certificate of a member. A worker must never get the log.
+        # Store id 0 makes TLS require a member certificate. A worker must never receive the log.
         any_member = RemoteNode(remote.name, 0, remote.address)
         try:
             data = await self._client.unary_on_new_connection(any_member, NODE_INFO, request, limit_s)
@@ -98,7 +98,7 @@ class GrpcMemberClient:
     async def hand_off_output(
         self, remote: RemoteNode, voters: Sequence[str], wanted_count: int, *, is_repeated: bool
     ) -> int:
-        """Let a member send its output to some of these voters. Return how many outputs are on too few of them."""
+        """Have a member hand off its task output to ``voters``. Return how many outputs remain under-replicated."""
         request = scheduler_pb2.HandOverLogsRequest(
             voters=voters, wanted_count=wanted_count, is_repeated=is_repeated
         )
@@ -134,7 +134,7 @@ LATEST_START = "/raftd.v1.Consensus/GetLatestStart"
 
 @dataclass(frozen=True, slots=True)
 class StartReport:
-    """What a member knows about the latest start of a store; see ``LatestStartResponse`` in consensus.proto."""
+    """A member's record of a store's latest start. See ``LatestStartResponse`` in consensus.proto."""
 
     incarnation: int
     start: int
@@ -143,10 +143,10 @@ class StartReport:
 
 
 async def fetch_latest_start(client: PeerClient, remote: RemoteNode, timeout_s: float) -> StartReport:
-    """Ask a member for the latest start of this node's store that it knows, and for the members.
+    """Fetch a member's record of this store's latest start, along with its member list.
 
     Raises:
-        RaftdError: it does not answer, or refuses.
+        RaftdError: the member is unreachable or rejected the RPC.
     """
     request = consensus_pb2.LatestStartRequest(store_id=client.local.store_id).SerializeToString()
     data = await client.unary_on_new_connection(remote, LATEST_START, request, timeout_s)
@@ -160,14 +160,13 @@ RPC_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class MemberReport:
-    """What a member says about the leader and the members of the cluster.
+    """One member's view of the leader and the cluster membership.
 
     Attributes:
-        node: the member that answered.
-        leader: name and address of the leader; None if the member knows none.
-        term: the term of that leader.
-        members: all members of the cluster.
-        removed_stores: stores that may never join again.
+        node: the reporting member.
+        leader: the leader's name and address; None if unknown.
+        term: that leader's term.
+        removed_stores: stores that can never rejoin.
     """
 
     node: str
@@ -178,11 +177,11 @@ class MemberReport:
 
 
 async def watch_members(client: PeerClient, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
-    """Yield what a member knows about the leader and the members, at once and after every change.
+    """Yield a member's current view, and then an update on every change.
 
     Raises:
-        PeerUnreachable: no node answers there, or the network is cut (fault injection).
-        RaftdError: the member refuses.
+        PeerUnreachable: the member is unreachable, possibly because of an injected partition.
+        RaftdError: the member rejected the RPC.
     """
     keys = client.local.tls.keys
     async with await client.open_connected(remote) as channel:
@@ -204,18 +203,18 @@ JOIN = "/raftd.v1.Admin/Join"
 
 @dataclass(frozen=True, slots=True, repr=False)
 class WorkerCredentials:
-    """What a worker gets when it joins; see ``JoinResponse`` in admin.proto."""
+    """The certificates issued to a joining worker. See ``JoinResponse`` in admin.proto."""
 
     certificate: bytes
     trusted: bytes
 
 
 async def join_cluster(address: str, tls: TlsConfig, token: str, public_key: bytes) -> WorkerCredentials:
-    """Let a worker join with the token of its invitation. It has no certificate yet, so it calls like a client.
+    """Exchange an invitation token for a worker certificate. Having none yet, the worker connects as a client.
 
     Raises:
-        PeerUnreachable: no member of this cluster answers there.
-        RaftdError: the member refuses.
+        PeerUnreachable: no member of this cluster responds at the address.
+        RaftdError: the member rejected the request.
     """
     request, metadata = admin_pb2.JoinRequest(public_key=public_key), (("authorization", f"Bearer {token}"),)
     async with open_channel(address, tls) as channel:
@@ -229,10 +228,10 @@ async def join_cluster(address: str, tls: TlsConfig, token: str, public_key: byt
 async def renew_certificate(
     client: PeerClient, remote: RemoteNode, public_key: bytes, token: str
 ) -> WorkerCredentials:
-    """Let a member sign a new certificate for this worker, which still has a valid one.
+    """Request a new worker certificate from a member. The current one must still be valid.
 
     Raises:
-        RaftdError: the member does not answer, or refuses.
+        RaftdError: the member is unreachable or rejected the request.
     """
     request = admin_pb2.JoinRequest(public_key=public_key, token=token)
     try:

@@ -1,10 +1,9 @@
-"""The peers of this node: their addresses, and a ``RaftSender`` for each.
+"""The outbound Raft transport: a peer address book with one ``RaftSender`` per peer.
 
-The node's loop sends all Raft messages with ``Network``. A message to a node whose address is not known is dropped.
-Raft sends it again if that is necessary.
+Messages to unknown peers are dropped; Raft retransmits as needed.
 
-The known addresses are those of the members, and of other nodes that have sent messages to this one. Without these, a
-node that is just joining could not answer any node, and a node with an old log could not answer newer members.
+Addresses come from the cluster configuration and are also learned from incoming messages. Without the latter, a joining
+node could not reply to anyone, and a node with a stale log could not reply to newer members.
 """
 
 from __future__ import annotations
@@ -26,28 +25,25 @@ from raftd.transport.peer_client import CONNECT_TIMEOUT_S
 from raftd.transport.raft_sender import RaftSender
 
 MAX_LEARNED_PEERS = 16
-"""This node remembers the addresses of this many senders that it does not know as members, so that it can answer them.
-
-If there are more, the one that has been silent for longest is forgotten.
-"""
+"""How many non-member addresses to retain for replies. The least recently seen is evicted first."""
 
 LINGER_S = 3.0
-"""How long queued messages are still sent to a removed peer, so that it learns of its removal (thesis §4.2.2)."""
+"""How long to keep sending to a removed peer, so that it learns of its removal (thesis §4.2.2)."""
 
 PROBE_INTERVAL_S = 2.0
-"""How often a node without a leader contacts its peers. This is longer than an election usually takes."""
+"""How often a leaderless node probes its peers. Longer than a typical election."""
 
 
 EXIT_PROBE_DELAYS_S = (0.0, 0.005, 0.02, 0.05)
-"""The pauses before each attempt to connect to a peer whose stream has ended."""
+"""The delay before each connection attempt when checking whether a disconnected peer has exited."""
 
 
 class Network:
-    """Sends Raft's messages.
+    """Routes outgoing Raft messages to per-peer senders.
 
     Args:
-        incarnation: returns the latest incarnation of this node.
-        linger_s: how long queued messages are still sent to a removed peer.
+        incarnation: returns this node's current incarnation.
+        linger_s: see ``LINGER_S``.
     """
 
     def __init__(
@@ -60,26 +56,26 @@ class Network:
         self._senders: dict[NodeId, RaftSender] = {}
         self._remotes: dict[NodeId, RemoteNode] = {}
         self._recorded: dict[NodeId, RemoteNode] = {}
-        """The members as in the last call of `set_members`."""
+        """The peers as last passed to ``set_members``."""
         self._learned: OrderedDict[NodeId, RemoteNode] = OrderedDict()
         self._linger_timers: dict[NodeId, asyncio.TimerHandle] = {}
-        """For each removed peer, the timer that stops sending to it. Until then, its queued messages are still sent."""
+        """Timers that close the senders of removed peers."""
         self._closing: set[asyncio.Task[None]] = set()
         self.on_unreachable: Callable[[NodeId], None] = lambda _: None
         self.on_rejected: Callable[[NodeId, RaftdError], None] = lambda _, __: None
-        """Called with the store id of a peer that refuses this node's messages, and with the reason."""
+        """Called with a peer's store id and the error when it rejects this node's messages."""
         self.on_exited: Callable[[NodeId], None] = lambda _: None
-        """Called with the store id of a peer whose process has ended."""
+        """Called with a peer's store id when its process has exited."""
 
     def remote(self, store_id: NodeId) -> RemoteNode | None:
-        """Return the node with this store id: a member, or another node that has sent messages. None if unknown."""
+        """Resolve a store id to a member or a learned peer; None if unknown."""
         return self._remotes.get(store_id) or self._learned.get(store_id)
 
     async def set_members(self, members: Iterable[RemoteNode]) -> None:
-        """Set the peers. Connect again to those with a new address, and close removed ones after ``linger_s``.
+        """Update the peer set: reconnect on address changes, and close removed peers after ``linger_s``.
 
-        If a peer has moved, ``learn`` may have set its new address while ``members`` still contains the old one. So an
-        address in ``members`` is used only if it has changed since the last call.
+        An address from ``learn`` can be newer than the one in ``members``, so the latter takes precedence only if it
+        has changed since the previous call.
         """
         peers = {remote.store_id: remote for remote in members if remote.store_id != self._local.store_id}
         recorded, self._recorded = self._recorded, dict(peers)
@@ -93,12 +89,12 @@ class Network:
         for store_id, remote in peers.items():
             self._learned.pop(store_id, None)
             if self._ensure_sender(remote):
-                # Connect now. Otherwise a follower would connect to the other followers only when it asks for their
-                # votes, and the election would take longer.
+                # Connect eagerly. Followers would otherwise first connect to each other to request votes, which would
+                # slow down elections.
                 self._senders[store_id].probe()
 
     def learn(self, remote: RemoteNode) -> None:
-        """Remember the address from which a store has sent messages, even if this node does not know it as a member."""
+        """Record a sender's address, whether or not it is a known member."""
         store_id = remote.store_id
         if store_id == self._local.store_id or not remote.address:
             return
@@ -106,7 +102,7 @@ class Network:
             self._remotes[store_id] = remote
             self._ensure_sender(remote)
             if not self._senders[store_id].connected:
-                # The node has restarted, so the connection that `set_members` opened is broken.
+                # The peer has restarted, which broke the connection that `set_members` opened.
                 self._senders[store_id].probe()
             return
         self._learned[store_id] = remote
@@ -117,7 +113,7 @@ class Network:
             self._close_sender(oldest)
 
     def _ensure_sender(self, remote: RemoteNode) -> bool:
-        """Make sure that there is a ``RaftSender`` for this peer and address. Return whether it is new."""
+        """Create or replace a peer's sender unless it matches ``remote``. Return whether one was created."""
         store_id = remote.store_id
         timer = self._linger_timers.pop(store_id, None)
         if timer is not None:
@@ -134,14 +130,14 @@ class Network:
         return True
 
     def _close_sender(self, store_id: NodeId) -> None:
-        """Close the ``RaftSender`` of this peer."""
+        """Close a peer's sender in the background."""
         self._linger_timers.pop(store_id, None)
         task = asyncio.ensure_future(self._senders.pop(store_id).close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Send messages, each to its receiver. Messages for the same receiver are sent together. Never blocks."""
+        """Queue messages, batched by receiver. Never blocks."""
         by_receiver: dict[NodeId, list[Message]] = {}
         for message in messages:
             by_receiver.setdefault(message.receiver, []).append(message)
@@ -151,17 +147,17 @@ class Network:
                 sender.send(group)
 
     def _on_unreachable(self, store_id: NodeId) -> None:
-        # The senders get this method and not `on_unreachable` itself, because the node sets that attribute later.
+        # Late binding: the node may assign `on_unreachable` after the senders are created.
         self.on_unreachable(store_id)
 
     def _on_rejected(self, store_id: NodeId, error: RaftdError) -> None:
         self.on_rejected(store_id, error)
 
     def connection_lost(self, store_id: NodeId) -> None:
-        """Find out whether the process of a peer has ended. Called when its stream to this node has ended.
+        """Check whether a peer has exited after its inbound stream closed.
 
-        If no process listens on the port of the peer, its machine refuses a connection. If there is no answer at all,
-        the reason is not known: the process may be paused, or the network may be broken.
+        A refused connection shows that nothing is listening on its port. A timeout is inconclusive: the process may be
+        paused, or the network may be down.
         """
         remote = self.remote(store_id)
         if remote is not None and not self._faults.drops_from(remote.name):
@@ -170,8 +166,7 @@ class Network:
             task.add_done_callback(self._closing.discard)
 
     async def _probe_exit(self, remote: RemoteNode) -> None:
-        # When a process ends, its connections may break a moment before its port is closed. So check the port several
-        # times.
+        # An exiting process can drop its connections just before it closes its listening socket, so probe repeatedly.
         for delay_s in EXIT_PROBE_DELAYS_S:
             await asyncio.sleep(delay_s)
             if await is_connection_refused(remote.address):
@@ -181,11 +176,10 @@ class Network:
     async def probe_peers_while(
         self, condition: Callable[[], bool], every_s: float = PROBE_INTERVAL_S
     ) -> None:
-        """Contact all peers regularly, but only when ``condition`` returns true. Runs until cancelled.
+        """Probe all peers periodically whenever ``condition`` holds. Runs until cancelled.
 
-        A node that was removed while it was down learns about its removal in this way: the other nodes send it no
-        messages, but they refuse the messages that it sends. Each refusal shows that one more member knows about the
-        removal.
+        This is how a node that was removed while down finds out: its peers no longer contact it, but they reject its
+        probes. Each rejection confirms that another member knows about the removal.
         """
         while True:
             await asyncio.sleep(until_next_multiple_s(every_s))
@@ -194,10 +188,10 @@ class Network:
                     sender.probe()
 
     async def probe_relocated(self, moved: Sequence[RemoteNode], condition: Callable[[], bool]) -> None:
-        """Contact these peers at their new addresses, but only when ``condition`` returns true. Runs until cancelled.
+        """Probe peers at their new addresses whenever ``condition`` holds. Runs until cancelled.
 
-        Needed if several nodes got new addresses while they were down: the addresses in the log are then wrong for all
-        of them. The new addresses are tried repeatedly, because applying the log can restore an old one.
+        This is needed when several nodes changed address while down, leaving the log stale for all of them. The
+        addresses are reapplied periodically because log replay can restore the old ones.
         """
         while True:
             if condition():
@@ -206,25 +200,23 @@ class Network:
             await asyncio.sleep(until_next_multiple_s(PROBE_INTERVAL_S))
 
     async def close(self) -> None:
-        """End every stream; returns when the last has ended."""
+        """Close all streams and wait for them to shut down."""
         for timer in self._linger_timers.values():
             timer.cancel()
         for store_id in tuple(self._senders):
             self._close_sender(store_id)
-        # `_close_sender` closes each ``RaftSender`` in an asyncio task. Wait for these tasks, because a ``RaftSender`` that is
-        # not closed tries to connect for ever.
+        # Senders close in the background. Wait for them, since an unclosed sender would reconnect forever.
         await asyncio.gather(*self._closing)
 
 
 async def is_connection_refused(address: str) -> bool:
-    """Return whether the machine at ``host:port`` refuses a connection, because no process listens there."""
+    """Return whether connecting to ``host:port`` is refused, meaning that nothing is listening."""
     loop = asyncio.get_running_loop()
     host, port = split_address(address)
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             try:
-                # If the host is an IP address, this call is enough. asyncio looks up names in a thread, which takes
-                # 10 ms on a busy machine.
+                # Fast path for IP literals. asyncio resolves names in a thread, which takes 10 ms on a busy machine.
                 targets = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
             except socket.gaierror:
                 targets = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)

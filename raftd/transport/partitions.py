@@ -1,11 +1,11 @@
-"""Fault injection: simulated network partitions, in which nodes drop the traffic between them.
+"""Fault injection: simulated network partitions.
 
-A *cut* is a pair of node names: everything that the first node sends to the second one is dropped.
-All nodes of a local cluster read the same file of cuts, a JSON list of such pairs, which ``raftctl`` writes. So a cut
-also reaches nodes that are down or paused, and a restart does not end a partition.
+A *cut* is an ordered pair of node names; all traffic from the first to the second is dropped. ``raftctl`` writes the
+cuts as a JSON list to a file shared by all nodes of a local cluster, so partitions also apply to nodes that are down or
+paused, and survive restarts.
 
-A cut drops the messages of Raft one by one (``raft_sender``, ``raftd.services.consensus``). It ends all other
-calls: the caller does not begin one (``caller``), and the other node ends those that are open
+Raft messages are dropped individually (``raft_sender``, ``raftd.services.consensus``). All other RPCs fail: the client
+does not start new ones (``peer_client``), and the server aborts those in progress
 (``raftd.rpc.authentication.certificate_auth``, ``raftd.services.scheduler.attach_stream``).
 """
 
@@ -26,14 +26,14 @@ _NO_CUTS = b"[]"
 
 
 class FaultTable:
-    """The cuts (simulated network failures) from and to this node.
+    """The injected cuts that involve this node.
 
-    Every lookup reads the file, so a change holds as soon as it is written. This takes a few microseconds. A missing
-    file means that nothing is cut. While the file cannot be read, keeping the current partitions.
+    Every lookup rereads the file, which takes a few microseconds, so changes take effect immediately. A missing file
+    means no cuts. An unreadable file leaves the current cuts in place.
 
     Args:
-        local: the name of this node.
-        file: the file of cuts; None turns fault injection off.
+        local: this node's name.
+        file: the cuts file; None disables fault injection.
     """
 
     def __init__(self, local: str, file: Path | None) -> None:
@@ -51,7 +51,7 @@ class FaultTable:
 
     @property
     def cuts(self) -> tuple[Cut, ...]:
-        """All cuts that this node applies, sorted."""
+        """The cuts that involve this node, sorted."""
         self.refresh()
         return tuple(sorted(self._cuts))
 
@@ -66,15 +66,15 @@ class FaultTable:
         return (peer, self._local) in self._cuts
 
     def is_partitioned(self, peer: str) -> bool:
-        """Return whether one of the two directions is cut. Like a real connection, a call needs both."""
+        """Return whether either direction is cut. Like a real connection, an RPC needs both."""
         return self.drops_to(peer) or self.drops_from(peer)
 
     def on_change(self, listener: Callable[[], None]) -> None:
-        """Call ``listener`` whenever a lookup has found that the cuts have changed."""
+        """Register a listener, to be called when a lookup detects a change."""
         self._listeners.append(listener)
 
     def refresh(self) -> None:
-        """Read the file, and call the listeners if the cuts of this node have changed."""
+        """Reread the file, and notify the listeners if this node's cuts have changed."""
         cuts = self._read()
         if cuts == self._cuts:
             return

@@ -1,4 +1,4 @@
-"""The calls about blobs that a node makes to other nodes. ``raftd.blobs`` decides which node to ask."""
+"""gRPC client for node-to-node blob transfers. Peer selection is in ``raftd.blobs``."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ RENEW_COPIES = "/raftd.v1.Blobs/RenewCopies"
 HOLD = "/raftd.v1.Blobs/Hold"
 
 Piece: TypeAlias = Mapping[BlobRef, bytes]
-"""The content of one message: some small blobs, or the next frame of a large one."""
+"""One message's payload: several small blobs, or the next frame of a large one."""
 
 
 def encode_ref(ref: BlobRef) -> scheduler_pb2.BlobRef:
-    """Return the message for a reference."""
+    """Convert a blob reference to protobuf."""
     return scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
 
 
 def decode_ref(message: scheduler_pb2.BlobRef) -> BlobRef:
-    """Return the reference in a message."""
+    """Convert a blob reference from protobuf."""
     return BlobRef(message.digest, message.size_bytes)
 
 
 def encode_piece(piece: Piece, *, has_more: bool = False) -> pb.Copies:
-    """Return the message for a piece."""
+    """Convert a piece to protobuf."""
     message = pb.Copies(has_more=has_more)
     for ref, data in piece.items():
         message.copies.add(blob=encode_ref(ref), data=data)
@@ -49,18 +49,18 @@ def encode_piece(piece: Piece, *, has_more: bool = False) -> pb.Copies:
 
 
 def decode_piece(message: pb.Copies) -> Piece:
-    """Return the piece in a message."""
+    """Convert a piece from protobuf."""
     return {decode_ref(copy.blob): copy.data for copy in message.copies}
 
 
 class GrpcPeerBlobs:
-    """The blobs on other nodes (``raftd.blobs.cluster.PeerBlobs``).
+    """Implements ``raftd.blobs.cluster.PeerBlobs`` over gRPC.
 
-    All methods raise ``PeerUnreachable`` if the other node cannot be reached or disappears, or the error with which it
-    has refused the call.
+    All methods raise ``PeerUnreachable`` if the peer is unreachable or disconnects, and propagate the peer's own
+    errors.
 
     Args:
-        remote: returns the node of a name, or None.
+        remote: resolves a node name, or returns None if it is unknown.
     """
 
     def __init__(self, client: PeerClient, remote: Callable[[str], RemoteNode | None]) -> None:
@@ -70,7 +70,7 @@ class GrpcPeerBlobs:
         self._pulls: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)
 
     async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
-        """Send a group to a node. Return when that node has verified it and has it on disk."""
+        """Upload a group of blobs. Return once the peer has verified and persisted them."""
         with self._pushes[node].join() as progress:
             await self._push(node, refs, pieces, progress)
             progress()
@@ -83,11 +83,10 @@ class GrpcPeerBlobs:
         first = await anext(pieces)
         try:
             if all(ref in first and len(first[ref]) == ref.size_bytes for ref in refs):
-                # For the other node this is a stream that ends after its first message. It takes half the CPU time of
-                # a stream that is written step by step.
+                # The peer sees a unary RPC as a single-message stream, and it costs half the CPU of a streaming RPC.
                 rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(PUT_COPIES)
                 await rpc(encode_piece(first).SerializeToString(), metadata=self._client.metadata(remote))
-                await anext(pieces, None)  # the sender counts a piece when the next one is requested
+                await anext(pieces, None)  # the producer counts a piece as sent when the next is requested
             else:
                 call = BlobsStub(channel).PutCopies(metadata=self._client.metadata(remote))
                 rest = (encode_piece(piece) async for piece in pieces)
@@ -98,7 +97,7 @@ class GrpcPeerBlobs:
             raise PeerUnreachable(f"{node} was lost before it had the blobs") from None
 
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
-        """Yield those blobs of a group that a node has."""
+        """Download a group of blobs, skipping those that the peer does not have."""
         request = pb.GetCopiesRequest(digests=digests).SerializeToString()
         async with aclosing(self._stream(node, GET_COPIES, request)) as responses:
             with self._pulls[node].join() as progress:
@@ -107,7 +106,7 @@ class GrpcPeerBlobs:
                     yield decode_piece(pb.Copies.FromString(data))
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
-        """Let a member verify or fetch a group of blobs. Return by digest why that has failed."""
+        """Have a member verify or fetch a group of blobs. Return the failure messages by digest."""
         request = pb.HoldRequest(
             blobs=[pb.HeldBlob(blob=encode_ref(blob.ref), holders=blob.holders) for blob in group]
         )
@@ -130,12 +129,12 @@ class GrpcPeerBlobs:
             raise PeerUnreachable(f"the connection to {node} was closed") from None
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
-        """Let a member keep its copies for another while. Raises ``BlobNotFound`` if it lacks one."""
+        """Extend the retention of a member's replicas. Raises ``BlobNotFound`` if any is missing."""
         request = pb.RenewCopiesRequest(blobs=map(encode_ref, refs))
         await self._unary(node, RENEW_COPIES, request.SerializeToString(), timeout_s)
 
     async def record(self, node: str, digest: str, timeout_s: float) -> BlobRecord:
-        """Ask a node for the size and the holders of a blob. Raises ``BlobNotFound`` if the leader does not know it."""
+        """Look up a blob's size and holders through a peer. Raises ``BlobNotFound`` if the leader has no record."""
         data = await self._unary(node, STAT, pb.StatBlobRequest(digest=digest).SerializeToString(), timeout_s)
         response = pb.StatBlobResponse.FromString(data)
         return BlobRecord(decode_ref(response.blob), tuple(response.holders))
@@ -143,7 +142,7 @@ class GrpcPeerBlobs:
     async def enter(
         self, node: str, ref: BlobRef, holders: Sequence[str], task_id: int, timeout_s: float
     ) -> Sequence[str]:
-        """Let a node record which nodes hold a blob, or which task will store it. Return the next voters."""
+        """Register a blob's holders, or the task about to upload it, through a peer. Return the next voters."""
         request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders, task_id=task_id)
         data = await self._unary(node, RECORD, request.SerializeToString(), timeout_s)
         return tuple(pb.RecordBlobResponse.FromString(data).next_voters)
@@ -162,7 +161,7 @@ class GrpcPeerBlobs:
 
 
 def _typed_error(node: str, failure: RpcFailed) -> RaftdError:
-    """Return the typed error. Add the node's name if the connection was lost: gRPC's text does not contain the name."""
+    """Return the typed error, adding the peer's name to connection errors because gRPC's message omits it."""
     error = failure.error()
     if isinstance(error, PeerUnreachable) and node not in error.message:
         return PeerUnreachable(f"{node} was lost: {error.message}")

@@ -1,9 +1,8 @@
-"""Sends Raft's messages to one peer, over one long gRPC stream (``Consensus.Stream``).
+"""Sends Raft messages to one peer over a long-lived gRPC stream (``Consensus.Stream``).
 
-The stream is opened again whenever it has ended and there is something to send. Messages wait in a bounded queue while
-the stream is not open, a write is in progress, or the peer has too many batches to read. The next write sends them as
-one batch of at most 1 MiB. If the queue is full, the oldest messages are dropped and the peer is reported as
-unreachable. Raft then sends again what is necessary.
+A closed stream is reopened on demand. Messages are held in a bounded queue while the stream is down, a write is in
+progress, or too many batches are unacknowledged, and are then coalesced into batches of up to 1 MiB. On overflow, the
+oldest messages are dropped and the peer is reported unreachable; Raft retransmits as needed.
 """
 
 from __future__ import annotations
@@ -33,32 +32,32 @@ log = logging.getLogger(__name__)
 BATCH_BYTES = 1024 * 1024
 QUEUE_BYTES = 32 * 1024 * 1024
 MESSAGE_OVERHEAD_BYTES = 512
-"""The approximate memory that a queued message needs in addition to its encoded size."""
+"""The approximate memory overhead per queued message, beyond its encoded size."""
 
 BATCHES_PER_RECEIPT = 4
-"""A leader sends a receipt after this many batches of a follower. The follower waits for it after one more.
+"""Flow control window. The leader sends a receipt per this many follower batches; the follower blocks after one more.
 
-gRPC's own limit counts bytes, and allows thousands of small batches. A node reads only one of them in a turn of its
-event loop. So without receipts, the replies of followers would wait for seconds on a busy leader, and leases would end.
+gRPC's flow control counts bytes and admits thousands of small batches, but a node reads only one per event loop
+iteration. Without receipts, follower replies would queue for seconds on a busy leader, and leases would expire.
 """
 
 INITIAL_BACKOFF_S = 0.05
 MAX_BACKOFF_S = 0.5
 
 _TRANSIENT = frozenset({grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED})
-"""After one of these statuses, a new stream may succeed. Others mean that the peer refuses this node."""
+"""Statuses after which reconnecting may succeed. Any other status means that the peer rejects this node."""
 
 _CONNECTION_LOST = "connection lost"
-"""Replaces gRPC's reason for a lost connection. A reason is logged only if it is new, and gRPC's text often changes."""
+"""Stands in for gRPC's disconnect messages, which vary too much for log deduplication."""
 
 
 def needs_receipt(messages: Iterable[pb.RaftMessage]) -> bool:
-    """Return whether a batch counts for ``BATCHES_PER_RECEIPT``. A leader's do not: its heartbeats must never wait."""
+    """Return whether a batch is subject to flow control. Leader batches are exempt: heartbeats must never block."""
     return any(message.HasField("append_entries_reply") for message in messages)
 
 
 def peer_header(local: LocalNode, incarnation: int, known_start: int = 0) -> pb.PeerHeader:
-    """Return the header of a batch from this node to a peer that has asked for the start ``known_start``."""
+    """Build a batch header. Echo the peer's ``known_start`` if it is in this node's start history."""
     return pb.PeerHeader(
         address=local.address,
         incarnation=incarnation,
@@ -68,16 +67,16 @@ def peer_header(local: LocalNode, incarnation: int, known_start: int = 0) -> pb.
 
 
 class RaftSender:
-    """Sends Raft's messages to one peer, until ``close`` is called.
+    """Sends Raft messages to one peer until closed.
 
     Args:
-        incarnation: returns the latest incarnation of this node.
+        incarnation: returns this node's current incarnation.
         on_unreachable: called with the peer's store id when messages may have been lost.
-        on_rejected: called with the peer's store id and the reason when the peer refuses this node.
+        on_rejected: called with the peer's store id and the error when it rejects this node.
 
     Attributes:
-        remote: the peer. Create a new sender if its address changes.
-        connected: whether the peer has accepted a stream that is still open.
+        remote: the peer. An address change requires a new sender.
+        connected: whether a stream is open and accepted by the peer.
     """
 
     def __init__(
@@ -97,7 +96,7 @@ class RaftSender:
         self._on_rejected = on_rejected
         self._incarnation = incarnation
         self._queue: deque[tuple[pb.RaftMessage, int]] = deque()
-        """The messages that wait, each with its size."""
+        """Pending (message, size) pairs."""
         self._queued_bytes = 0
         self._batch_due = asyncio.Event()
         self._last_status: tuple[grpc.StatusCode, str] | None = None
@@ -118,11 +117,11 @@ class RaftSender:
         self._batch_due.set()
 
     def probe(self) -> None:
-        """Send a batch, even if it is empty. The peer learns of this node, or refuses it if it was removed."""
+        """Force a batch, even an empty one, so that the peer learns of this node or rejects it as removed."""
         self.send(())
 
     async def close(self) -> None:
-        """Close the stream without sending the queue."""
+        """Close the stream without flushing the queue."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
 
@@ -130,8 +129,8 @@ class RaftSender:
         backoff = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
         while True:
             await self._batch_due.wait()
-            # Use a new channel for each attempt. An old one would wait for gRPC's own pause before it connects again,
-            # and would show the old certificate after a renewal.
+            # Use a fresh channel each time. A reused one would add gRPC's own reconnect backoff, and would present the
+            # old certificate after a renewal.
             async with open_channel(self.remote.address, self._local.tls, self.remote.store_id) as channel:
                 status = await self._run_stream(channel)
                 was_connected, self.connected = self.connected, False
@@ -145,10 +144,10 @@ class RaftSender:
             await asyncio.sleep(backoff.next_delay())
 
     async def _run_stream(self, channel: grpc.aio.Channel) -> RpcFailed:
-        """Open a stream and send batches. Return the status with which the stream has ended."""
+        """Open a stream, send batches until it closes, and return its final status."""
         keys = self._local.tls.keys
         stream = Stream(ConsensusStub(channel).Stream(metadata=rpc_metadata(self._local, self.remote)))
-        # If the stream ends while there is nothing to send, wake the loop below. Its write then raises the status.
+        # If the stream closes while idle, wake the loop below so that its write raises the status.
         stream.call.add_done_callback(lambda _: self._batch_due.set())
         try:
             known_start = (await stream.read()).known_start
@@ -160,8 +159,8 @@ class RaftSender:
                 messages = self._take_batch()
                 if not self._queue:
                     self._batch_due.clear()
-                # Always send the latest incarnation. If the receiver already knows a higher one, it refuses this node
-                # as an old copy of the data directory.
+                # Always send the current incarnation. A receiver that has seen a higher one rejects this node's data
+                # directory as a stale copy.
                 header = peer_header(self._local, self._incarnation(), known_start)
                 await stream.write(pb.RaftBatch(header=header, messages=messages))
                 unacked_count += needs_receipt(messages)
@@ -176,7 +175,7 @@ class RaftSender:
             stream.call.cancel()
 
     def _take_batch(self) -> list[pb.RaftMessage]:
-        """Remove the oldest messages from the queue, up to ``BATCH_BYTES``. A larger message is taken alone."""
+        """Dequeue up to ``BATCH_BYTES`` of messages. An oversized message forms its own batch."""
         messages: list[pb.RaftMessage] = []
         batch_bytes = 0
         while self._queue and (not messages or batch_bytes + self._queue[0][1] <= BATCH_BYTES):
@@ -188,15 +187,15 @@ class RaftSender:
 
     def _on_connected(self) -> None:
         self.connected = True
-        # After a refusal, the next stream is probably refused, too. Do not log "connected" before each refusal.
+        # A rejection is likely to recur, so do not log "connected" before each one.
         if self._last_status is not None and self._last_status[0] in _TRANSIENT:
             log.info("connected to %s at %s", self.remote.name, self.remote.address)
             self._last_status = None
 
     def _on_stream_closed(self, status: RpcFailed, was_connected: bool) -> None:
-        """Log why there is no stream, but only once for each reason. Pass a refusal on to the node."""
+        """Log the disconnect unless its reason is a repeat, and report any rejection to the node."""
         reason = _CONNECTION_LOST if status.code in _TRANSIENT else status.details
-        # Do not log that a peer is unavailable if there was nothing to send: it has probably not started yet.
+        # Stay quiet if there was nothing to send: the peer has probably not started yet.
         should_log = was_connected or self._queue or reason != _CONNECTION_LOST
         if should_log and self._last_status != (status.code, reason):
             self._last_status = (status.code, reason)

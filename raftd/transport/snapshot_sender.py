@@ -1,7 +1,7 @@
-"""Sends a snapshot to another node, in chunks with checksums.
+"""Streams a snapshot to a peer in checksummed chunks.
 
-Each transfer has a connection of its own, so that heartbeats do not wait behind it. The Raft core decides when a
-snapshot is sent, and what happens after a failure.
+Each transfer uses a dedicated connection, so that it cannot delay heartbeats. The Raft core decides when to send a
+snapshot and whether to retry.
 """
 
 from __future__ import annotations
@@ -25,25 +25,24 @@ from raftd.transport.raft_sender import peer_header
 from raftd.wire.stream import StatusTracker
 
 CHUNK_BYTES = 256 * 1024
-"""The largest chunk. Neither end keeps more of a snapshot in memory than this and gRPC's own buffers."""
+"""The maximum chunk size. Together with gRPC's buffers, it bounds memory use at both ends."""
 
 STALL_TIMEOUT_S = 10.0
-"""If the receiver accepts no data for this long, the transfer fails. The Raft core may start another transfer."""
+"""A transfer fails if the receiver accepts no data for this long."""
 
 FINISH_TIMEOUT_S = 120.0
-"""How long the receiver may take to sync and check the snapshot before it answers."""
+"""How long the receiver may take to fsync and verify the snapshot after the last chunk."""
 
 SnapshotCall: TypeAlias = "grpc.aio.StreamUnaryCall[pb.SnapshotChunk, pb.SnapshotReceived]"
 
 
 class SnapshotSender:
-    """Sends snapshots (``raftd.node.snapshots.SnapshotTransport``).
+    """Implements ``raftd.node.snapshots.SnapshotTransport`` over gRPC.
 
     Args:
-        incarnation: returns the latest incarnation of this node.
-        remote: returns the node of a store id, or None if it is not known.
-        stall_s: how long a receiver may accept no data.
-        finish_s: how long a receiver may take to answer after the last chunk.
+        incarnation: returns this node's current incarnation.
+        remote: resolves a store id to a node, or None if unknown.
+        stall_s, finish_s: see ``STALL_TIMEOUT_S`` and ``FINISH_TIMEOUT_S``.
     """
 
     def __init__(
@@ -61,12 +60,11 @@ class SnapshotSender:
         self._finish_s = finish_s
 
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
-        """Send one snapshot. Return when the receiver has it on disk and has passed it to its Raft core.
-
+        """Send one snapshot. Return once the receiver has persisted it and handed it to its Raft core.
 
         Raises:
-            PeerUnreachable: the receiver cannot be reached, or stopped accepting data.
-            RaftdError: the receiver refused the snapshot.
+            PeerUnreachable: the receiver is unreachable, or the transfer stalled.
+            RaftdError: the receiver rejected the snapshot.
         """
         remote = self._remote(announcement.receiver)
         if remote is None:

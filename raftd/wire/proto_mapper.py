@@ -1,19 +1,19 @@
-"""Conversion between records and protobuf messages that have the same fields.
+"""Declarative mapping between records (msgspec structs) and protobuf messages.
 
-``ProtoMapper`` matches the fields by name. So if you add a field to a record and to its message, no further code is needed.
-If you forget one side, the first conversion fails and names the field. `validate_mappers` finds such fields in a test.
+``ProtoMapper`` matches fields by name, so a field added to both sides needs no conversion code. If one side is missing,
+the first conversion fails and names the field. The tests call ``validate_mappers`` to catch this early.
 
-The type of the record's field determines how its value is converted:
+The record field's type determines its protobuf representation:
 
-    int, float, bool, str, bytes    unchanged; zero and empty become the default value of the record's field
-    TaskId, JobId                   a string with a letter: t17, j3
-    another record, or a dataclass  the message that mirrors it
+    int, float, bool, str, bytes    unchanged; zero and empty decode to the record field's default
+    TaskId, JobId                   a prefixed string: t17, j3
+    a nested record or dataclass    a nested message
     tuple[X, ...]                   a repeated field
-    tuple[tuple[str, X], ...]       a map; sorted by name when it is decoded
+    tuple[tuple[str, X], ...]       a map, sorted by key when decoded
     Mapping[str, X]                 a map
-    an enum                         the enum value with the same name, or a string: the name in lower case
+    an enum                         the enum value of the same name, or the lowercase name as a string
     bytes | a record                a message with a oneof of the two
-    X | None                        None is an absent field; absent and zero are decoded to None
+    X | None                        None is unset; unset and zero decode to None
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ Convert = Callable[[Any], Any]
 
 
 class _Field(NamedTuple):
-    """A field of a record, and the corresponding field of the message.
+    """A record field paired with its protobuf field.
 
     Attributes:
-        type: the type of the record's field.
-        counterpart: the descriptor of the message's field.
-        default: the value of the record's field if the message does not have the field, or `NODEFAULT`.
+        type: the record field's type.
+        counterpart: the protobuf field descriptor.
+        default: the decoded value when the protobuf field is unset, or ``NODEFAULT``.
     """
 
     name: str
@@ -54,12 +54,12 @@ class _Field(NamedTuple):
 
     @property
     def path(self) -> str:
-        """The name of the message's field."""
+        """The protobuf field name."""
         name: str = self.counterpart.name
         return name
 
     def encode_source(self, convert: Convert | None) -> str:
-        """Return Python code that computes the message's field from the record ``value``; None leaves the field out."""
+        """Return a Python expression that encodes this field from the record ``value``. None means unset."""
         access, call = f"value.{self.name}", f"convert_{self.name}(found)"
         has_presence = self.counterpart.has_presence
         if convert is None:
@@ -67,7 +67,7 @@ class _Field(NamedTuple):
         return f"{call} if (found := {access}){' is not None' if has_presence else ''} else None"
 
     def decode_source(self, convert: Convert | None) -> str:
-        """Return Python code that computes the record's field from the message ``value``."""
+        """Return a Python expression that decodes this field from the message ``value``."""
         access, default = f"value.{self.path}", f"default_{self.name}"
         result = access if convert is None else f"convert_{self.name}({access})"
         if self.default is NODEFAULT:
@@ -80,20 +80,17 @@ class _Field(NamedTuple):
 
 
 class ProtoMapper(Generic[R, M]):
-    """Converts between a record type and a message type.
+    """Converts between a record type and a protobuf message type.
 
-    A record can contain other records. For each of them, a ``ProtoMapper`` without further arguments is created
-    automatically. If an inner record needs arguments such as ``names``, create its ``ProtoMapper`` before the outer one.
+    Nested records get a default mapper automatically. If a nested record needs options such as ``names``, create its
+    mapper before the outer one.
 
     Args:
-        record: the type of the records.
+        record: the record class.
         message: the generated message class.
-        names: names of fields in the message that differ from those in the record.
-        only_record: fields that the message does not have.
-        only_message: fields that the record does not have; None allows any.
-
-    Attributes:
-        record: the type of the records.
+        names: maps record field names to message field names, where they differ.
+        only_record: fields that exist only in the record.
+        only_message: fields that exist only in the message; None allows any.
     """
 
     def __init__(
@@ -113,10 +110,10 @@ class ProtoMapper(Generic[R, M]):
 
     @cached_property
     def fields(self) -> tuple[_Field, ...]:
-        """The fields that both sides have, compared on first use: a command uses few of all the mirrors.
+        """The mapped fields. Resolved lazily, because a CLI command uses only a few mappers.
 
         Raises:
-            TypeError: a field is missing on one side, or the types of a field do not match.
+            TypeError: a field is missing on one side, or its types do not match.
         """
         paths = self._message.DESCRIPTOR.fields_by_name
         fields = []
@@ -138,37 +135,37 @@ class ProtoMapper(Generic[R, M]):
 
     @property
     def paths(self) -> frozenset[str]:
-        """The names of those fields of the message that the record also has."""
+        """The protobuf names of the mapped fields."""
         return frozenset(field.path for field in self.fields)
 
     def to_message(self, value: R, **overrides: Any) -> M:
-        """Return the message for a record. Values in ``overrides`` replace those of the record."""
+        """Encode a record. ``overrides`` take precedence over its fields."""
         message: M = self.function("message", *overrides)(value, *overrides.values())
         return message
 
     def values(self, value: R, **overrides: Any) -> dict[str, Any]:
-        """Return the fields that ``to_message`` would set, as a dict. The caller can add fields of other records."""
+        """Like ``to_message``, but return the fields as a dict, so that the caller can merge several records."""
         fields: dict[str, Any] = self.function("dict", *overrides)(value, *overrides.values())
         return fields
 
     def from_message(self, message: M, **overrides: Any) -> R:
-        """Return the record for a message. Values in ``overrides`` replace those of the message.
+        """Decode a message. ``overrides`` take precedence over its fields.
 
         Raises:
             InvalidRequest: an id is malformed.
-            UnknownFormat: this version does not know a value of an enum.
+            UnknownFormat: an enum value is unknown to this version.
         """
         record: R = self.function("record", *overrides)(message, *overrides.values())
         return record
 
     def function(self, target: str, *overrides: str) -> Convert:
-        """Return a compiled function that converts a value.
+        """Return a generated conversion function, compiling it on first use.
 
-        A loop over the fields would take 1.5 times as long. Conversions are a tenth of a leader's CPU time.
+        Looping over the fields would take 1.5 times as long, and conversion is a tenth of a leader's CPU time.
 
         Args:
-            made: what the compiled function returns: ``record``, ``message``, or ``dict`` for the message's fields.
-            given: names of fields whose values are further arguments of the compiled function.
+            target: the function's result: ``record``, ``message``, or a ``dict`` of message fields.
+            overrides: fields whose values the function takes as extra arguments.
         """
         function = self._functions.get((target, *overrides))
         if function is None:
@@ -191,17 +188,17 @@ class ProtoMapper(Generic[R, M]):
 
 
 _MAPPERS: dict[tuple[type[Any], str], ProtoMapper[Any, Any]] = {}
-"""All mirrors, by record type and full name of the message. A mirror finds the mirrors of inner records here."""
+"""Registry of mappers by (record type, full message name), used to resolve nested records."""
 
 
 def validate_mappers() -> int:
-    """Compare all records and messages for which a `ProtoMapper` exists. Return how many fields they have in common.
+    """Validate every registered mapper and return the total number of mapped fields.
 
     Raises:
-        TypeError: a field is missing on one side, or the types of a field do not match.
+        TypeError: a field is missing on one side, or its types do not match.
     """
     compared: set[ProtoMapper[Any, Any]] = set()
-    # The converters of inner records add further mirrors.
+    # Building converters for nested records registers more mappers.
     while new := [mapper for mapper in _MAPPERS.values() if mapper not in compared]:
         compared.update(new)
         for field in (field for mapper in new for field in mapper.fields):
@@ -211,20 +208,19 @@ def validate_mappers() -> int:
 
 
 def _record_fields(record: type[Any]) -> Iterable[structs.FieldInfo]:
-    """Return the fields of a record or a dataclass. The defaults of a dataclass are not used."""
+    """Return the fields of a struct or dataclass. Dataclass defaults are ignored."""
     if issubclass(record, Struct):
         return structs.fields(record)
     return [structs.FieldInfo(name, name, kind) for name, kind in get_type_hints(record).items()]
 
 
 def _lazy_converter(field: _Field, names: dict[str, Any], *, encodes: bool) -> Convert | None:
-    """Return the same as `_converter`, but compile the conversion of an inner message only when it is first used.
+    """Like ``_converter``, but defer compiling a nested message's converter until its first use.
 
-    Most inner messages are absent from the few messages that a short command converts.
+    A short-lived CLI command converts few messages, and most of their nested messages are unset.
 
     Args:
-        names: the global names of the function that calls the converter. At its first use, the converter replaces
-            itself there with the compiled converter.
+        names: the generated function's globals, where the stub replaces itself with the compiled converter.
     """
     if field.counterpart.message_type is None:
         return _converter(field.type, field.counterpart, encodes=encodes)
@@ -239,11 +235,11 @@ def _lazy_converter(field: _Field, names: dict[str, Any], *, encodes: bool) -> C
 
 
 def _converter(kind: Any, field: Any, *, encodes: bool) -> Convert | None:
-    """Return the function that encodes or decodes the values of a field. None if both sides contain the same value.
+    """Return the encoder or decoder for a field, or None if its values need no conversion.
 
     Args:
-        kind: the type of the record's field.
-        field: the descriptor of the message's field.
+        kind: the record field's type.
+        field: the protobuf field descriptor.
     """
     origin, args = get_origin(kind), get_args(kind)
     if origin is Annotated:
@@ -258,7 +254,7 @@ def _converter(kind: Any, field: Any, *, encodes: bool) -> Convert | None:
         return _converter(args[0], field, encodes=encodes)
     if origin is tuple and get_origin(args[0]) is tuple:  # tuple[tuple[str, X], ...]
         convert = _map_converter(get_args(args[0])[1], field, encodes=encodes)
-        if convert is dict and not encodes:  # `dict` would call the slow method `keys` of the map
+        if convert is dict and not encodes:  # `dict` would call the protobuf map's slow `keys` method
             return lambda items: tuple([(name, items[name]) for name in sorted(items)])
         return convert if encodes else lambda items: tuple(sorted(convert(items).items()))
     if origin is tuple:
@@ -288,11 +284,7 @@ def _message_class(field: Any) -> type[Message]:
 
 
 def _map_converter(kind: Any, field: Any, *, encodes: bool) -> Convert:
-    """Return the function that converts a dict, or pairs of names and values, to or from a map.
-
-    Args:
-        kind: the type of the values.
-    """
+    """Return a converter between a protobuf map and a dict or key-value pairs. ``kind`` is the value type."""
     convert = _converter(kind, field.message_type.fields_by_name["value"], encodes=encodes)
     return (
         dict if convert is None else lambda items: {name: convert(item) for name, item in dict(items).items()}
@@ -300,7 +292,7 @@ def _map_converter(kind: Any, field: Any, *, encodes: bool) -> Convert:
 
 
 class _EnumLookup(dict[Any, Any]):
-    """The members of an enum, by number or name. For a value that does not exist, return UNKNOWN if the enum has it."""
+    """Enum members by number or name. Unrecognized keys fall back to UNKNOWN if the enum defines it."""
 
     def __init__(self, enum: type[Enum], members: Mapping[Any, Enum]) -> None:
         super().__init__(members)
@@ -317,7 +309,7 @@ def _enum_converter(enum: type[Enum], field: Any, *, encodes: bool) -> Convert:
         if encodes:
             return lambda member: member.name.lower()
         return _EnumLookup(enum, {member.name.lower(): member for member in enum}).__getitem__
-    # The values of a protobuf enum start with its name, such as TASK_STATE_PENDING.
+    # Protobuf enum values are prefixed with the enum name, as in TASK_STATE_PENDING.
     prefix = "".join(f"_{char}" if char.isupper() else char for char in field.enum_type.name)[1:].upper()
     numbers = {name: value.number for name, value in field.enum_type.values_by_name.items()}
     known = {
@@ -334,7 +326,7 @@ def _enum_converter(enum: type[Enum], field: Any, *, encodes: bool) -> Convert:
 
 
 def _oneof_converter(args: tuple[Any, ...], field: Any, *, encodes: bool) -> Convert:
-    """Return the function that converts values of a union type to or from a message with a oneof of the same types."""
+    """Return a converter between a union type and a message with a matching oneof."""
     message = _message_class(field)
     (oneof,) = message.DESCRIPTOR.oneofs
     encoders: dict[type, tuple[str, Convert | None]] = {}
@@ -360,10 +352,10 @@ def _oneof_converter(args: tuple[Any, ...], field: Any, *, encodes: bool) -> Con
 
 
 def parse_id(text: str, letter: str) -> int:
-    """Return the number of an id such as t17 or j3. The number alone is accepted too.
+    """Parse an id such as t17 or j3 into its number. The prefix is optional.
 
     Raises:
-        InvalidRequest: the text is not such an id.
+        InvalidRequest: the id is malformed.
     """
     digits = text.removeprefix(letter)
     if not digits.isdecimal() or len(digits) > 18:

@@ -1,11 +1,11 @@
-"""The two ends of a long gRPC stream: that of Raft, that of Attach, and that of a client which submits tasks.
+"""Helpers for both ends of the long-lived gRPC streams: Raft, Attach and task submission.
 
-A message over gRPC costs each side 0.1 to 0.2 ms of CPU time, almost whatever its size. So each stream has one task
-that writes, and it sends everything that waited during the last write as one message. A write returns only when the
-receiver has room for the message. So a slow receiver holds its sender back, and gRPC buffers little.
+A gRPC message costs each side 0.1 to 0.2 ms of CPU, almost regardless of size. Each stream therefore has a single
+writer task, which coalesces everything queued during the previous write into one message. Writes block on flow control,
+so a slow receiver applies backpressure and gRPC buffers little.
 
-A node ends a stream with a status that says why, for example that the caller was removed from the cluster. The caller
-acts on this reason, but gRPC for Python loses it if a write fails at the same time. This module keeps it.
+A node closes a stream with a status that the client must act on, such as its removal from the cluster. gRPC Python
+loses that status if a write fails at the same time; this module preserves it.
 """
 
 from __future__ import annotations
@@ -25,18 +25,17 @@ MAX_MESSAGE_BYTES = 8 * 1024 * 1024
 """The gRPC message size limit. raftd's own messages are smaller: for example, 1 MiB of log entries."""
 
 WRITE_FAILED = "Internal error from Core"
-"""gRPC's text for a failed write. The status code does not identify it: other nodes also use INTERNAL."""
+"""gRPC's status message for a failed write. The code alone is ambiguous, because nodes also return INTERNAL."""
 
 STATUS_POLL_DELAYS_S = (0.0, 0.001, 0.004, 0.02, 0.1, 0.9)
-"""The pauses before each attempt to read the node's status, after a write has failed."""
+"""The delay before each poll for the server's status after a failed write."""
 
 
 class StatusTracker:
-    """Finds out with which status a node has ended a call to which this process writes.
+    """Recovers the server's final status for a client-streaming RPC.
 
-    After a failed write, gRPC sets a status of its own, before or after that of the node. It reports the first of the
-    two to the callbacks of the call, and silently replaces it with the second. Create this object before the first
-    write.
+    When a write fails, gRPC sets its own status, which races with the server's. Done callbacks see whichever comes
+    first, and the second silently overwrites it. Create the tracker before the first write.
     """
 
     def __init__(self, call: grpc.aio.Call) -> None:
@@ -45,7 +44,7 @@ class StatusTracker:
         call.add_done_callback(self._record_first)
 
     async def status(self) -> AioRpcError:
-        """Wait for the end of the call and return its status, which may be OK."""
+        """Wait for the RPC to complete and return its status, which may be OK."""
         for delay_s in STATUS_POLL_DELAYS_S:
             await asyncio.sleep(delay_s)
             last = await self._read_status()
@@ -58,7 +57,7 @@ class StatusTracker:
     def _record_first(self, _: object) -> None:
         coroutine = self._read_status()
         try:
-            # The call has ended, so the coroutine returns at its first step. StopIteration contains its result.
+            # The RPC is done, so the coroutine completes without suspending and StopIteration carries its result.
             coroutine.send(None)
         except StopIteration as stop:
             self._first = self._first or stop.value
@@ -73,10 +72,10 @@ class StatusTracker:
 
 
 class Stream(Generic[Request, Response]):
-    """The caller's end of a stream. One task may read while another one writes.
+    """The client end of a bidirectional stream. One task may read while another writes.
 
-    When the stream has ended, both get an ``AioRpcError`` with its status, even if that is OK. If a task is cancelled
-    while it reads or writes, gRPC cancels the whole call.
+    Once the stream closes, both raise ``AioRpcError`` with the final status, even if it is OK. Cancelling a read or
+    write cancels the whole RPC.
     """
 
     def __init__(self, call: grpc.aio.StreamStreamCall[Request, Response]) -> None:
@@ -84,7 +83,7 @@ class Stream(Generic[Request, Response]):
         self._tracker = StatusTracker(call)
 
     async def write(self, message: Request) -> None:
-        """Send a message. Wait while the node has no room for it."""
+        """Send a message, subject to flow control."""
         try:
             with _preserve_cancellation():
                 await self.call.write(message)
@@ -92,7 +91,7 @@ class Stream(Generic[Request, Response]):
             raise await self._tracker.status() from None
 
     async def read(self) -> Response:
-        """Return the next message of the node."""
+        """Return the server's next message."""
         with suppress(AioRpcError), _preserve_cancellation():
             message = await self.call.read()
             if message is not grpc.aio.EOF:
@@ -106,10 +105,10 @@ async def upload(
     rest: AsyncIterator[Request] | None,
     on_response: Callable[[], None],
 ) -> None:
-    """Send a blob, and read the node's reports of progress meanwhile. Raises ``AioRpcError`` unless the status is OK.
+    """Upload a blob while consuming progress responses. Raises ``AioRpcError`` unless the final status is OK.
 
     Args:
-        others: the messages to send after an answer with ``accepted``. The node may not need them.
+        rest: the remaining messages, sent only after an ``accepted`` response because the server may not need them.
     """
     stream, accepted = Stream(call), asyncio.Event()
 
@@ -125,7 +124,7 @@ async def upload(
             await accepted.wait()
             async for message in rest:
                 await stream.write(message)
-        with suppress(grpc.aio.InternalError):  # the call has ended, and ``read`` gets the reason
+        with suppress(grpc.aio.InternalError):  # the RPC is already done; ``read`` raises its status
             await call.done_writing()
 
     tasks = asyncio.create_task(read()), asyncio.create_task(write())
@@ -134,8 +133,8 @@ async def upload(
     except AioRpcError as status:
         if status.code() is not grpc.StatusCode.OK:
             raise
-        # The traceback and this frame refer to each other. Until the next garbage collection, they would keep the blob
-        # in memory, and from Python 3.12 on also the variables of all callers, such as futures with their results.
+        # Break the reference cycle between the traceback and this frame. Until the next GC run, it would pin the blob
+        # and, since Python 3.12, every caller's locals, such as futures and their results.
         status.__traceback__ = None
     finally:
         call.cancel()
@@ -146,10 +145,10 @@ async def upload(
 
 @contextmanager
 def _preserve_cancellation() -> Iterator[None]:
-    """Raise ``CancelledError`` if this task was cancelled within the block.
+    """Raise ``CancelledError`` if the current task was cancelled inside the block.
 
-    gRPC drops a cancellation that arrives while the call starts. If the call has failed at the same time, it raises
-    only that error. The caller would then open another stream, and a node that stops would wait for it forever.
+    gRPC swallows a cancellation that arrives while an RPC is starting. If the RPC fails at the same time, only that
+    error is raised, so the caller would reconnect and node shutdown would hang.
     """
     task = asyncio.current_task()
     assert task is not None
@@ -162,11 +161,11 @@ def _preserve_cancellation() -> Iterator[None]:
 
 
 async def respond(context: grpc.aio.ServicerContext[Any, Response], message: Response) -> None:
-    """Send a message on the node's end of a stream. Wait while the caller has no room for it.
+    """Send a message from the server end of a stream, subject to flow control.
 
-    Call ``context.send_initial_metadata`` first. Otherwise the first message contains the metadata, and if its write is
-    cancelled, gRPC tries to send them again with the status, and fails.
+    Call ``context.send_initial_metadata`` first. Otherwise the metadata goes out with the first message, and if that
+    write is cancelled, gRPC fails when it tries to resend the metadata with the status.
     """
-    # The write fails if the caller has gone. Then gRPC is about to cancel the handler, and nothing is wrong here.
+    # The write fails if the client has disconnected. That is harmless: gRPC is about to cancel the handler.
     with suppress(grpc.aio.InternalError):
         await context.write(message)
