@@ -1,7 +1,7 @@
-"""What only the leader does beside Raft: it plans, grants leases, changes the members, and keeps enough replicas.
+"""Leader-only work on top of Raft: planning, leases, membership changes and blob repair.
 
-Nothing here is replicated: the next leader starts again from the applied state. What must survive an election is a
-command of ``raftd.scheduler``. Raft's own rules for leaders are in ``raftd.raft.leader``.
+Nothing here is replicated; a new leader rebuilds it from the applied state. Anything that must survive an election is a
+``raftd.scheduler`` command. Raft's own leader logic is in ``raftd.raft.leader``.
 
-Read ``leadership`` first, then ``sessions``.
+Start with ``leadership``, then ``attach.manager``.
 """

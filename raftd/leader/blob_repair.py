@@ -1,6 +1,6 @@
-"""Keep each blob on a majority of all voters: the leader finds those that lack copies, and asks voters to hold them.
+"""Blob repair: the leader finds under-replicated blobs and restores them to a majority of the voters.
 
-No bytes pass through the leader. A voter that is asked verifies its own copy, or fetches one (``Blobs.hold``).
+No data passes through the leader. Each chosen voter verifies its own replica or fetches one (``ClusterBlobs.hold``).
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ from raftd.scheduler.state.model import BlobRecord
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 1.0
-"""How often the leader looks for blobs that lack copies."""
+"""How often the leader checks for under-replicated blobs."""
 
 MAX_BACKOFF_S = 60.0
-"""The longest pause before the leader tries again with blobs that could not be copied."""
+"""The maximum delay before a failed repair is retried."""
 
 MAX_CONCURRENT_GROUPS = 4
-"""How many groups of blobs to copy at the same time."""
+"""How many blob groups are replicated concurrently."""
 
 RECORD_BYTES = 128
-"""About the size of a command that records a new holder."""
+"""The estimated size of a ``RecordBlob`` command."""
 
 
 class RepairPass:
-    """One attempt to get ``target_count`` copies of some blobs on some nodes.
+    """A single pass that tries to bring blobs up to ``target_count`` replicas.
 
     Args:
-        nodes: the nodes whose copies count.
-        unverified: by digest, recorded holders that do not count until they have answered ``Hold``. It is updated.
+        nodes: the nodes whose replicas count toward the target.
+        unverified: by digest, recorded holders that count only after a successful ``Hold``. Updated in place.
 
     Attributes:
-        silent: by name, why a node is not asked any more. Otherwise a paused node would delay each group.
-        failures: by digest, the last reason why a node could not hold a blob.
+        unreachable: skipped nodes, with the reason. Otherwise a hung node would delay every group.
+        failures: the latest error for each digest.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class RepairPass:
         self.tried_count = 0
 
     def needs_replicas(self, record: BlobRecord) -> bool:
-        """Return whether too few copies of a blob count."""
+        """Return whether a blob is below the target count."""
         return len(self._valid_holders(record)) < self._target_count
 
     def _valid_holders(self, record: BlobRecord) -> set[str]:
@@ -75,7 +75,7 @@ class RepairPass:
         )
 
     async def run(self, records: Iterable[BlobRecord]) -> None:
-        """Copy blobs, and record each new holder. Raises ``RaftdError`` if that cannot be written to the log."""
+        """Replicate blobs and commit their new holders. Raises ``RaftdError`` if a commit fails."""
         groups = iter(_group_by_holders(records))
 
         async def worker() -> None:
@@ -90,12 +90,12 @@ class RepairPass:
                 raise outcome
 
     async def _replicate(self, group: Sequence[BlobRecord]) -> None:
-        # The holders come first, because they only read their disks. The digest spreads new copies over the others.
+        # Try existing holders first, since they only need a local read. Rotate by digest to spread new replicas.
         first = blob_key(group[0].ref.digest) % max(len(self._nodes), 1)
         nodes = sorted(
             (*self._nodes[first:], *self._nodes[:first]), key=lambda name: name not in group[0].holders
         )
-        # If all of them fail, ask the other holders, too. Those that have lost their copies then leave the record.
+        # Fall back to the remaining holders, so that any that lost their replica are dropped from the record.
         for name in dict.fromkeys((*nodes, *group[0].holders)):
             records = filter(None, (self._member.state.blob(blob.ref.digest) for blob in group))
             needed = [
@@ -125,15 +125,15 @@ class RepairPass:
                 self._unverified[blob.ref.digest] = tuple(other for other in names if other != name)
 
     def reason(self, digest: str) -> str:
-        """Return why a blob still lacks copies."""
+        """Return why a blob is still under-replicated."""
         return self.failures.get(digest) or "; ".join(self.unreachable.values()) or "too few voters are up"
 
 
 class BlobRepairer:
-    """Replaces copies that are damaged, or lost because voters leave or stay down. Only the leader does this.
+    """The leader's background task that replaces corrupt replicas and those on removed or long-dead voters.
 
-    It also copies the small inputs of unfinished tasks to all voters. One of them, the environment, may belong to
-    thousands of tasks. So these tasks can still run if only one disk is left (``raftd recover``).
+    It also replicates unfinished tasks' small inputs to all voters, since thousands of tasks may share one runtime
+    environment. Those tasks can then run even if only one disk survives (``raftd recover``).
     """
 
     def __init__(
@@ -150,12 +150,12 @@ class BlobRepairer:
         self._backoff = ExponentialBackoff(max_backoff_s / 32, max_backoff_s)
         self._lost_after_ms = lost_after_ms
         self._tried: set[int] = set()
-        """The keys of the blobs that still lacked copies after the last check."""
+        """Keys of the blobs that were still under-replicated after the last check."""
         self._inputs: set[str] = set()
-        """The inputs at the last check."""
+        """The input digests seen by the last check."""
 
     async def run(self) -> None:
-        """Restore missing copies whenever this node is the leader, until cancelled."""
+        """Repair blobs whenever this node is the leader, until cancelled."""
         loop = asyncio.get_running_loop()
         last_up: list[str] = []
         retry_at_s = 0.0
@@ -168,13 +168,13 @@ class BlobRepairer:
                 self._tried, self._inputs = set(), set()
                 last_up, retry_at_s = up, loop.time() + self._backoff.next_delay()
             if is_leader:
-                with suppress(RaftdError):  # this node has lost its leadership or its quorum
+                with suppress(RaftdError):  # lost leadership or quorum
                     await self._broadcast_inputs(up)
                     await self._repair_new()
             await asyncio.sleep(until_next_multiple_s(self._check_s))
 
     async def _broadcast_inputs(self, voters: Sequence[str]) -> None:
-        """Copy small inputs that are new since the last check to all of these voters."""
+        """Replicate the small inputs added since the last check to all given voters."""
         before, self._inputs = self._inputs, set(self._member.state.indexes.inputs.digests)
         repair = self._new_pass(voters, len(voters))
         records = filter(None, map(self._directory.record, sorted(self._inputs - before)))
@@ -182,7 +182,7 @@ class BlobRepairer:
             await repair.run(pending)
 
     async def _repair_new(self) -> None:
-        """Copy the blobs that have begun to lack copies since the last check."""
+        """Repair the blobs that have become under-replicated since the last check."""
         member = self._member
         voters = blob_replication.live_voters(
             member.state, member.cluster_clock.now_ms(), self._lost_after_ms
@@ -220,7 +220,6 @@ class BlobRepairer:
 
 
 def _group_by_holders(records: Iterable[BlobRecord]) -> list[list[BlobRecord]]:
-    """Split blobs into groups whose blobs have the same holders."""
     by_holders = defaultdict(list)
     for record in records:
         by_holders[record.holders].append(record)

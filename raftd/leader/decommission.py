@@ -1,17 +1,17 @@
-"""The check that the cluster can do without the disk of a member. A removed member can never join again.
+"""Decommissioning: verifies that a member's data is safe elsewhere, since removal is irreversible.
 
-The record of a blob may name a holder whose copy is damaged, or whose disk has just failed. So a copy counts only if
-its node answers, and has verified or received it during this check. Each blob of the member needs such copies:
+A recorded holder may have a corrupt replica or a failed disk, so a replica counts only if its node is reachable and has
+verified or received it during this check. Each of the member's blobs needs such replicas on:
 
-- on a majority of the next voters, before a member that answers is removed;
-- on one of the next voters, before a member that does not answer is removed. That restores the cluster sooner;
-- on a majority of the voters, before the directory of a removed member is deleted.
+- a majority of the future voters, before a reachable member is removed;
+- one future voter, before an unreachable member is removed, which restores the cluster sooner;
+- a majority of the voters, before a removed member's data directory is deleted.
 
-During the check, the member is marked as *departing* in the log. New blobs then also go to a majority of the next
-voters (``raftd.blobs.quorum_write``). Otherwise the check would never end on a busy cluster.
+During the check the member is marked *departing* in the log, so that new blobs also reach a majority of the future
+voters (``raftd.blobs.quorum_write``). Otherwise the check would never converge on a busy cluster.
 
-After the blobs, a member that answers hands over its output (``raftd.output.handoff``). A failure of that does not
-stop the removal. The result is in the log, because another node may lead when the command asks for it.
+A reachable member then hands off its task output (``raftd.output.handoff``). A failed handoff does not block removal.
+Its result is committed, because the leader may change before the client queries it.
 """
 
 from __future__ import annotations
@@ -36,25 +36,25 @@ from raftd.scheduler.state.model import BlobRecord
 log = logging.getLogger(__name__)
 
 IDLE_TIMEOUT_S = 10.0
-"""A check ends if no caller has waited for it for this long. Until then, a repeated request continues it."""
+"""A check is cancelled after this long without a waiter. Until then, a retried request resumes it."""
 
 SLOW_HANDOFF_S = 1.0
-"""If the hand-over of output takes longer, the blobs are checked again: a voter may have failed meanwhile."""
+"""Blobs are rechecked after an output handoff slower than this, since a voter may have failed in the meantime."""
 
 MAX_LISTED_BLOBS = 3
-"""How many blobs a refusal names."""
+"""How many digests an error message lists."""
 
 
 @dataclass(frozen=True, slots=True)
 class DecommissionProgress:
-    """How far a check is, and how many blobs of the member lack verified copies elsewhere."""
+    """Whether a check has finished, and how many blobs still need verified replicas elsewhere."""
 
     is_done: bool
     lacking_count: int
 
 
 class Decommissioner:
-    """The checks that this node runs as the leader."""
+    """Runs decommissioning checks on the leader."""
 
     def __init__(
         self, member: MemberContext, *, check_s: float = CHECK_INTERVAL_S, abandoned_s: float = IDLE_TIMEOUT_S
@@ -65,15 +65,15 @@ class Decommissioner:
         self._checks: dict[tuple[str, str], _Check] = {}
 
     async def check(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
-        """Verify and copy the blobs of a member that will leave, or that has left.
+        """Verify and replicate the blobs of a departing or removed member.
 
         Args:
-            successor: the learner that becomes a voter in the same step; empty for none.
-            wait_s: return after this long, although the check goes on; None for no limit.
+            successor: the learner that is promoted in the same change, or empty.
+            wait_s: how long to wait, or None for no limit. The check continues in the background.
 
         Raises:
-            InvalidChange: it is still a member, and must not be removed.
-            RaftdError: this node does not lead, or has no quorum.
+            InvalidChange: the node is still a member, and removing it is unsafe.
+            RaftdError: this node is not the leader or has no quorum.
         """
         check = self._checks.get((name, successor))
         if check is None:
@@ -81,7 +81,7 @@ class Decommissioner:
         return await check.wait(wait_s)
 
     async def run(self) -> None:
-        """End abandoned checks, and remove their marks and those of earlier leaders, until cancelled."""
+        """Cancel abandoned checks and clear stale departing marks, including earlier leaders', until cancelled."""
         node = self._member.node
         try:
             while True:
@@ -96,7 +96,7 @@ class Decommissioner:
                     if peer.departing and peer.name not in names
                 ]
                 if stale and node.is_leader:
-                    with suppress(RaftdError):  # the next round or the next leader tries again
+                    with suppress(RaftdError):  # retried by the next round or the next leader
                         await node.propose(
                             [SetDeparting(name, False) for name in stale], timeout=REQUEST_TIMEOUT_S
                         )
@@ -106,7 +106,7 @@ class Decommissioner:
 
 
 class _Check:
-    """The check of one member. It runs in a task of its own, because it can take longer than any request."""
+    """One member's check. It runs in its own task because it can outlast any request."""
 
     def __init__(self, member: MemberContext, name: str, successor: str, retry_delay_s: float) -> None:
         self._member = member
@@ -122,9 +122,9 @@ class _Check:
         self._repair = RepairPass(member, (), 0, {})
 
     async def wait(self, wait_s: float | None) -> DecommissionProgress:
-        if self._task is None or self._task.done():  # an earlier result may not be true any more
+        if self._task is None or self._task.done():  # a previous result may be stale
             self._task = asyncio.create_task(self._run())
-            # Retrieve the exception, so that asyncio does not log it if no caller waits.
+            # Retrieve the exception so that asyncio does not log it when there is no waiter.
             self._task.add_done_callback(lambda done: done.cancelled() or done.exception())
         task = self._task
         self._waiter_count += 1
@@ -149,7 +149,7 @@ class _Check:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         await self._replicate_blobs()
-        for _ in range(2):  # the second round sends what has ended during the first
+        for _ in range(2):  # the second round covers attempts that finished during the first
             started_s, is_repeated = loop.time(), self._name in self._member.state.lacking_output
             await self._hand_off_output()
             if loop.time() - started_s > SLOW_HANDOFF_S:
@@ -188,24 +188,24 @@ class _Check:
             if not self._pending and not await self._recover_unrecorded():
                 return
             digests = {record.ref.digest for record in self._pending}
-            if was_unreachable - self._repair.unreachable.keys():  # an operator has just started a member
+            if was_unreachable - self._repair.unreachable.keys():  # a member has just come back
                 tried, failed = set(), set()
             was_unreachable = set(self._repair.unreachable)
             if exhausted := sorted(digests & failed):
                 if self._is_member():
                     raise self._unsafe_removal_error(exhausted, last)
                 return
-            # Try each blob twice: a node may just be starting.
+            # Try each blob twice, in case a node is still starting.
             failed, tried = digests & tried, digests
             if failed:
                 await asyncio.sleep(self._retry_delay_s)
             await self._repair.run(self._pending)
 
     async def _find_pending(self) -> None:
-        """Find the blobs of the member that lack verified copies now, and prepare their repair."""
+        """Find the member's blobs that still need verified replicas, and set up a repair pass."""
         member, name = self._member, self._name
         while True:
-            # This is also a write barrier: it waits for records of blobs that were proposed before.
+            # This doubles as a write barrier for blob records that are still in flight.
             await member.node.propose([SetDeparting(name, True)], timeout=REQUEST_TIMEOUT_S, can_wait=True)
             members, is_member = member.state.members, self._is_member()
             if self._unverified is None:
@@ -231,9 +231,9 @@ class _Check:
                 return
 
     async def _recover_unrecorded(self) -> bool:
-        """Ask the member for the blobs without a reachable holder, and return whether it has any.
+        """Probe the member for blobs with no reachable holder, and return whether it has any.
 
-        A read error takes a member off the holders, although it may have the last intact replica.
+        A read error drops a member from the holders even though it may have the last intact replica.
 
         Raises:
             InvalidChange: such a replica is still unreadable.

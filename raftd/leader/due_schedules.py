@@ -1,4 +1,4 @@
-"""Which schedules are due by the leader's wall clock. ``raftd.scheduler.rules.schedules`` applies the commands."""
+"""Fires cron schedules by the leader's wall clock. ``raftd.scheduler.rules.schedules`` applies the commands."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from raftd.scheduler.state.model import Schedule, Task
 from raftd.scheduler.state.replicated import State
 
 _FIRE_COST = 20
-"""Reading an expression and creating a run take about as long as counting this many missed times."""
+"""Parsing an expression and creating a run cost about as much as counting this many missed occurrences."""
 
 
 def due_commands(
     state: State, date_ms: int, now_ms: int, in_flight: AbstractSet[int]
 ) -> Iterator[Fire | Cancel]:
-    """Yield the commands for schedules to propose now. If there are many, a later call yields the rest.
+    """Yield the commands that are due. The work per call is bounded, and later calls yield the rest.
 
     Args:
-        date_ms: the leader's wall clock.
+        date_ms: the leader's wall-clock time.
         now_ms: cluster time.
-        in_flight: the schedules for which a command is not applied yet.
+        in_flight: the schedules with an unapplied command.
     """
     invitations, is_held, budget = state.valid_invitations(now_ms), state.awaits_uncordon, MAX_COALESCED
     for task, schedule in state.schedules():
@@ -45,7 +45,7 @@ def _is_ahead(schedule: Schedule, date_ms: int) -> bool:
 
 
 def _fire_command(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
-    """Return the command for a schedule; None if it is not due by the zone rules of this leader."""
+    """Return a schedule's Fire command, or None if it is not due under this leader's time zone rules."""
     cron, zone, last_ms = task.spec.cron, task.spec.zone, schedule.last_date_ms
 
     def next_ms(after_ms: int) -> int:
@@ -61,7 +61,7 @@ def _fire_command(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
         latest_ms = times_ms[-1]
         if (
             len(times_ms) > MAX_COALESCED
-        ):  # the latest time is the first second whose next time is in the future
+        ):  # bisect for the first second whose next occurrence is in the future
             seconds_ms = range(latest_ms, date_ms + 1, 1_000)
             latest_ms += 1_000 * bisect_right(seconds_ms, date_ms, key=next_ms)
         return Fire(task.id, last_ms, latest_ms, next_ms(latest_ms), merged=len(times_ms) - 1)

@@ -1,4 +1,4 @@
-"""What a leader does beside Raft: it plans which node runs which task, and gives up nodes whose lease has ended."""
+"""The leader's scheduling loop: places tasks on nodes, and declares nodes lost when their leases expire."""
 
 from __future__ import annotations
 
@@ -35,38 +35,40 @@ from raftd.scheduler.state.replies import Effect
 log = logging.getLogger(__name__)
 
 LEASE_CHECK_MS = 200
-"""While there are unfinished tasks, look for expired leases at least this often."""
+"""The maximum interval between lease checks while there are unfinished tasks."""
 
 IDLE_LEASE_CHECK_MS = 1_000
-"""While there are no unfinished tasks, look for expired leases this often. The check waits for the next turn of the
-loop, usually for a heartbeat, but at most for this time again. It is not urgent, because a lost node has no tasks."""
+"""The lease check interval on an idle cluster, where a lost node has no tasks to requeue.
+
+The check waits up to one more interval for something else, usually a heartbeat, to wake the loop.
+"""
 
 RETRACT_CHECK_MS = 50
-"""How often to check whether tasks that wait for a busy slot (reserved tasks) should move to another node."""
+"""How often to look for prefetched tasks that should move to another node."""
 
 PROBES_PER_COOLDOWN_MS = 25
-"""After a plan that has looked at many classes or nodes in vain, the planner rests for 1 ms for this many looks.
+"""The planner cools down for 1 ms per this many wasted class or node probes, several times what they cost.
 
-That is several times as long as they have taken. Example: 1,000 classes wait for labels that no node has. Without the
-rest, each log entry would be followed by a plan that looks at all of them, and each commit would wait for that.
+Suppose 1,000 task classes require labels that no node has. Without a cooldown, every log entry would trigger a plan
+that probes them all, delaying every commit.
 """
 
 MIN_COOLDOWN_MS = 4
-"""A shorter rest is left out. While plans need a rest, tasks do not start in the entry that creates them."""
+"""Shorter cooldowns are skipped. While plans need a cooldown, tasks are not placed in the entry that creates them."""
 
 SCHEDULE_CHECK_MS = 100
-"""Look at the schedules at most this often. There is a plan after each log entry."""
+"""The minimum interval between cron schedule checks, which would otherwise run after every log entry."""
 
 
 class Leadership:
-    """The duties of a leader (``raftd.node.protocols.LeaderHooks``).
+    """The leader's volatile scheduling state. Implements ``raftd.node.protocols.LeaderHooks``.
 
-    The attributes are valid only while the node leads. Everything that the next leader needs is in the log.
+    The attributes are valid only while this node is the leader. Everything its successor needs is in the log.
 
     Attributes:
-        leases: the leases of the nodes.
-        sessions: the streams of the executors.
-        last_plan: what the next plan needs to know of the last one.
+        leases: node and attempt leases.
+        sessions: executor sessions.
+        last_plan: planner state that carries over between plans.
     """
 
     def __init__(self, member: MemberContext) -> None:
@@ -77,20 +79,20 @@ class Leadership:
         self._in_flight = InFlight()
         self._prefetcher = Prefetcher()
         self.last_plan = PlannerState()
-        self._pause_count = 0  # how many callers are within `pause_placement`
+        self._pause_count = 0  # active `pause_placement` blocks
         self._in_cooldown = False
         self.next_plan_ms = 0
         self.wake_ms = 0
         self._full_plan_ms = 0
-        """When to plan everything again. In between, ``plan`` only looks for tasks to withdraw from busy slots."""
+        """When the next full plan is due. Until then, ``plan`` only retracts prefetched tasks."""
         self._is_deferrable = False
-        """Whether the next plan need not wake the loop: there are no unfinished tasks, only leases to check."""
+        """Whether the next plan only checks leases on an idle cluster, and so need not wake the loop."""
         self._next_retract_ms = 0
         self._next_schedule_ms = 0
         member.applier.on_effects(self._on_effects)
 
     def begin(self, term: int) -> None:
-        """Start to lead."""
+        """Reset the volatile state for a new term."""
         self.leases.begin()
         self._clients = ClientLeases()
         self._in_flight = InFlight()
@@ -101,14 +103,14 @@ class Leadership:
         log.info("became leader in term %d", term)
 
     def end(self) -> None:
-        """Stop leading, and end the sessions, so that executors look for the next leader."""
+        """Step down and close all sessions, so that executors look for the new leader."""
         self.leases.end()
         self._in_flight = InFlight()
         self.sessions.close_all(NoLeader("this node no longer leads"))
         log.info("stepped down as leader")
 
     def plan(self, now_ms: int) -> Sequence[Command]:
-        """Return commands to propose now; see ``LeaderHooks.plan``."""
+        """See ``LeaderHooks.plan``."""
         if not self.leases.active:
             return ()
         cluster_ms = self._member.cluster_clock.now_ms()
@@ -160,7 +162,7 @@ class Leadership:
         self._member.node.loop.wake()
 
     def _annotate(self, command: Command) -> Command:
-        """Add what the planner does not know: the seal of a new attempt, and when a lost node was last heard."""
+        """Fill in what the planner cannot know: a new attempt's seal, or a lost node's last contact time."""
         if isinstance(command, Occupy | OccupyNew):
             return replace(command, seal=self.sessions.new_seal(command.node))
         if not isinstance(command, NodeLost):
@@ -169,11 +171,11 @@ class Leadership:
         return replace(command, heard_ms=self.sessions.heard_ms(node))
 
     def _plan_soon(self) -> None:
-        """Let the loop call ``plan`` in its next turn, because something has changed."""
+        """Request a full plan in the loop's next iteration."""
         self._full_plan_ms = self.next_plan_ms = self.wake_ms = 0
 
     def extra_commands(self, batch: Sequence[Command]) -> Sequence[Command]:
-        """Return commands that start tasks in the same entry that creates them (``planner.place_new_tasks``)."""
+        """Place new tasks in the same entry that creates them (``planner.place_new_tasks``)."""
         if not self.leases.active or self.last_plan.wasted_probes >= MIN_COOLDOWN_MS * PROBES_PER_COOLDOWN_MS:
             return ()
         view = PlanningView(self._member.state, self._in_flight, last=self.last_plan)
@@ -186,10 +188,7 @@ class Leadership:
         return extra
 
     def can_wait(self, commands: Sequence[Command]) -> bool:
-        """See ``LeaderHooks.can_wait``.
-
-        Reserving a busy slot for a task is not urgent if another task already waits for that slot and will start first.
-        """
+        """Return whether all commands are prefetches to slots that already have a prefetched task to run first."""
         nodes = self._member.state.nodes
         return all(
             isinstance(command, Occupy)
@@ -199,7 +198,7 @@ class Leadership:
         )
 
     def on_settled(self, commands: Sequence[Command], error: RaftdError | None) -> None:
-        """See ``LeaderHooks.planned``."""
+        """See ``LeaderHooks.on_settled``."""
         self._in_flight.remove(commands)
         for command in commands:
             if isinstance(command, Occupy):
@@ -207,8 +206,7 @@ class Leadership:
         if error is None:
             self._plan_soon()
         else:
-            # Do not plan again at once. The commands would fail again in every turn of the loop, for example as long as
-            # there is too much uncommitted data.
+            # Replanning immediately would spin while the cause persists, such as too much uncommitted data.
             log.debug("%d planned commands were not applied: %s", len(commands), error)
 
     def stalled(self, stall_ms: int) -> None:
@@ -217,13 +215,13 @@ class Leadership:
         self._clients.stalled(stall_ms)
 
     def renew_client(self, client: str) -> int:
-        """Record that a client has reported. Return within how many milliseconds it must report again."""
+        """Renew a client's lease, and return its duration in milliseconds."""
         self._clients.renew(client, self._member.clock.monotonic_ms())
         return self._member.state.settings.client_timeout_ms
 
     @contextmanager
     def pause_placement(self) -> Iterator[None]:
-        """Assign no task to any node during the ``with`` block."""
+        """Suspend task placement for the duration of the ``with`` block."""
         self._pause_count += 1
         try:
             yield

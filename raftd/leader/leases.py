@@ -1,4 +1,4 @@
-"""The leases that a leader has granted: to nodes, to their attempts, and to clients (docs/internals/attach.md)."""
+"""The leader's node, attempt and client leases (docs/internals/attach.md)."""
 
 from __future__ import annotations
 
@@ -16,34 +16,31 @@ log = logging.getLogger(__name__)
 
 
 class ClientLeases:
-    """The times of the last reports of clients. Some tasks are cancelled when their client is gone.
+    """Tracks client keepalives, for tasks that are cancelled when their client disappears.
 
-    Only the leader knows these times (docs/internals/decisions/scheduling.md). A new leader has not received any
-    reports yet, so it gives each client a full timeout.
+    Keepalives are not replicated (docs/internals/decisions/scheduling.md), so a new leader grants every client a full
+    timeout.
     """
 
     def __init__(self) -> None:
         self._heard_ms: dict[str, int] = {}
 
     def renew(self, client: str, now_ms: int) -> None:
-        """Record that a client has reported at this time."""
+        """Record a keepalive."""
         self._heard_ms[client] = now_ms
 
     def stalled(self, stall_ms: int) -> None:
-        """Ignore the time for which the leader's event loop was blocked: reports may have waited unread."""
+        """Extend all leases by an event loop stall, during which keepalives may have gone unread."""
         self._heard_ms = {client: heard_ms + stall_ms for client, heard_ms in self._heard_ms.items()}
 
     def expired(self, clients: Iterable[str], now_ms: int, timeout_ms: int) -> tuple[str, ...]:
-        """Return which of these clients have been silent for longer than the timeout.
-
-        Forget clients that are not in ``clients``.
-        """
+        """Return the clients that have timed out, and stop tracking those not in ``clients``."""
         self._heard_ms = {client: self._heard_ms.get(client, now_ms) for client in clients}
         return tuple(client for client, heard_ms in self._heard_ms.items() if now_ms - heard_ms > timeout_ms)
 
 
 class NodeLeases:
-    """The leases of the nodes and of their attempts. There are none while this node does not lead."""
+    """Node and attempt leases. Empty unless this node is the leader."""
 
     def __init__(self, member: MemberContext) -> None:
         self._member = member
@@ -52,14 +49,13 @@ class NodeLeases:
         self._given_up: set[tuple[str, int]] = set()
         self._incarnations: dict[str, int] = {}
         self._unreachable_ms: dict[str, int] = {}
-        """For each unreachable node, the time at which this node learned that from the log. Followers note it, too."""
+        """When this node saw each node become unreachable in the log. Tracked on followers too."""
         member.applier.on_effects(self._on_effects)
-        member.applier.on_restored(
-            self._unreachable_ms.clear
-        )  # the snapshot may hide that a node was up in between
+        # A snapshot may hide that a node came back up in between.
+        member.applier.on_restored(self._unreachable_ms.clear)
 
     def begin(self) -> None:
-        """Give every node that is up a new lease, which begins now, because this node starts to lead."""
+        """Grant a fresh lease to every node that is up, on becoming the leader."""
         state = self._member.state
         self._policy = LeasePolicy(lease_ms=state.settings.lease_ms)
         self._book = self._new_book(state)
@@ -67,13 +63,13 @@ class NodeLeases:
         self._given_up.clear()
 
     def _new_book(self, state: State) -> LeaseTable:
-        """Return the leases of all nodes and attempts that an earlier leader may have granted.
+        """Conservatively reconstruct the leases that a previous leader may have granted.
 
-        This leader does not know when they were last renewed, but it was before now. It does not know their lengths
-        either. But an attempt's lease never shrinks, and this leader has applied everything that the earlier one had
-        applied when it computed the length. So the length for now is at least as long.
+        Their renewal times are unknown, but no later than now. Their durations are also unknown, but an attempt's lease
+        never shrinks and this leader has applied everything its predecessor had, so the durations computed here are
+        upper bounds.
 
-        No leader renews the leases of an unreachable node. So an election does not start the wait for it again.
+        No leader renews an unreachable node's leases, so an election does not restart their countdown.
         """
         now_ms = self._member.clock.monotonic_ms()
         nodes = {(node.name, node.incarnation): node for node in _live_nodes(state)}
@@ -85,21 +81,21 @@ class NodeLeases:
         return book
 
     def end(self) -> None:
-        """Forget all leases, because this node no longer leads."""
+        """Drop all leases after losing leadership."""
         self._book = None
 
     def stalled(self, stall_ms: int) -> None:
-        """Extend all leases by the time for which the event loop was blocked, and could not receive heartbeats."""
+        """Extend all leases by an event loop stall, during which no heartbeats could be received."""
         if self._book is not None:
             self._book.record_stall(stall_ms)
 
     def expired(self, now_ms: int) -> dict[tuple[str, int], frozenset[FencingToken]]:
-        """Return the nodes whose lease has ended, each with those of its attempts that still have a lease."""
+        """Map each node with an expired lease to its attempts that still hold one."""
         book = self._book
         return {} if book is None else {node: book.leased(node, now_ms) for node in book.expired(now_ms)}
 
     def give_up(self, command: NodeLost) -> None:
-        """Renew the lease of a node no more. Call this before the command is proposed."""
+        """Stop renewing a node's lease. Must be called before the command is proposed."""
         key = (command.name, command.incarnation)
         if self._book is not None:
             self._book.revoke(key, command.kept)
@@ -112,45 +108,45 @@ class NodeLeases:
 
     @property
     def active(self) -> bool:
-        """Whether this node leads."""
+        """Whether this node is the leader."""
         return self._book is not None
 
     @property
     def lease_ms(self) -> int:
-        """The length of an executor's lease."""
+        """The node lease duration."""
         return self._policy.lease_ms
 
     @property
     def heartbeat_ms(self) -> int:
-        """The interval at which executors renew their lease."""
+        """The lease renewal interval."""
         return self._policy.heartbeat_ms
 
     def given_up(self, name: str, incarnation: int) -> bool:
-        """Return whether this leader has already proposed to end all attempts of this incarnation of a node."""
+        """Return whether this leader has already proposed to declare this incarnation and all its attempts lost."""
         return (name, incarnation) in self._given_up
 
     def ttl_ms(self, name: str, incarnation: int) -> int | None:
-        """Return after which time tasks of this node start elsewhere if no heartbeat arrives; None without a lease."""
+        """Return the time until a node's tasks are requeued, barring a heartbeat; None if it has no lease."""
         deadline_ms = None if self._book is None else self._book.deadline_ms((name, incarnation))
         return None if deadline_ms is None else max(0, deadline_ms - self._member.clock.monotonic_ms())
 
     def attempt_ttl_ms(self, attempt: Attempt) -> int | None:
-        """Return after which time the task of an attempt starts elsewhere if no heartbeat of its node arrives."""
+        """Return the time until an attempt's task is requeued, barring a heartbeat from its node."""
         if self._book is None:
             return None
         deadline_ms = self._book.attempt_deadline_ms((attempt.node, attempt.incarnation), attempt.token)
         return None if deadline_ms is None else max(0, deadline_ms - self._member.clock.monotonic_ms())
 
     def renew(self, name: str, incarnation: int, received_ms: int) -> tuple[AttemptLease, ...] | None:
-        """Renew the lease of a node and those of its attempts.
+        """Renew a node's lease and its attempt leases.
 
         Returns:
-            The attempts whose own lease is longer than that of the node; None if the lease has already ended.
+            The attempt leases that outlast the node's, or None if the node's lease has already expired.
         """
         node = self._member.state.nodes.get(name)
         if node is not None and node.dismissal and not node.task_ids:
-            # Let the lease run out: until then, the worker can copy its last output to the members. It needs no lease
-            # any more, because it never gets another task. But without an answer, it would connect again and again.
+            # A dismissed worker receives no more tasks, so let its lease run out while it replicates its remaining
+            # output. Respond anyway, or it would keep reconnecting.
             return ()
         attempts = self._attempt_leases(name)
         if self._book is None or not self._book.renew((name, incarnation), received_ms, attempts):
@@ -158,10 +154,10 @@ class NodeLeases:
         return attempts
 
     def _attempt_leases(self, name: str) -> tuple[AttemptLease, ...]:
-        """Return the attempts on a node whose own lease is longer than that of the node.
+        """Return the attempt leases that outlast the node's.
 
-        Measure how long they have run with the time of the last applied entry, not with this node's clock. The next
-        leader must compute at least the same length, and its clock may be slower (``_new_book``).
+        Run time is measured against the last applied entry rather than the local clock: the next leader's clock may be
+        slower, and it must not compute a shorter lease (see ``_new_book``).
         """
         state = self._member.state
         node = state.nodes.get(name)

@@ -1,4 +1,4 @@
-"""Changes the members of the cluster for operators."""
+"""Operator-initiated membership changes and leadership transfer."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from raftd.transport.channels import RemoteNode
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.2
-"""How often a leader checks its learners.
+"""How often the leader checks learner progress.
 
-A learner is promoted when it has all entries that were committed at the previous check. A slower learner would delay
-commits as a voter (thesis §4.2.1).
+A learner is promoted once it has every entry that was committed at the previous check. A slower one would delay commits
+as a voter (thesis §4.2.1).
 """
 
 CHANGE_TIMEOUT_S = 10.0
@@ -27,14 +27,14 @@ RESPONSE_MARGIN_S = 2.0
 LEADER_CHECK_S = 0.05
 
 DECOMMISSION_RETRY_S = 2.0
-"""The pause after the data of a member that is being replaced could not be copied."""
+"""The retry delay after failing to decommission a member that is being replaced."""
 
 
 class MembershipManager:
-    """Adds, promotes and removes members, and transfers the leadership.
+    """Adds, promotes and removes members, and transfers leadership.
 
     Args:
-        departures: copies the blobs of a member to other nodes before it is removed.
+        decommissioner: replicates a member's blobs elsewhere before it is removed.
     """
 
     def __init__(self, member: MemberContext, decommissioner: Decommissioner) -> None:
@@ -53,27 +53,24 @@ class MembershipManager:
         timeout: float,
         by: str = "",
     ) -> int:
-        """Add a store as a learner. Without ``learner``, it becomes a voter as soon as it has the whole log.
+        """Add a store as a learner, and return the change's log index.
 
         Args:
-            learner: whether the node stays a learner.
-            replaces: the name of the voter to remove when the new node becomes a voter; empty for none. The only voter
-                of a cluster stays, and the caller must ``remove`` it.
-            timeout: seconds.
-            by: who has sent the request (``commands.Cancel``).
-
-        Returns:
-            The index of the entry that added it.
+            learner: keep it a learner instead of promoting it once it has caught up.
+            replaces: the voter to remove on promotion, or empty. A cluster's sole voter is kept, and the caller must
+                ``remove`` it.
+            timeout: in seconds.
+            by: the requester (see ``commands.Cancel``).
 
         Raises:
-            RaftdError: as ``Node.change_membership``.
-            NodeNotFound: there is no member to replace.
-            WrongIdentity, PeerUnreachable: that store is not at that address, or belongs to another cluster.
+            RaftdError: see ``RaftNode.change_membership``.
+            NodeNotFound: the member to replace does not exist.
+            WrongIdentity, PeerUnreachable: the store is not at that address, or belongs to another cluster.
         """
         deadline = asyncio.get_running_loop().time() + timeout
         existing = self._members.by_store_id(store_id)
         if existing is not None and (existing.name, existing.address) == (name, address):
-            # The store was added already: this call repeats an earlier one whose answer was lost.
+            # Already added: this is a retry after a lost response.
             return await self._node.read_barrier(timeout=timeout)
         replaced = self._require_member(replaces).store_id if replaces else 0
         await self._client.check_identity(RemoteNode(name, store_id, address), timeout)
@@ -85,16 +82,16 @@ class MembershipManager:
         )
 
     async def promote(self, name: str, *, force: bool = False, timeout: float, by: str = "") -> int:
-        """Make a learner a voter as soon as it has the whole log. Return the index of the entry with this change.
+        """Promote a learner once it has caught up, and return the change's log index.
 
         Args:
-            force: as for ``remove``, for the member that it replaces.
+            force: skip decommissioning the member that it replaces; see ``remove``.
 
         Raises:
-            RaftdError: as ``Node.change_membership``.
+            RaftdError: see ``RaftNode.change_membership``.
             NodeNotFound: there is no such member.
-            InvalidChange: it is a voter already, or the data of the member that it replaces cannot be copied.
-            DeadlinePassed: it did not catch up in time, or this data was not copied in time.
+            InvalidChange: it is already a voter, or the replaced member cannot be decommissioned.
+            DeadlinePassed: catching up or decommissioning timed out.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -116,17 +113,17 @@ class MembershipManager:
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def remove(self, name: str, *, force: bool = False, timeout: float, by: str = "") -> int:
-        """Remove a member. Return the index of the entry that removed it. Its store can never join again.
+        """Remove a member, and return the change's log index. Its store can never rejoin.
 
         Args:
-            force: remove it even if its blobs have too few verified copies elsewhere.
-            timeout: seconds.
-            by: who has sent the request (``commands.Cancel``).
+            force: remove it even if its blobs have too few verified replicas elsewhere.
+            timeout: in seconds.
+            by: the requester (see ``commands.Cancel``).
 
         Raises:
-            RaftdError: as ``Node.change_membership``.
+            RaftdError: see ``RaftNode.change_membership``.
             NodeNotFound: there is no such member.
-            InvalidChange, DeadlinePassed: the data of this member could not be copied to enough other nodes in time.
+            InvalidChange, DeadlinePassed: decommissioning failed or timed out.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -138,16 +135,16 @@ class MembershipManager:
         return await self._node.change_membership((change,), timeout=deadline - loop.time())
 
     async def transfer(self, target: str, *, timeout: float) -> tuple[str, int]:
-        """Transfer the leadership to a voter, or (``target`` is empty) to the one with the longest log.
+        """Transfer leadership to a voter, or to the most up-to-date one if ``target`` is empty.
 
         Returns:
-            The name of the new leader and its term.
+            The new leader's name and term.
 
         Raises:
-            NotLeader: this node does not lead.
+            NotLeader: this node is not the leader.
             NodeNotFound, InvalidChange: there is no such voter.
-            TransferFailed: the target did not take over within an election timeout, and this node still leads.
-            DeadlinePassed: after ``timeout`` seconds, this node knows of no new leader. There may be one soon.
+            TransferFailed: the target did not take over within an election timeout; this node remains the leader.
+            DeadlinePassed: no new leader is known after ``timeout`` seconds, though one may still be elected.
         """
         to = NO_NODE
         if target:
@@ -169,7 +166,7 @@ class MembershipManager:
         return self._members.name_of(self._node.leader), self._node.status().term
 
     async def step_down(self, timeout: float) -> None:
-        """Transfer the leadership before this node stops, if it leads and another node can take over."""
+        """Make a best-effort leadership transfer before shutdown."""
         if not self._node.is_leader:
             return
         try:
@@ -179,12 +176,12 @@ class MembershipManager:
             log.info("failed to transfer leadership before shutdown: %s", error.message)
 
     async def run(self) -> None:
-        """Promote learners while this node leads, until cancelled."""
+        """Promote caught-up learners whenever this node is the leader, until cancelled."""
         while True:
             has_learners = any(member.promote and not member.voter for member in self._members.all())
             if not self._node.is_leader or not has_learners:
                 self._target_indexes.clear()
-                await self._node.leader_changed()  # this also returns when the members have changed
+                await self._node.leader_changed()  # also wakes on membership changes
                 continue
             await self._promote_ready()
             await asyncio.sleep(CHECK_INTERVAL_S)
@@ -202,7 +199,7 @@ class MembershipManager:
                 async with asyncio.timeout(LEADER_CHECK_S):
                     await self._node.leader_changed()
             except TimeoutError:
-                continue  # The core may have given up the transfer without a change of the leader. Check its status.
+                continue  # poll, since an aborted transfer causes no leader change
 
     async def _promote_ready(self) -> None:
         for member in self._members.all():
@@ -228,17 +225,17 @@ class MembershipManager:
         self, name: str, successor: str, wait_s: float | None
     ) -> DecommissionProgress:
         """See ``Decommissioner.check``."""
-        # The only voter cannot be removed, and stays if it is replaced (``_promotion_changes``).
+        # A sole voter cannot be removed, and is kept when replaced (see ``_promotion_changes``).
         if [peer.name for peer in self._members.all() if peer.voter] == [name]:
             return DecommissionProgress(True, 0)
         return await self._decommissioner.check(name, successor, wait_s)
 
     async def _decommission(self, store_id: NodeId, successor: str, deadline: float | None) -> None:
-        """Wait until a member may leave, if there is one. Raises as ``Decommissioner.check``, and ``DeadlinePassed``."""
+        """Wait until the member, if any, is safe to remove. Raises like ``Decommissioner.check``, or on timeout."""
         if not (name := self._members.name_of(store_id)):
             return
         wait_s = None
-        if deadline is not None:  # keep some of the time for the change itself and for the answer
+        if deadline is not None:  # leave time to commit the change and respond
             remaining_s = deadline - asyncio.get_running_loop().time()
             wait_s = remaining_s - min(RESPONSE_MARGIN_S, remaining_s / 2)
         if not (await self.check_decommission(name, successor, wait_s)).is_done:
@@ -251,19 +248,16 @@ class MembershipManager:
         kind = MembershipChangeKind.ADD_VOTER
         promotion = MembershipChange(kind, member.store_id, member.name, member.address, by=by)
         replaced = self._members.by_store_id(member.replaces) if member.replaces else None
-        # Only voters get new blobs. So the only voter must stay until there is a second one, which has its blobs.
+        # Only voters store new blobs, so a sole voter must stay until a second voter has replicas.
         if replaced is None or [peer for peer in self._members.all() if peer.voter] == [replaced]:
             return (promotion,)
-        # Promote one node and remove the other in one step, so that the number of voters stays the same.
+        # Promote and remove atomically, which keeps the voter count constant.
         return promotion, MembershipChange(
             MembershipChangeKind.REMOVE, replaced.store_id, replaced.name, replaced.address
         )
 
     def _has_caught_up(self, store_id: NodeId) -> bool:
-        """Return whether a learner now has all entries that were committed at the previous call for this learner.
-
-        The first call returns False.
-        """
+        """Return whether a learner has reached the commit index seen by the previous call; False the first time."""
         status = self._node.status()
         row = next((row for row in status.progress if row.node == store_id), None)
         target = self._target_indexes.get(store_id)

@@ -1,6 +1,6 @@
-"""What a node tells people about itself: metrics, the events of Raft, the trace, and log messages as JSON.
+"""Observability: Prometheus metrics, Raft events, tracing and JSON logging.
 
-This package only observes. Nothing that decides what a node does belongs here.
+Nothing in this package may influence the node's behaviour.
 
-Read ``metrics`` first; for elections, ``raft_events``.
+Start with ``metrics``, or with ``raft_events`` for elections.
 """

@@ -1,4 +1,4 @@
-"""Log messages as JSON: one object per line, always with the same fields."""
+"""Structured logging: one JSON object per line, with a fixed set of fields."""
 
 from __future__ import annotations
 
@@ -8,13 +8,10 @@ from datetime import UTC, datetime
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats each message as one line. docs/monitoring.md explains the fields.
-
-    Args:
-        node: the name of this node; empty if it is not known yet.
+    """Formats log records as JSON lines. docs/monitoring.md describes the fields.
 
     Attributes:
-        node: see above; can be set later.
+        node: this node's name. May be left empty and set once it is known.
     """
 
     def __init__(self, node: str) -> None:
@@ -22,7 +19,7 @@ class JsonFormatter(logging.Formatter):
         self.node = node
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line for a message."""
+        """Return the record as one line of JSON."""
         time = datetime.fromtimestamp(record.created, UTC)
         return json.dumps(
             {

@@ -1,4 +1,4 @@
-"""Measurements for the metrics of a member: how fast followers answer, how long tasks wait, and how they end."""
+"""Leader-side statistics for metrics: heartbeat round trips, task start delays and task outcomes."""
 
 from __future__ import annotations
 
@@ -14,21 +14,20 @@ from raftd.scheduler.state.model import Task, TaskState
 from raftd.scheduler.state.replies import Effect, TaskChange, TaskChanged
 
 START_DELAYS_S = (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 60, 300, 900, 3600, 14_400, 86_400)
-"""Limits for the time that tasks wait for their start: 10 ms to a day."""
+"""Histogram buckets for task start delay, from 10 ms to one day."""
 
 
 class LeaderStats:
-    """Measures a member while it leads. So the sum over all members is right.
+    """Collects statistics only while this node is the leader, so that they can be summed across members.
 
     Args:
         now_s: returns monotonic time in seconds.
 
     Attributes:
-        round_trips_s: for each follower, the times from a heartbeat to its answer, by store id. A follower answers a
-            heartbeat without a write to its disk, so they show the network and how busy the follower is. If a heartbeat
-            is lost, the time continues until the follower answers a later one.
-        start_delays_s: how long tasks have waited for their first start.
-        ended: how many tasks have ended, by kind and state.
+        round_trips_s: heartbeat round-trip times by follower store id. Heartbeats involve no disk write, so these
+            reflect network latency and follower load. A lost heartbeat is timed until the next reply.
+        start_delays_s: how long tasks waited for their first start.
+        finished: finished task counts by kind and state.
     """
 
     def __init__(self, member: MemberContext, now_s: Callable[[], float] = time.perf_counter) -> None:
@@ -38,7 +37,7 @@ class LeaderStats:
         self.start_delays_s = Histogram(START_DELAYS_S)
         self.finished: Counter[tuple[str, TaskState]] = Counter()
         self._sent: dict[NodeId, tuple[int, float]] = {}
-        """For each follower, the term and the time of the first heartbeat that it has not answered."""
+        """The term and send time of each follower's oldest unacknowledged heartbeat."""
         member.node.loop.on_messages(self._on_messages)
         member.applier.on_effects(self._on_effects)
 
@@ -54,7 +53,7 @@ class LeaderStats:
 
     def _on_heartbeat(self, message: AppendEntries) -> None:
         pending = self._sent.get(message.receiver)
-        # A heartbeat of an earlier term is never answered if this node has not led in the meantime.
+        # A heartbeat from an earlier term will never be acknowledged.
         if pending is None or pending[0] != message.term:
             self._sent[message.receiver] = message.term, self._now_s()
 
@@ -71,7 +70,7 @@ class LeaderStats:
     # --- tasks --------------------------------------------------------------------------------------------------
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
-        """Count the starts and ends of tasks in an applied entry."""
+        """Count the tasks that an applied entry started or finished."""
         if not self._member.node.is_leader:
             return
         for effect in effects:
@@ -86,6 +85,6 @@ class LeaderStats:
     def _on_start(self, task: Task) -> None:
         attempts = task.attempts
         if len(attempts) > 1 and any(attempt.occupied_at_ms for attempt in attempts[:-1]):
-            return  # the task has started before
+            return  # not the first start
         eligible_ms = task.not_before_ms or task.submitted_at_ms
         self.start_delays_s.add((attempts[-1].occupied_at_ms - eligible_ms) / 1000)

@@ -1,7 +1,6 @@
-"""The metrics of a node: their names and values.
+"""Prometheus metric definitions; docs/monitoring.md describes their use.
 
-The metrics of the scheduler describe the whole cluster. Only the leader has them, so that sums are right.
-docs/monitoring.md explains how to use the metrics.
+Scheduler metrics are cluster-wide. Only the leader exports them, so that sums across nodes do not double-count.
 """
 
 from __future__ import annotations
@@ -31,17 +30,17 @@ from raftd.security.certificates import read_validity
 from raftd.storage.writer_thread import StorageThread
 
 MAX_KIND_LABELS = 50
-"""Metrics name this many kinds of tasks. All others count as ``OTHER``."""
+"""The cardinality limit for the ``kind`` label. Additional kinds are aggregated as ``OTHER``."""
 
 OTHER = "other"
 
 
 def cap_kinds(known: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
-    """Return numbers of tasks by kind, with at most ``MAX_KIND_LABELS`` kinds and ``OTHER``.
+    """Return task counts for the first ``MAX_KIND_LABELS`` kinds, and aggregate the rest as ``OTHER``.
 
     Args:
-        known: all kinds, always in the same order, such as ``State.kinds``. The first ones are shown.
-        counts: the numbers by kind. Kinds without a number get 0.
+        known: all kinds in a stable order, such as ``State.kinds``.
+        counts: task counts by kind. Missing kinds default to 0.
     """
     capped = dict.fromkeys(islice(known, MAX_KIND_LABELS), 0)
     for kind, count in counts.items():
@@ -51,7 +50,7 @@ def cap_kinds(known: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]
 
 
 def executor_metrics(executor: Executor) -> Iterator[Metric]:
-    """Yield the metrics of the tasks on this node, and its name."""
+    """Yield node info and local slot and task metrics."""
     info = GaugeMetricFamily(
         "raftd_node_info", "Always 1. The labels describe the node.", labels=("node", "role", "version")
     )
@@ -73,7 +72,7 @@ def executor_metrics(executor: Executor) -> Iterator[Metric]:
 
 
 def machine_metrics(data_dir: Path, blobs: LocalBlobs, certificate: bytes) -> Iterator[Metric]:
-    """Yield the metrics of the disk and the certificate. Reading them can block."""
+    """Yield disk, blob and certificate metrics. May block."""
     disk = shutil.disk_usage(data_dir)
     yield gauge("raftd_disk_size_bytes", "Size of the disk that has the data directory.", disk.total)
     yield gauge("raftd_disk_free_bytes", "Free space on the disk that has the data directory.", disk.free)
@@ -84,7 +83,7 @@ def machine_metrics(data_dir: Path, blobs: LocalBlobs, certificate: bytes) -> It
 
 
 def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
-    """Yield when a certificate begins and ends."""
+    """Yield a certificate's issue and expiry times."""
     validity = read_validity(certificate)
     issued, expires = validity.issued.timestamp(), validity.expires.timestamp()
     yield gauge(
@@ -95,7 +94,7 @@ def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
 
 @dataclass(frozen=True, slots=True)
 class MemberMetrics:
-    """The metrics that only members have: Raft, the log, and the scheduler."""
+    """Raft, log and scheduler metrics, which only members export."""
 
     member: MemberContext
     storage: StorageThread
@@ -103,7 +102,7 @@ class MemberMetrics:
     stats: LeaderStats
 
     def collect(self) -> Iterator[Metric]:
-        """Yield all metrics. Only the event loop may call this."""
+        """Yield all metrics. Must run on the event loop."""
         yield from self._raft()
         yield from self._followers()
         yield from self._log()
@@ -135,7 +134,7 @@ class MemberMetrics:
         )
 
     def _followers(self) -> Iterator[Metric]:
-        """Yield what a leader knows about its followers; no values on other nodes."""
+        """Yield per-follower replication metrics, which the leader collects."""
         status = self.member.node.status()
         lags, silences_s = {}, {}
         for progress in status.progress:
@@ -193,7 +192,7 @@ class MemberMetrics:
         )
 
     def _tasks(self) -> Iterator[Metric]:
-        """Yield the metrics of the scheduler. Gauges have values only on the leader."""
+        """Yield scheduler metrics. The gauges have samples only on the leader."""
         state, is_leader = self.member.state, self.member.node.is_leader
         tasks, queued, nodes, blobs = {}, {}, {}, {}
         if is_leader:

@@ -1,9 +1,9 @@
-"""Serves the metrics of a node to Prometheus.
+"""The Prometheus scrape endpoint.
 
-Each request reads what the node knows at that moment. The event loop only collects the numbers; another thread writes
-the text. The server of ``prometheus_client`` is not used, because it starts a thread for each connection.
+Each scrape collects current values on the event loop and renders them in a thread. The server in ``prometheus_client``
+is not used because it spawns a thread per connection.
 
-This module imports ``prometheus_client``, which is slow. So a node imports it only if it has ``--metrics``.
+``prometheus_client`` is slow to import, so this module is loaded only with ``--metrics``.
 """
 
 from __future__ import annotations
@@ -28,25 +28,25 @@ from raftd.errors import ConfigError
 log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 5.0
-"""How long a client may take to send its request, and then to receive the answer."""
+"""Applies separately to reading the request and writing the response."""
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 MAX_REQUEST_BYTES = 64 * 1024
 
 ERROR_DELAY_S = 0.1
-"""How long to wait after a failure. If too many files are open, every attempt to accept a connection fails."""
+"""Avoids spinning when ``accept`` keeps failing, as it does when file descriptors run out."""
 
 Metrics: TypeAlias = Iterable[Metric]
 
 
 def gauge(name: str, help_text: str, value: float) -> Metric:
-    """Return a metric whose value can rise and fall. ``help_text`` explains it."""
+    """Return an unlabelled gauge."""
     return GaugeMetricFamily(name, help_text, value=value)
 
 
 def gauges(name: str, help_text: str, label: str, values: Mapping[str, float]) -> Metric:
-    """Return a gauge with one value for each value of a label."""
+    """Return a gauge with one sample per label value."""
     metric = GaugeMetricFamily(name, help_text, labels=(label,))
     for key, value in values.items():
         metric.add_metric((key,), value)
@@ -54,12 +54,12 @@ def gauges(name: str, help_text: str, label: str, values: Mapping[str, float]) -
 
 
 def counter(name: str, help_text: str, value: float) -> Metric:
-    """Return a metric whose value only rises. Prometheus adds ``_total`` to the name."""
+    """Return a counter. The exported name has the suffix ``_total``."""
     return CounterMetricFamily(name, help_text, value=value)
 
 
 def histograms(name: str, help_text: str, label: str, values: Mapping[str, Histogram]) -> Metric:
-    """Return a histogram for each value of a label. With the empty label, ``values`` has one histogram."""
+    """Return one histogram per label value. If ``label`` is empty, ``values`` must have a single entry."""
     metric = HistogramMetricFamily(name, help_text, labels=(label,) if label else ())
     for key, histogram in values.items():
         limits = (*map(str, histogram.limits), "+Inf")
@@ -78,17 +78,17 @@ class _StaticCollector(Collector):
 
 
 class MetricsServer:
-    """The HTTP port for Prometheus. It answers every request with the metrics.
+    """A minimal HTTP server that returns the metrics for any request.
 
-    It answers one request after the other, so that strangers cannot use up the threads or files of the node.
+    Requests are served serially, so that unauthenticated clients cannot exhaust threads or file descriptors.
 
     Args:
         listen: ``host:port``.
-        on_loop: returns the metrics that only the event loop may read.
-        in_thread: returns the metrics whose collection can block, for example because a disk does not answer.
+        on_loop: collects the metrics that must be read on the event loop.
+        in_thread: collects the metrics that may block, for example on a hung disk.
 
     Raises:
-        ConfigError: the port is in use, or the address does not belong to this machine.
+        ConfigError: the port is in use, or the address is not local.
     """
 
     def __init__(self, listen: str, on_loop: Callable[[], Metrics], in_thread: Callable[[], Metrics]) -> None:
@@ -112,13 +112,13 @@ class MetricsServer:
         self._socket.close()
 
     async def run(self) -> None:
-        """Answer requests, until cancelled."""
+        """Serve requests until cancelled."""
         while True:
             try:
                 connection, _ = await asyncio.get_running_loop().sock_accept(self._socket)
                 with connection:
                     await self._handle(connection)
-            except OSError as error:  # also TimeoutError
+            except OSError as error:  # includes TimeoutError
                 log.debug("metrics request failed: %r", error)
                 await asyncio.sleep(ERROR_DELAY_S)
 

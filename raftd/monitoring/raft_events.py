@@ -1,9 +1,8 @@
-"""The latest Raft events of this node: elections, votes, leaders, members and simulated network failures.
+"""An in-memory log of recent Raft events: elections, votes, membership changes and injected partitions.
 
-The core reports some of them itself (``Transition``). The others are seen from outside: the answers to requests for
-votes when they are sent, the first committed entry of each term, and peers whose process has ended. The node keeps the
-events in memory and sends them to clients (``Admin.WatchRaft``); a file with every step of the core is written by
-``raftd.monitoring.trace``.
+Some events come from the core as a ``Transition``. The rest are observed externally: outgoing vote replies, each term's
+first committed entry, and peer exits. Clients stream them with ``Admin.WatchRaft``. For a file with every transition,
+see ``raftd.monitoring.trace``.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from raftd.raft.types import NO_NODE, Configuration, Event, NodeId, Role
 from raftd.transport.partitions import Cut
 
 MAX_EVENTS = 2_000
-"""How many events a node keeps. An election causes about five on each node."""
+"""The ring buffer's capacity. An election produces about five events per node."""
 
 
 class RaftEventKind(StrEnum):
-    """What has happened. Clients get the values, so they must not change."""
+    """Event types. The values are sent to clients and must not change."""
 
     STARTED = "started"
     PEER_ENDED = "peer_ended"
@@ -102,7 +101,7 @@ _CORE_EVENTS = {
     Event.SNAPSHOT_RECEIVED: Kind.LOG_REPLACED,
     Event.LOST_ENTRIES: Kind.ENTRIES_LOST,
 }
-"""Events of the core that are always recorded."""
+"""Core events that are always recorded."""
 
 _STEP_DOWN_EVENTS = {
     Event.HEARD_LATER_TERM: Kind.HEARD_LATER_TERM,
@@ -110,16 +109,18 @@ _STEP_DOWN_EVENTS = {
     Event.DISK_STALLED: Kind.DISK_STALLED,
     Event.NOT_A_VOTER: Kind.NOT_A_VOTER,
 }
-"""Events of the core that are recorded if this node led before."""
+"""Core events that are recorded only if this node was the leader."""
 
 _DEDUPLICATED = frozenset({Kind.ASKS_FOR_PRE_VOTES, Kind.PRE_VOTED, Kind.REFUSED_PRE_VOTE, Kind.NOT_ELECTED})
-"""A node that is cut off asks for pre-votes every few seconds, perhaps for days. So these events are recorded only once
-until something else happens. Otherwise they would displace all others."""
+"""Events whose repeats are suppressed until some other event occurs.
+
+A partitioned node requests pre-votes every few seconds, possibly for days, which would flush the buffer.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class RaftEvent:
-    """One event; ``RaftEvent`` in admin.proto explains the fields."""
+    """One event. See ``RaftEvent`` in admin.proto for the fields."""
 
     number: int
     time_us: int
@@ -129,7 +130,7 @@ class RaftEvent:
     index: int = 0
 
     def describe(self, node: str) -> str:
-        """Return the event as a sentence with this node as its subject."""
+        """Return a human-readable description, with ``node`` as the subject."""
         peers = " and ".join(filter(None, (", ".join(self.peers[:-1]), *self.peers[-1:])))
         return MESSAGE_TEMPLATES[self.kind].format(node=node, term=self.term, peers=peers, index=self.index)
 
@@ -139,17 +140,17 @@ def _now_us() -> int:
 
 
 class RaftEventLog:
-    """Records the Raft events of this node.
+    """Records this node's Raft events in a ring buffer.
 
     Args:
-        name_of: returns the name of a store, or an empty string.
+        name_of: returns a store's name, or an empty string.
         is_first_start: whether this node has never run before.
-        now_us: returns the Unix time in microseconds. Milliseconds would not be enough to sort the events of several
-            nodes: a vote may follow the request after less than one.
-        events_kept: if there are more events than this, the oldest are dropped.
+        now_us: returns Unix time in microseconds. Milliseconds are too coarse to order events across nodes, such as a
+            vote and its request.
+        events_kept: the buffer's capacity.
 
     Attributes:
-        counts: how many events of each kind were recorded since this node has started.
+        counts: event counts by kind since startup.
     """
 
     def __init__(
@@ -168,12 +169,12 @@ class RaftEventLog:
         self.counts: Counter[Kind] = Counter()
         self._changed = asyncio.Event()
         self._late_names: dict[str, str] = {}
-        """The names of stores that had no name at the time of an event, by their ids in hex. Empty: still unknown.
+        """By hex store id, names that were unknown when an event was recorded; empty until resolved.
 
-        The core reports a new member before the state machine has applied the entry that contains its name.
+        The core reports a new member before the state machine applies the entry that names it.
         """
         self._seen: set[tuple[Kind, int, tuple[str, ...]]] = set()
-        """The events of ``_DEDUPLICATED`` that were recorded since the last other event."""
+        """The ``_DEDUPLICATED`` events recorded since the last event of any other kind."""
         self._local_id: NodeId = NO_NODE
         self._term = 0
         self._role = Role.FOLLOWER
@@ -181,32 +182,32 @@ class RaftEventLog:
         self._configuration: Configuration | None = None
         self._links: frozenset[Cut] = frozenset()
 
-    # --- for clients --------------------------------------------------------------------------------------------
+    # --- reading -----------------------------------------------------------------------------------------------
 
     @property
     def since_us(self) -> int:
-        """The time of the oldest event that is kept; 0 if there were none before it."""
+        """The oldest retained event's timestamp, or 0 if the history is complete."""
         is_complete = self._is_first_start and self._count == len(self._events)
         return 0 if is_complete or not self._events else self._events[0].time_us
 
     def now_us(self) -> int:
-        """Return the time on the clock of the events."""
+        """Return the current time on the clock that timestamps events."""
         return self._now_us()
 
     def after(self, number: int) -> list[RaftEvent]:
-        """Return the events with a higher number than this one."""
+        """Return the events after this sequence number."""
         count = min(self._count - number, len(self._events))
         self._resolve_names()
         return [self._with_names(event) for event in list(self._events)[len(self._events) - count :]]
 
     async def changed(self) -> None:
-        """Wait for the next event. None is missed if there is no ``await`` between a call of ``after`` and this one."""
+        """Wait for the next event. To miss none, do not ``await`` between ``after`` and this call."""
         await self._changed.wait()
 
-    # --- what happens on this node ------------------------------------------------------------------------------
+    # --- recording ---------------------------------------------------------------------------------------------
 
     def on_transition(self, current: Transition) -> None:
-        """Record an event of the core, if it matters outside of the core."""
+        """Record a core transition if it is externally relevant."""
         was_leader, previous = self._role is Role.LEADER, self._configuration
         leader, term = self._leader, self._term
         self._role, self._configuration = current.role, current.configuration
@@ -226,25 +227,25 @@ class RaftEventLog:
             self._diff_members(previous, current.configuration)
 
     def on_messages(self, messages: Sequence[Message]) -> None:
-        """Record the answers of this node to requests for votes. A vote is on disk when its answer is sent."""
+        """Record outgoing vote replies. A vote is durable by the time its reply is sent."""
         for message in messages:
             if type(message) is RequestVoteReply and message.sender == self._local_id:
                 self._on_vote_reply(message)
 
     def on_new_term(self, term: int, index: int) -> None:
-        """Record that this node applies the first entry of a term, which shows that the entry is committed.
+        """Record that a term's first entry was applied, and is therefore committed.
 
-        Entries of earlier terms are not news: a node applies them when it has started again, or when it is new.
+        Earlier terms are ignored, since a new or restarted node is merely replaying them.
         """
         if term >= self._term:
             self._add(Kind.TERM_BEGAN, term=term, index=index)
 
     def on_peer_exited(self, store_id: NodeId) -> None:
-        """Record that the process of another node has ended."""
+        """Record that a peer's process has exited."""
         self._add(Kind.PEER_ENDED, store_id)
 
     def on_partitions(self, local: str, links: Iterable[Cut]) -> None:
-        """Record what has changed in the simulated network failures of this node, whose name is ``local``."""
+        """Record changes to the injected partitions. ``local`` is this node's name."""
         previous, self._links = self._links, frozenset(links)
         healed, added = previous - self._links, self._links - previous
         outbound = {receiver for sender, receiver in added if sender == local}
@@ -289,7 +290,7 @@ class RaftEventLog:
             self._late_names[store_id] = name or self._name_of(int(store_id, 16))
 
     def _with_names(self, event: RaftEvent) -> RaftEvent:
-        """Replace the ids of stores by the names that this node has learned since the event."""
+        """Substitute the names resolved since the event for its store ids."""
         peers = tuple(self._late_names.get(peer) or peer for peer in event.peers)
         return event if peers == event.peers else replace(event, peers=peers)
 

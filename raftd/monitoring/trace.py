@@ -1,6 +1,6 @@
-"""The trace of Raft events: one line of JSON per event, to see the algorithm at work (docs/internals/raft.md).
+"""The Raft trace file, with one JSON line per core transition (docs/internals/raft.md).
 
-If a line cannot be written, it is dropped, and the node continues. Only the first such failure is logged.
+Tracing is best effort: lines that cannot be written are dropped, and only the first failure is logged.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from raftd.raft.types import NodeId
 log = logging.getLogger(__name__)
 
 MAX_BYTES = 64 * 1024 * 1024
-"""The maximum size of the file. Then it is renamed to ``NAME.1``, replacing an older one, and a new file begins."""
+"""At this size the file is rotated to ``NAME.1``, replacing the previous one."""
 
 
 class TraceWriter(RotatingFileHandler):
-    """Appends Raft events to a file.
+    """Appends Raft transitions to a rotating file.
 
     Args:
-        name_of: returns the name of a store, or an empty string.
+        name_of: returns a store's name, or an empty string.
 
     Raises:
         ConfigError: the file cannot be opened.
@@ -41,7 +41,7 @@ class TraceWriter(RotatingFileHandler):
             raise ConfigError(f"cannot write the trace {file}: {error.strerror}") from None
         self._name_of = name_of
         self._failure_count = 0
-        """For how many lines in a row writing has failed."""
+        """Consecutive failed writes."""
 
     def on_transition(self, transition: Transition) -> None:
         """Write one event as a line of JSON."""
@@ -54,14 +54,14 @@ class TraceWriter(RotatingFileHandler):
             self._failure_count = 0
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa:N802  # the name in the base class
-        """Log the first of a series of failures. The base class would print a traceback for each line."""
+        """Log only the first consecutive failure. The base class would print a traceback per line."""
         if not self._failure_count:
             log.error("failed to write trace file %s, dropping lines: %s", self.baseFilename, sys.exception())
         self._failure_count += 1
 
     def close(self) -> None:
         """Close the file."""
-        with suppress(OSError):  # a line is still in the buffer, and `handleError` has logged why
+        with suppress(OSError):  # the flush failed; `handleError` has already logged why
             super().close()
 
     def _to_dict(self, transition: Transition) -> dict[str, object]:
@@ -82,7 +82,7 @@ class TraceWriter(RotatingFileHandler):
         if message is not None:
             kind, sender = type(message).__name__, self._store_name(message.sender)
             fields["message"] = f"{kind} of term {message.term} from {sender}"
-        # These fields are rarely set. Leave them out if they are empty.
+        # Omit rarely used fields when they are empty.
         if configuration.outgoing:
             fields["outgoing"] = self._names(configuration.outgoing)
         if configuration.learners:

@@ -1,7 +1,7 @@
-"""The loop around the two cores, Raft and the scheduler, and what else every member does.
+"""The runtime that hosts the Raft and scheduler cores, and the background tasks that every member runs.
 
-It writes, sends and applies what the cores return. What only the leader does is in ``raftd.leader``. The disk, the
-network and the clocks are passed in, so that the simulator can replace them.
+It persists, sends and applies the cores' output. Disk, network and clocks are injected so that the simulator can
+replace them. Leader-only work is in ``raftd.leader``.
 
-Read ``loop`` first, then ``node`` for the calls of other packages, and ``member`` for the object that they share.
+Start with ``loop``, then ``raft_node`` for the API and ``member_context`` for the shared dependencies.
 """

@@ -1,7 +1,6 @@
-"""Apply committed entries and installed snapshots to the state machine.
+"""Applies committed entries and installed snapshots to the state machine.
 
-The result of each entry is given to other parts of the node: the replies to its commands, and its *effects*, which are
-the changes of tasks, jobs, nodes and members.
+Each entry yields replies for its proposers, and *effects* (task, job, node and membership changes) for listeners.
 """
 
 from __future__ import annotations
@@ -26,21 +25,21 @@ from raftd.scheduler.state.replies import Effect, Reply
 from raftd.storage.errors import EntryFailed
 
 EffectsListener = Callable[[int, Sequence[Effect]], None]
-"""Called on the event loop with the index of an applied entry and the changes (effects) that it has made."""
+"""Called on the event loop with an applied entry's index and effects."""
 
 
 class ConfigurationCore(Protocol):
-    """What computes the configuration: the consensus core of a node (``raftd.raft.raw_node.RawNode``)."""
+    """The part of ``raftd.raft.raw_node.RawNode`` that tracks the configuration."""
 
     def apply_configuration(self, configuration: Configuration) -> None:
-        """Use the members with which the cluster was founded."""
+        """Set the bootstrap configuration."""
 
     def apply_conf_change(self, change: ConfChange) -> Configuration:
-        """Apply a change, and return the configuration after it."""
+        """Apply a change and return the resulting configuration."""
 
 
 class OfflineCore:
-    """Computes the configuration from the log of a node that does not run."""
+    """Tracks the configuration while replaying a stopped node's log."""
 
     def __init__(self, configuration: Configuration) -> None:
         self.configuration = configuration
@@ -56,12 +55,12 @@ class OfflineCore:
 
 
 class Applier:
-    """Applies entries to the state machine.
+    """Applies entries to the state machine and notifies listeners.
 
     Args:
-        machine: the replicated state machine, in the state after ``applied``. Other parts only read it.
-        clock: receives the cluster time of each entry.
-        applied: the index and term of the last entry that the machine has applied; (0, 0) for none.
+        machine: the state machine as of ``applied``. The applier is its only writer.
+        clock: observes each entry's cluster time.
+        applied: the last applied index and term, or (0, 0).
     """
 
     def __init__(self, machine: StateMachine, clock: ClusterClock, applied: tuple[int, int] = (0, 0)) -> None:
@@ -75,26 +74,23 @@ class Applier:
         clock.observe(machine.state.cluster_time_ms)
 
     def bind(self, core: ConfigurationCore) -> None:
-        """Set the core, which receives every change of the configuration."""
+        """Set the core that receives configuration changes."""
         self._core = core
 
     def on_effects(self, listener: EffectsListener) -> None:
-        """Call ``listener`` after every entry that has changed something, with the changes (effects)."""
+        """Register a listener for every applied entry that has effects."""
         self._listeners.append(listener)
 
     def on_restored(self, listener: Callable[[], None]) -> None:
-        """Call ``listener`` after a snapshot has replaced the state.
-
-        Listeners of ``on_effects`` are not told about the changes in a snapshot.
-        """
+        """Register a listener for snapshot restores, which bypass the ``on_effects`` listeners."""
         self._restore_listeners.append(listener)
 
     def on_new_term(self, listener: Callable[[int, int], None]) -> None:
-        """Call ``listener`` after the first entry of each term, with the term and the index of this entry."""
+        """Register a listener that receives the term and index of each term's first entry."""
         self._term_listeners.append(listener)
 
     def restore(self, state: State, index: int, term: int) -> None:
-        """Replace the applied state by that of a snapshot."""
+        """Replace the applied state with a snapshot's."""
         self.machine.state = state
         self._clock.observe(state.cluster_time_ms)
         self.last_applied = index
@@ -103,18 +99,18 @@ class Applier:
             listener()
 
     def apply(self, entry: Entry) -> tuple[Reply, ...]:
-        """Apply one committed entry; return the replies to its commands, in order.
+        """Apply a committed entry, and return one reply per command.
 
-        After an error, the process must end, because a replica that skips an entry differs from the others.
+        Any error is fatal, because a replica that skipped the entry would diverge.
 
         Raises:
-            UnknownFormat: the entry has a format that this version does not know.
-            EntryFailed: the entry cannot be decoded, or a rule or a listener has raised an exception.
+            UnknownFormat: this version does not support the entry's format.
+            EntryFailed: the entry cannot be decoded, or a rule or listener raised an exception.
         """
         try:
             return self._apply(entry)
         except Exception as error:
-            # With another version or with more memory, the entry can be applied. So it must not be left out.
+            # Do not blame the entry: another version or more memory could apply it, so it must not be skipped.
             if isinstance(error, UnknownFormat | MemoryError) and not isinstance(error, UndecodableEntry):
                 raise
             raise EntryFailed(entry.index, error) from error
@@ -146,7 +142,7 @@ class Applier:
     def _apply_genesis(self, entry: Entry) -> Sequence[Effect]:
         genesis = decode_genesis(entry.data)
         if self._core is not None:
-            # A founding node has this configuration since its start. A node that joins learns it only now.
+            # Initial members start with this configuration; a joining node learns it here.
             voters = tuple(member.store_id for member in genesis.members if member.voter)
             self._core.apply_configuration(Configuration(voters))
         return self.machine.apply_genesis(entry.index, genesis).effects
@@ -174,9 +170,9 @@ class ApplyResult:
     """The result of ``ApplyQueue.apply``.
 
     Attributes:
-        index: index of the last applied entry; 0 if no entry was applied.
-        entries: how many entries were applied.
-        size_bytes: the total size of these entries.
+        index: the last applied index, or 0 if nothing was applied.
+        entries: the number of entries applied.
+        size_bytes: their total size.
     """
 
     index: int = 0
@@ -185,13 +181,12 @@ class ApplyResult:
 
 
 class ApplyQueue:
-    """Entries and snapshots that are committed but not applied yet, in the order in which the core handed them out.
+    """A FIFO queue of committed entries and snapshots waiting to be applied.
 
     Args:
-        raw: the core. It must know the index of the last applied entry.
-        applier: applies the entries and snapshots.
-        proposer: receives the replies of entries that this node proposed.
-        clock: measures how long applying takes.
+        raw: the core, which is notified of the applied index.
+        proposer: receives the replies to locally proposed entries.
+        clock: enforces the time budget.
     """
 
     def __init__(self, raw: RawNode, applier: Applier, proposer: Proposer, clock: Clock) -> None:
@@ -205,14 +200,14 @@ class ApplyQueue:
         return bool(self._pending)
 
     def add(self, items: Iterable[Entry | ReceivedSnapshot]) -> None:
-        """Add entries and snapshots to the end of the queue."""
+        """Enqueue entries and snapshots."""
         self._pending.extend(items)
 
     def apply(self, until_ms: int) -> ApplyResult:
-        """Apply entries in order until the time ``until_ms``, but at least one entry.
+        """Apply at least one entry, and continue until the deadline ``until_ms``.
 
-        One entry may take long, for example if it creates an array of many tasks. Messages and ticks must not wait for
-        several such entries.
+        An entry can be slow, such as one that creates a large job array. Messages and ticks must not wait behind
+        several of those.
         """
         result = ApplyResult()
         while self._pending and (not result.index or self._clock.monotonic_ms() < until_ms):
@@ -238,6 +233,5 @@ class ApplyQueue:
                 snapshot.index,
                 received.announcement.sender,
             )
-        # Tell the core at once. The next item may be a change of the membership. Before that, the core must know the
-        # configuration in the snapshot.
+        # Notify the core now: it needs the snapshot's configuration if the next item is a membership change.
         self._raw.applied(snapshot.index)

@@ -1,4 +1,4 @@
-"""The blob directory, the replicated list of all blobs and their holders, as a member and a worker see it."""
+"""Member and worker views of the blob directory, the replicated index of blobs and their holders."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftd.transport.peer_blobs import GrpcPeerBlobs
 REQUEST_TIMEOUT_S = 5.0
 
 SCAN_BATCH_SIZE = 500
-"""About how many blobs are copied or forgotten together."""
+"""Roughly how many blobs are repaired or deleted per batch."""
 
 T = TypeVar("T")
 
@@ -28,7 +28,7 @@ T = TypeVar("T")
 async def scan_blobs(
     state: State, predicate: Callable[[BlobRecord], bool]
 ) -> AsyncIterator[list[BlobRecord]]:
-    """Yield the wanted ones of the present records in parts, and let the event loop do other work in between."""
+    """Yield the currently matching blob records in batches, without monopolizing the event loop."""
     batch: list[BlobRecord] = []
     for chunk in state.blobs.freeze():
         batch += filter(predicate, chunk.values())
@@ -41,7 +41,7 @@ async def scan_blobs(
 
 
 class AppliedDirectory:
-    """The blob directory of a member, read from the applied state (``raftd.blobs.cluster.BlobDirectory``)."""
+    """A member's ``raftd.blobs.cluster.BlobDirectory``, backed by the applied state."""
 
     def __init__(self, machine: StateMachine, members: MemberDirectory, node: RaftNode) -> None:
         self._machine = machine
@@ -49,20 +49,20 @@ class AppliedDirectory:
         self._node = node
 
     def record(self, digest: str) -> BlobRecord | None:
-        """Return the nodes that hold this blob, or None."""
+        """Return a blob's record from the local state, if any."""
         return find_blob(self._machine.state, digest)
 
     async def latest_record(self, digest: str) -> BlobRecord | None:
-        """Look up a blob after this node has applied everything that the leader has; None if there is no such blob.
+        """Return a blob's record, if any, using a linearizable read.
 
         Raises:
-            RaftdError: no leader answered, or this node did not catch up in time.
+            RaftdError: no leader responded, or this node did not catch up in time.
         """
         await self._node.read_barrier(timeout=REQUEST_TIMEOUT_S)
         return self.record(digest)
 
     def voters(self) -> Sequence[str]:
-        """Return the names of the voters, in the order of the membership."""
+        """Return the voter names in membership order."""
         return [member.name for member in self._members.all() if member.voter]
 
     def next_voters(self) -> Sequence[str]:
@@ -70,17 +70,17 @@ class AppliedDirectory:
         return next_voters(self._machine.state)
 
     def members(self) -> Sequence[str]:
-        """Return the names of the voters and the learners."""
+        """Return the voter and learner names."""
         return [member.name for member in self._machine.state.members]
 
     def is_up(self, node: str) -> bool:
-        """Return whether the node is up, as far as the cluster knows. A node that has never registered counts as up."""
+        """Return whether the cluster considers a node up. Unregistered nodes are assumed to be up."""
         record = self._machine.state.nodes.get(node)
         return record is None or record.health is Health.UP
 
 
 class RemoteDirectory:
-    """The blob directory for a worker, which has no log: every question goes to a member."""
+    """A worker's blob directory. Workers have no log, so every lookup is an RPC to a member."""
 
     def __init__(self, discovery: LeaderDiscovery, client: GrpcPeerBlobs) -> None:
         self._members = discovery
@@ -88,14 +88,14 @@ class RemoteDirectory:
         self._next_voters: Sequence[str] = ()
 
     def record(self, digest: str) -> BlobRecord | None:
-        """Return None: a worker has no local records. It caches none, because the holders of a blob may change."""
+        """Return None. Workers do not cache records, because holders can change."""
         return None
 
     async def latest_record(self, digest: str) -> BlobRecord | None:
-        """Ask the leader, or another voter, for the holders of a blob; None if there is no such blob.
+        """Fetch a blob's record, if any, from the leader or another voter.
 
         Raises:
-            RaftdError: no member could answer.
+            RaftdError: the request failed on every voter.
         """
         try:
             return await self._try_voters(lambda name: self._client.record(name, digest, REQUEST_TIMEOUT_S))
@@ -103,13 +103,13 @@ class RemoteDirectory:
             return None
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        """See ``raftd.blobs.cluster.Enter``."""
+        """See ``raftd.blobs.cluster.RecordHolders``."""
         self._next_voters = await self._try_voters(
             lambda name: self._client.enter(name, ref, holders, task_id, REQUEST_TIMEOUT_S)
         )
 
     async def _try_voters(self, request: Callable[[str], Awaitable[T]]) -> T:
-        """Ask the leader, then the other voters, until one answers."""
+        """Send a request to the leader, failing over to the other voters."""
         leader = self._members.leader_name
         voters = [leader] if leader else []
         voters += [name for name in self._members.voters() if name != leader]
@@ -118,25 +118,24 @@ class RemoteDirectory:
             try:
                 return await request(name)
             except BlobNotFound:
-                # Only the leader can say that a blob does not exist, and its state is up to date. Do not ask other
-                # voters.
+                # This verdict always comes from the leader, so it is authoritative.
                 raise
             except RaftdError as error:
                 failure = error
         raise failure
 
     def voters(self) -> Sequence[str]:
-        """Return the names of the voters."""
+        """Return the voter names."""
         return self._members.voters()
 
     def next_voters(self) -> Sequence[str]:
-        """Return what the leader has answered to ``enter``, with which each store begins."""
+        """Return the future voters as of the last ``enter``, which precedes every blob write."""
         return self._next_voters
 
     def members(self) -> Sequence[str]:
-        """Return the names of the voters and the learners."""
+        """Return the voter and learner names."""
         return [member.name for member in self._members.members()]
 
     def is_up(self, node: str) -> bool:
-        """Return True. A worker does not know which nodes are up, so it tries all of them."""
+        """Return True. Workers do not track node health, so they try every node."""
         return True

@@ -1,14 +1,14 @@
-"""Delete blobs that nothing refers to, and replace copies that are damaged or missing.
+"""Blob garbage collection, scrubbing, and recovery of corrupt or missing local replicas.
 
-Every node cleans its own disk. The leader also removes unused blobs from the blob directory, the replicated list of
-all blobs. Then the nodes delete their copies. A node that is down deletes them after its next start.
+The leader drops unreferenced blobs from the replicated blob directory, and each node then deletes its own replicas. A
+node that is down catches up after it restarts.
 
-A new blob is on the disks before the log lists its holders, and must not be deleted in between:
+A new blob reaches disk before its holders are committed, and must not be collected in that window:
 
-- An attempt tells the log about a blob before it stores the blob (``raftd.blobs.cluster``). So it can take any time.
-- All other new copies are renewed until enough nodes have them (``raftd.blobs.quorum_write``), and the command is proposed
-  right after that. So a node keeps a copy for a while after it was stored or renewed. The command may then still wait
-  for a quorum, so the node also waits for a write barrier before it deletes anything.
+- An attempt registers a blob in the log before storing it (``raftd.blobs.cluster``), so it can take arbitrarily long.
+- Any other new replica is renewed until enough nodes have one (``raftd.blobs.quorum_write``), and the command is
+  proposed immediately afterwards. Nodes therefore keep a replica for a grace period after each write or renewal. Since
+  the command may still be uncommitted by then, they also wait for a write barrier before deleting.
 """
 
 from __future__ import annotations
@@ -31,32 +31,32 @@ from raftd.scheduler.state.model import BlobRecord, FencingToken
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 30.0
-"""How often each member checks some copies for damage, and looks for unused and for small blobs to delete."""
+"""How often a member scrubs some replicas, and collects unreferenced blobs and small replicas."""
 
 FILE_CHECKS = 6
-"""How often in this time it looks for files to delete. An operator may be waiting for their space."""
+"""Blob file sweeps per interval. These are more frequent because an operator may be waiting for the space."""
 
 CORRUPTION_CHECKS = 30
-"""How often in this time it looks whether a read has found a damaged copy."""
+"""Polls per interval for corruption detected by reads."""
 
 GRACE_S = 60.0
-"""How long to keep a small copy that is not needed. It may be new, or a backup may still read it."""
+"""The grace period for an unneeded small replica, which may be new or still being read by a backup."""
 
 UNRECORDED_MS = 30_000
-"""How long after its last use to keep a file that has no record: it is new, or its blob was removed."""
+"""The idle time before deleting a file with no record, which is either new or belongs to a removed blob."""
 
 IDLE_MS = 600_000
-"""How long after its last use to keep any other file that is not needed. A task may still open its path."""
+"""The idle time before deleting any other unneeded file. A task may still open it by path."""
 
 YIELD_EVERY = 1000
-"""After checking this many copies, let the event loop do other work."""
+"""How many replicas to check before yielding to the event loop."""
 
 
 class BlobGarbageCollector:
-    """The cleanup of one member.
+    """Garbage-collects and scrubs a member's replicas.
 
     Args:
-        write_barrier: waits until all commands that were proposed before are applied on this node, or will never be.
+        write_barrier: waits until every previously proposed command is either applied locally or can never be.
     """
 
     def __init__(
@@ -77,24 +77,24 @@ class BlobGarbageCollector:
         self._unrecorded_ms = unrecorded_ms
         self._idle_ms = idle_ms
         self._corruption_count: int | None = 0
-        """``LocalBlobs.bad_replica_count`` at the last search for missing copies; None if the next one is due."""
+        """``LocalBlobs.bad_replica_count`` at the last scan for missing replicas; None forces a scan."""
         self._delete_lock = asyncio.Lock()
         self._unneeded: set[ReplicaVersion] = set()
-        """The small copies that were not needed at the last check."""
+        """The small replicas that the last pass marked as unneeded."""
         self._unneeded_at_s = 0.0
 
     async def run(self) -> None:
-        """Clean up until cancelled."""
+        """Collect periodically until cancelled."""
         tick_s = self._interval_s / CORRUPTION_CHECKS
 
         async def repeat(step: Callable[[], Awaitable[None]], count: int) -> None:
             while True:
                 await asyncio.sleep(self._interval_s / count - tick_s + until_next_multiple_s(tick_s))
-                # This fails while there is no leader. The next round tries again.
+                # Fails while there is no leader; the next round retries.
                 with suppress(RaftdError):
                     await step()
 
-        # Each has its own loop: verifying or fetching a large blob can take minutes.
+        # The loops are independent, because verifying or fetching a large blob can take minutes.
         await asyncio.gather(
             repeat(self.clean, 1),
             repeat(self.delete_files, FILE_CHECKS),
@@ -102,10 +102,10 @@ class BlobGarbageCollector:
         )
 
     async def clean(self) -> None:
-        """Check some copies on this node for damage, forget unused blobs, and delete small copies.
+        """Scrub some replicas, drop unreferenced blobs, and delete unneeded small replicas.
 
         Raises:
-            RaftdError: no leader answered in time, or the disk failed.
+            RaftdError: no leader responded in time, or the disk failed.
         """
         await self._local.scrub_next()
         self._corruption_count = None
@@ -114,7 +114,7 @@ class BlobGarbageCollector:
         await self._delete(await self._expired_replicas())
 
     async def delete_files(self) -> None:
-        """Delete the files that this node need not keep. Raises like ``clean``."""
+        """Delete unneeded blob files. Raises like ``clean``."""
         unneeded = await self._filter_unneeded(self._local.disk.idle(self._unrecorded_ms))
         idle = set(self._local.disk.idle(self._idle_ms) if unneeded else ())
         if garbage := [
@@ -123,7 +123,7 @@ class BlobGarbageCollector:
             await self._delete(garbage)
 
     async def _drop_unreferenced(self) -> None:
-        """Remove the blobs to which nothing refers from the blob directory."""
+        """Remove unreferenced blobs from the blob directory."""
         state, count = self._member.state, 0
         async for unused in scan_blobs(state, lambda record: is_unused(state, record, state.cluster_time_ms)):
             command = ForgetBlobs(tuple(record.ref.digest for record in unused))
@@ -133,14 +133,14 @@ class BlobGarbageCollector:
             log.info("deleting %d unreferenced blobs", count)
 
     async def _delete(self, garbage: Sequence[ReplicaVersion]) -> None:
-        """Delete copies, except those that are needed or stored again in the meantime."""
+        """Delete replicas, unless they have since become needed or been rewritten."""
         if garbage:
             await self._write_barrier()
         async with self._delete_lock:  # two threads must not remove the same pack
             await self._local.delete(await self._filter_unneeded(garbage))
 
     async def _expired_replicas(self) -> list[ReplicaVersion]:
-        """Return the small copies that were neither needed nor stored again since the last check."""
+        """Return the small replicas that have stayed unneeded and untouched since the last pass."""
         loop = asyncio.get_running_loop()
         if self._unneeded and loop.time() - self._unneeded_at_s < self._grace_s:
             return []
@@ -163,13 +163,13 @@ class BlobGarbageCollector:
             return True
         if (record := state.blob(digest)) is None:
             return False
-        # A read error takes a node off the holders. Its replica may still be the one from which the blob is repaired.
+        # A read error drops a node from the holders, but its replica may still be needed as a repair source.
         return record.holders in under_replicated(
             state, live_voters(state, self._member.cluster_clock.now_ms())
         )
 
     async def restore_missing(self) -> None:
-        """Fetch blobs that this node should have and does not have. If that fails, take it off their holders."""
+        """Refetch this node's missing replicas. On failure, drop it from their holders."""
         if self._corruption_count == self._local.bad_replica_count:
             return
         self._corruption_count = self._local.bad_replica_count
@@ -184,10 +184,10 @@ class BlobGarbageCollector:
 
 
 class WorkerGarbageCollector:
-    """The cleanup of a worker. Its files are only cached copies, and it does not learn which blobs were removed.
+    """Evicts idle files from a worker's blob cache. Workers are not notified when blobs are removed.
 
     Args:
-        running: returns the tokens of the attempts that run on this worker.
+        running: returns the fencing tokens of the worker's running attempts.
     """
 
     def __init__(self, local: LocalBlobs, running: Callable[[], frozenset[FencingToken]]) -> None:
@@ -195,10 +195,10 @@ class WorkerGarbageCollector:
         self._running = running
         self._idle: list[ReplicaVersion] = []
         self._readers: frozenset[FencingToken] = frozenset()
-        """The attempts that may have the paths of the idle files."""
+        """The attempts that may still hold paths to the idle files."""
 
     async def run(self) -> None:
-        """Clean up until cancelled."""
+        """Collect periodically until cancelled."""
         while True:
             await asyncio.sleep(until_next_multiple_s(INTERVAL_S))
             try:
@@ -207,7 +207,7 @@ class WorkerGarbageCollector:
                 log.warning("failed to evict cached blobs: %s", error.message)
 
     async def clean(self) -> None:
-        """Delete the files that were idle at the last check, if the attempts of that time have ended."""
+        """Delete the files marked idle by the last pass, once every attempt that was running then has finished."""
         running = self._running()
         if running.isdisjoint(self._readers):
             garbage, self._idle, self._readers = self._idle, list(self._local.disk.idle(IDLE_MS)), running

@@ -1,10 +1,9 @@
-"""What clients wait for: the latest changes of tasks, jobs and nodes, and the ends of single tasks.
+"""Change notifications for watches, and for clients awaiting task results.
 
-Every node keeps the latest changes from its own applied log (``ChangeFeed``). So any node can serve a watch, and a watch
-continues by index after a change of the leader.
+Every member buffers recent changes from its applied log in a ``ChangeFeed``, so any of them can serve a watch, and a
+watch can resume by index after a failover.
 
-A client that waits for its own tasks needs only their results. ``TaskNotifier`` reports the start and the end of these
-tasks, and no other changes.
+A client awaiting its own tasks needs less: ``TaskNotifier`` reports only when those tasks start and finish.
 """
 
 from __future__ import annotations
@@ -31,37 +30,37 @@ from raftd.scheduler.state.sizes import records_bytes
 
 DEFAULT_MAX_CHANGES = 20_000
 KEPT_BYTES = 32 * 1024 * 1024
-"""The maximum size of the ended tasks in the changes that are kept. The state may have deleted their records."""
+"""Caps the size of finished tasks in the feed, which keeps their records alive after the state has evicted them."""
 
 Change = TaskChanged | NodeChanged | JobChanged | ClusterChanged
 
 Topic: TypeAlias = tuple[str, int]
-"""What a client can follow. ``ALL_CHANGES`` is one subject; the functions below return the others."""
+"""A subscription key: ``ALL_CHANGES``, or the result of one of the functions below."""
 
 ALL_CHANGES: Topic = ("everything", 0)
 
 
 def task_topic(task_id: int) -> Topic:
-    """Return the subject of the changes of one task."""
+    """Return the topic for one task's changes."""
     return "task", task_id
 
 
 def job_topic(job_id: int) -> Topic:
-    """Return the subject of the changes of one job, and of the ends of its retries, but not of its own tasks."""
+    """Return the topic for a job's changes and its finished retries, excluding its own tasks."""
     return "job", job_id
 
 
 def job_tasks_topic(job_id: int) -> Topic:
-    """Return the subject of the changes of all tasks of one job."""
+    """Return the topic for changes to any task in a job."""
     return "tasks of job", job_id
 
 
 def change_topics(change: Change) -> tuple[Topic, ...]:
-    """Return all subjects to which a change belongs."""
+    """Return the topics that a change is published to."""
     if isinstance(change, TaskChanged):
         task = change.task
         if task.counts_in and task.state.terminal:
-            # If the record of such a job was deleted, nothing else would wake a client that waits for it.
+            # If the job's record was evicted, nothing else would wake its waiters.
             job_topics = () if task.job_id is None else (job_tasks_topic(task.job_id),)
             return ALL_CHANGES, task_topic(task.id), *job_topics, *map(job_topic, task.counts_in)
         if task.job_id is None:
@@ -74,12 +73,12 @@ def change_topics(change: Change) -> tuple[Topic, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Changes from an index on.
+    """One page of the feed.
 
     Attributes:
-        changes: the changes, in the order of the log. Those of one entry are never split.
-        next_index: the index from which to continue.
-        gap: whether some of the requested changes have been dropped.
+        changes: in log order. An entry is never split across pages.
+        next_index: the index to resume from.
+        gap: whether some requested changes were already evicted.
     """
 
     changes: tuple[Change, ...]
@@ -88,23 +87,22 @@ class Page:
 
 
 class Subscriber:
-    """Waits for changes of certain subjects (``ChangeFeed.follow``). Other changes do not wake it."""
+    """A subscription to some topics, created by ``ChangeFeed.subscribe``."""
 
     def __init__(self) -> None:
         self._index = 0
         self._event = asyncio.Event()
 
     def notify(self, index: int) -> None:
-        """Wake the caller of ``changed``, because the entry with this index has changed something."""
+        """Signal a matching change at this log index."""
         if not self._event.is_set():
             self._index = index
             self._event.set()
 
     async def changed(self) -> int:
-        """Wait for the next change. Return the index from which to read the changes.
+        """Wait for the next change, and return the index to read from.
 
-        First read all changes that are there. There must be no ``await`` between that and this call. Otherwise a change
-        in between would be missed.
+        Drain the feed first, with no ``await`` between that and this call, or a change could be missed.
         """
         self._event.clear()
         await self._event.wait()
@@ -112,23 +110,23 @@ class Subscriber:
 
 
 class ChangeFeed:
-    """The changes of the latest applied entries.
+    """A bounded buffer of recently applied changes.
 
     Args:
-        changes_kept: if there are more changes than this, the oldest entries are dropped.
+        changes_kept: the oldest entries are evicted beyond this many changes.
     """
 
     def __init__(self, changes_kept: int = DEFAULT_MAX_CHANGES) -> None:
         self._max_changes = changes_kept
         self._entries: deque[tuple[int, tuple[Change, ...], int]] = deque()
-        """The index, the changes and the ``_finished_bytes`` of each entry."""
+        """Each entry's index, changes and ``_finished_bytes``."""
         self._count = self._size_bytes = 0
         self._floor = 1
         self._last_index = 0
         self._subscribers: dict[Topic, set[Subscriber]] = {}
 
     def listen_to(self, applier: Applier) -> None:
-        """Add the changes of all entries that are applied from now on."""
+        """Start buffering the applier's changes."""
         applier.on_effects(self.on_effects)
         applier.on_restored(lambda: self.restart(applier.last_applied))
         if applier.last_applied:
@@ -136,11 +134,11 @@ class ChangeFeed:
 
     @property
     def next_index(self) -> int:
-        """The index after the last log entry that changed a task, a node or a job."""
+        """The index after the last entry that changed a task, node or job."""
         return self._last_index + 1
 
     def on_effects(self, index: int, effects: Sequence[Effect]) -> None:
-        """Add the changes of an applied entry."""
+        """Publish an applied entry's changes."""
         changes = tuple([effect for effect in effects if isinstance(effect, Change)])
         if not changes:
             return
@@ -160,7 +158,7 @@ class ChangeFeed:
                         subscriber.notify(index)
 
     def restart(self, index: int) -> None:
-        """Drop all changes, because a snapshot that ends at ``index`` has replaced the state."""
+        """Clear the feed after restoring a snapshot at ``index``."""
         self._entries.clear()
         self._count = self._size_bytes = 0
         self._floor = index + 1
@@ -170,7 +168,7 @@ class ChangeFeed:
                 subscriber.notify(index)
 
     def page(self, from_index: int, limit: int) -> Page:
-        """Return changes with an index >= ``from_index``: whole entries, until there are at least ``limit`` changes."""
+        """Return whole entries starting at ``from_index``, stopping once ``limit`` changes are reached."""
         batch: list[Change] = []
         position = self._position(from_index)
         for index, changes, _ in islice(self._entries, position, None):
@@ -181,7 +179,7 @@ class ChangeFeed:
 
     @contextmanager
     def subscribe(self, topics: Collection[Topic]) -> Iterator[Subscriber]:
-        """Return an object that waits for changes of these subjects, until the block ends."""
+        """Subscribe to topics for the duration of the ``with`` block."""
         subscriber = Subscriber()
         for topic in topics:
             self._subscribers.setdefault(topic, set()).add(subscriber)
@@ -195,9 +193,9 @@ class ChangeFeed:
                     del self._subscribers[topic]
 
     def _position(self, from_index: int) -> int:
-        """Return the position of the first entry with an index >= ``from_index``.
+        """Return the position of the first entry at or after ``from_index``.
 
-        Search from the end, because most watches read the latest changes.
+        The search runs backwards because most watches read the tail.
         """
         position = len(self._entries)
         for index, _, _ in reversed(self._entries):
@@ -208,7 +206,7 @@ class ChangeFeed:
 
 
 def _finished_bytes(changes: Sequence[Change]) -> int:
-    """Return the size of the tasks and jobs that have ended in these changes. The state limits all others."""
+    """Return the size of the finished tasks and jobs. Unfinished ones are already bounded by the state."""
     tasks, size_bytes = [], 0
     for change in changes:
         if type(change) is TaskChanged:
@@ -220,22 +218,22 @@ def _finished_bytes(changes: Sequence[Change]) -> int:
 
 
 class TaskWaiter(Protocol):
-    """Is notified when certain tasks start or end. Its methods must return at once."""
+    """Receives task lifecycle callbacks, which must not block."""
 
     def started(self, task: Task) -> None:
-        """Called when a task has started."""
+        """Called when a task starts."""
 
     def finished(self, task: Task) -> None:
-        """Called when a task has ended. The waiter receives nothing more about this task."""
+        """Called when a task finishes. This is its last callback."""
 
     def interrupted(self) -> None:
-        """Called after a snapshot has replaced the state. Tasks may have ended without a call of ``finished``."""
+        """Called after a snapshot restore, which may have skipped ``finished`` callbacks."""
 
 
 class TaskNotifier:
-    """The single tasks for which clients wait, by request id.
+    """Notifies waiters about individual tasks, keyed by request id.
 
-    Tasks of jobs are not included: they share a request id.
+    Job tasks are not supported, because they share a request id.
     """
 
     def __init__(self, applier: Applier) -> None:
@@ -244,18 +242,17 @@ class TaskNotifier:
         applier.on_restored(self.restart)
 
     def add(self, request_ids: Iterable[str], waiter: TaskWaiter) -> None:
-        """Call ``waiter`` when the tasks of these requests start or end. Each task has only one waiter, the latest."""
+        """Register a waiter for these requests, replacing any previous one."""
         for request_id in request_ids:
             self._waiters[request_id] = waiter
 
     def remove(self, request_ids: Iterable[str], waiter: TaskWaiter) -> None:
-        """Stop calling ``waiter`` for these tasks. Other waiters are not affected."""
+        """Unregister a waiter from these requests, unless it has been replaced."""
         for request_id in request_ids:
             if self._waiters.get(request_id) is waiter:
                 del self._waiters[request_id]
 
     def _on_effects(self, index: int, effects: Sequence[Effect]) -> None:
-        """Tell the waiters what an applied entry has changed."""
         waiters = self._waiters
         if not waiters:
             return
@@ -273,7 +270,7 @@ class TaskNotifier:
                 waiter.started(task)
 
     def restart(self) -> None:
-        """Call ``interrupted`` of every waiter, because a snapshot has replaced the state."""
+        """Interrupt and unregister all waiters after a snapshot restore."""
         waiters, self._waiters = self._waiters, {}
         for waiter in set(waiters.values()):
             waiter.interrupted()

@@ -1,4 +1,4 @@
-"""Time on a node: monotonic time, wall time, cluster time, how late the event loop runs, and the ticks of Raft."""
+"""Timekeeping: system clocks, cluster time, event loop lag and Raft ticks."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """The clocks that the node uses; tests replace them."""
+    """A time source that tests can replace."""
 
     def monotonic_ms(self) -> int:
-        """Return milliseconds since an arbitrary start. They never decrease."""
+        """Return non-decreasing milliseconds since an arbitrary origin."""
 
     def wall_ms(self) -> int:
-        """Return the Unix time in milliseconds. It may jump."""
+        """Return Unix time in milliseconds, which may jump."""
 
 
 class SystemClock:
-    """The clocks of the machine."""
+    """The operating system's clocks."""
 
     def monotonic_ms(self) -> int:
         """See ``Clock``."""
@@ -32,39 +32,37 @@ class SystemClock:
 
 
 START_MS = 1 << 40
-"""The cluster time at which a new cluster starts.
+"""A new cluster's initial cluster time. This is not a date.
 
-It is not a date. It is greater than 0 because some events are older than the cluster. Example: a client has created a
-request id a minute before the cluster started. The cluster time of that event is ``START_MS`` minus a minute.
+The offset keeps timestamps positive for events that predate the cluster, such as a request id created a minute before
+it started.
 """
 
 TIMESTAMP_INTERVAL_MS = 30_000
-"""An idle leader writes an entry at this interval, to store the cluster time.
+"""How often an idle leader appends an entry to persist the cluster time.
 
-After a restart of the whole cluster, the cluster time continues from the last entry. So it loses at most this much.
+Cluster time resumes from the last entry after a full restart, so this bounds the time lost.
 """
 
 
 class ClusterClock:
-    """The cluster's time: the time in a log entry, plus the time that has passed on this node since then.
+    """Cluster time: a log entry's timestamp plus the local monotonic time elapsed since.
 
-    It never goes back. It does not depend on any wall clock, so a wall clock that is wrong or jumps has no effect. It
-    advances only while the cluster runs: a node that starts continues from the last time in its log
-    (docs/internals/decisions/storage.md).
+    It is monotonic and immune to wall-clock errors and jumps. It advances only while the cluster is running: a
+    restarted node resumes from the last timestamp in its log (docs/internals/decisions/storage.md).
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._last_ms = 0
-        """The cluster time at the monotonic time ``_seen_at_ms``; 0 if no entry with a time is known yet."""
+        """The cluster time at monotonic time ``_seen_at_ms``; 0 until a timestamp is observed."""
         self._seen_at_ms = clock.monotonic_ms()
         self._running = False
 
     def run(self) -> None:
-        """Let the time advance from now on, because this node knows a leader for the first time. Idempotent.
+        """Start the clock when a leader first becomes known. Idempotent.
 
-        Until then, this node may have waited for hours for a majority. This time does not count, because the cluster
-        did not run.
+        Time spent waiting for a quorum, possibly hours, does not count because the cluster was not running.
         """
         if not self._running:
             self._running = True
@@ -72,40 +70,40 @@ class ClusterClock:
             self._seen_at_ms = self._clock.monotonic_ms()
 
     def observe(self, cluster_time_ms: int) -> None:
-        """Advance to the time in a log entry, unless this clock is already past it.
+        """Advance to an entry's timestamp, unless the clock is already past it.
 
-        An entry can be applied long after it was written. Example: a leader writes an entry and is cut off. The next
-        leader commits it seconds later. If its clock continued from this entry, it would lose these seconds.
+        Timestamps can be stale: a partitioned leader's entry may be committed seconds later by its successor, which
+        would lose those seconds by adopting it.
         """
         if not self._last_ms or cluster_time_ms > self.now_ms():
             self._last_ms = cluster_time_ms
             self._seen_at_ms = self._clock.monotonic_ms()
 
     def now_ms(self) -> int:
-        """Return the cluster time. On a follower it lags by the time that an entry takes to arrive."""
+        """Return the cluster time. On a follower it trails by the replication latency."""
         return (self._last_ms or START_MS) + self._clock.monotonic_ms() - self._seen_at_ms
 
     def date_ms(self) -> int:
-        """Return this node's wall-clock time. It is shown to people, and says when schedules are due."""
+        """Return the local wall-clock time, which is used for display and cron schedules."""
         return self._clock.wall_ms()
 
 
 MAX_CATCH_UP_TICKS = 2
-"""After a delay, the event loop advances Raft's clock by at most this many ticks (docs/internals/decisions/raft.md)."""
+"""The most ticks that Raft's clock advances after an event loop stall (docs/internals/decisions/raft.md)."""
 
 WINDOW_S = 10.0
 
 
 class LoopLag:
-    """The maximum delay of the event loop in the last ten to twenty seconds. It shows whether the process keeps up."""
+    """Tracks the maximum event loop lag over the last 10 to 20 seconds, as an overload signal."""
 
     def __init__(self) -> None:
         self._window = 0
         self._max_s = (0.0, 0.0)
-        """The maximum delay in seconds: first in the current window of ``WINDOW_S``, then in the previous window."""
+        """The maximum lag in the current and previous windows."""
 
     def record(self, due_s: float, now_s: float) -> None:
-        """Record a delay: the event loop should have run a callback at ``due_s``, and runs it at ``now_s``."""
+        """Record that a callback scheduled for ``due_s`` ran at ``now_s``."""
         window = int(now_s // WINDOW_S)
         if window != self._window:
             previous = self._max_s[0] if window == self._window + 1 else 0.0
@@ -114,20 +112,19 @@ class LoopLag:
 
     @property
     def max_ms(self) -> float:
-        """The maximum delay of the event loop, in milliseconds."""
+        """The maximum lag across both windows."""
         return 1000 * max(self._max_s)
 
 
 @dataclass(frozen=True, slots=True)
 class ElapsedTicks:
-    """The ticks that have passed since the last turn of the loop.
+    """The ticks elapsed since the previous loop iteration.
 
     Attributes:
-        quiet: the number of ticks at which the Raft core has nothing to do. Count them before handling new messages,
-            because they passed before these arrived.
-        due: the number of ticks at which the core may campaign or send heartbeats. Count them after handling the
-            messages. Otherwise a late loop could campaign although a heartbeat has already arrived.
-        stalled_ms: how long the loop could not run. It does not count as ticks (docs/internals/decisions/raft.md).
+        quiet: ticks at which the core has no work. Deliver these before new messages, which arrived after them.
+        due: ticks that may trigger an election or heartbeats. Deliver these after new messages, or a lagging node could
+            campaign despite a queued heartbeat.
+        stalled_ms: how long the loop was stalled. Not counted as ticks (docs/internals/decisions/raft.md).
     """
 
     quiet: int
@@ -136,17 +133,16 @@ class ElapsedTicks:
 
 
 class Ticker:
-    """Counts the ticks of the Raft core, and wakes the loop for those at which the core may have something to do.
+    """Counts Raft ticks, and wakes the loop only for those at which the core may have work.
 
     Args:
-        clock: monotonic time.
-        tick_ms: the length of a tick.
-        wake: runs a turn of the loop.
+        tick_ms: the tick interval.
+        wake: runs a loop iteration.
 
     Attributes:
-        last_ms: the monotonic time of the last tick that was counted.
-        now_ms: the monotonic time of the last call of ``take``.
-        lag: how late the event loop runs.
+        last_ms: monotonic time of the last counted tick.
+        now_ms: monotonic time of the last ``take``.
+        lag: the event loop lag.
     """
 
     def __init__(self, clock: Clock, tick_ms: int, wake: Callable[[], None]) -> None:
@@ -157,12 +153,12 @@ class Ticker:
         self.lag = LoopLag()
         self._quiet = 0
         self._due_ms = 0
-        """The time of the next tick at which the core may have something to do."""
+        """The time of the next non-quiet tick."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
         """The monotonic time at which ``_timer`` fires."""
         self._tick_elapsed = False
-        """Whether a tick had passed at the last call of ``take``."""
+        """Whether the last ``take`` counted a tick."""
         self.last_ms = self.now_ms = clock.monotonic_ms()
 
     def stop(self) -> None:
@@ -171,7 +167,7 @@ class Ticker:
             self._timer.cancel()
 
     def take(self) -> ElapsedTicks:
-        """Return the ticks that have passed since the last call."""
+        """Return the ticks elapsed since the last call."""
         self.now_ms = self._clock.monotonic_ms()
         elapsed = (self.now_ms - self.last_ms) // self._tick_ms
         self._tick_elapsed = elapsed > 0
@@ -185,16 +181,16 @@ class Ticker:
         return ElapsedTicks(quiet, elapsed - quiet, 0)
 
     def sleep(self, quiet: int) -> None:
-        """Do not wake the loop for the next ``quiet`` ticks: the core has nothing to do. Other events still wake it."""
+        """Arm the timer to fire after the next ``quiet`` ticks. Other events can still wake the loop."""
         self._quiet = quiet
         self._due_ms = self.last_ms + (quiet + 1) * self._tick_ms
         if self._timer is not None:
             if self._timer_ms == self._due_ms or (self._timer_ms < self._due_ms and not self._tick_elapsed):
-                # Keep a timer that fires too early: `_on_timer` then sets another one. That is cheaper than a new timer at
-                # every call. But replace it if a tick has passed: an early timer would wake an idle node for nothing.
+                # Letting an early timer re-arm itself is cheaper than replacing it on every call. It is replaced once a
+                # tick has elapsed, though, to spare an idle node the spurious wakeup.
                 return
             self._timer.cancel()
-            # After a delay, another event may run the loop before the timer does.
+            # After a stall, another event may run the loop before the timer fires.
             self.lag.record(self._timer.when(), self._loop.time())
         self._timer_ms = self._due_ms
         due_s = self._loop.time() + max(0, self._due_ms - self._clock.monotonic_ms()) / 1000

@@ -1,9 +1,8 @@
-"""Compare the replicated states of the nodes while they run (docs/internals/decisions/raft.md).
+"""Detects state machine divergence at runtime (docs/internals/decisions/raft.md).
 
-All nodes apply the same log, so they should have the same state. But a bug or defective memory can change the state of
-one node. So from time to time, the leader writes a ``CompareStates`` command to the log. Each node then computes the
-digest of its state after this entry, and exchanges it with all other members. If a majority of the voters has the same
-digest, but this node has another one, then this node ends and never starts again.
+All members apply the same log, but a bug or faulty memory can still corrupt one member's state. The leader therefore
+periodically commits ``CompareStates``. Each member hashes its state as of that entry and exchanges the digest with its
+peers. A node that disagrees with a majority of the voters exits and is banned from restarting.
 """
 
 from __future__ import annotations
@@ -30,22 +29,19 @@ from raftd.storage.errors import StateDiverged
 log = logging.getLogger(__name__)
 
 CHUNK_DELAY_S = 0.01
-"""The pause between two parts of the state. Each part takes about 1 ms, so most of the time is left for other work."""
+"""Throttles hashing. A chunk takes about 1 ms, so this leaves most of the time for other work."""
 
 RPC_TIMEOUT_S = 5.0
 
 EXIT_DELAY_S = 0.5
-"""How long the process keeps running after the node has noticed that its state is wrong.
-
-During this time, the other nodes get its digest. So they know why it has ended, and can tell the operator.
-"""
+"""The exit delay after detecting divergence, so that peers receive the digest and can tell the operator why."""
 
 
 @cache
 def code_version() -> str:
-    """Return a text that is the same on two nodes only if the same code has made and encoded their states.
+    """Return a fingerprint of the code that computes and encodes the state.
 
-    The number of the version is not enough: all commits between two releases have the same one.
+    The version number alone is not enough, because all commits between two releases share it.
     """
     code = blake2b(digest_size=8)
     for package in (scheduler, codec):
@@ -56,19 +52,19 @@ def code_version() -> str:
 
 
 class ConsistencyChecker:
-    """Compares the state of this node with those of the other members.
+    """Compares this node's state digest with its peers'.
 
     Attributes:
-        others: the members whose states differed from that of this node when both were last compared.
+        diverged: the members whose digest differed from this node's at their last comparison.
     """
 
     def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._version = code_version()
         self._due: asyncio.Queue[tuple[int, Configuration, Iterator[bytes]]] = asyncio.Queue()
-        """Comparisons to begin: the index of the entry, and the configuration and the frozen state after it."""
+        """Pending checks: a log index, with the configuration and frozen state as of that index."""
         self._index = 0
-        """Index of the entry to which the digests belong."""
+        """The log index that ``_digests`` refers to."""
         self._digests: dict[NodeId, StateDigest] = {}
         self._configuration = Configuration(())
         self._is_computing = False
@@ -77,13 +73,13 @@ class ConsistencyChecker:
         member.applier.on_effects(self._on_effects)
 
     async def propose(self) -> None:
-        """Write the command for a comparison to the log from time to time while this node leads, until cancelled."""
+        """Propose periodic checks whenever this node is the leader, until cancelled."""
         while self._member.config.comparison_s:
             await asyncio.sleep(self._member.config.comparison_s)
             if not self._member.node.is_leader or len(self._member.node.loop.configuration.members()) == 1:
                 continue
             if self._is_computing:
-                continue  # the next comparison would end this one, and none would ever be complete
+                continue  # each check would preempt the last, and none would complete
             try:
                 await self._member.node.propose((CompareStates(),), timeout=RPC_TIMEOUT_S)
             except RaftdError as error:
@@ -92,19 +88,19 @@ class ConsistencyChecker:
     def _on_effects(self, index: int, effects: Sequence[Effect]) -> None:
         if ComparisonDue not in map(type, effects):
             return
-        # Freeze the state here, because the next entry can be applied right after this call.
+        # Freeze now, before the next entry is applied.
         chunks = encode_snapshot(self._member.state.freeze())
         self._due.put_nowait((index, self._member.node.loop.configuration, chunks))
 
     async def run(self) -> None:
-        """Compute the digest of this node when it is due, and exchange it with all members, until cancelled."""
+        """Compute and exchange a digest for each check, until cancelled."""
         while True:
             index, configuration, chunks = await self._due.get()
             self._is_computing = True
             digest = await self._compute(chunks)
             self._is_computing = False
             if digest is None or index < self._index:
-                continue  # there is a later comparison
+                continue  # superseded by a later check
             own = StateDigest(index, self._version, digest)
             self._configuration = configuration
             self._add_digest(self._member.local.store_id, own)
@@ -114,7 +110,7 @@ class ConsistencyChecker:
             await asyncio.gather(*[self._exchange(store_id, own) for store_id in peers])
 
     async def _compute(self, chunks: Iterator[bytes]) -> bytes | None:
-        """Return the digest of a state; None if the next comparison is due before the digest is complete."""
+        """Hash a state. Return None if a later check preempts it."""
         digest = blake2b(digest_size=16)
         for chunk in chunks:
             digest.update(chunk)
@@ -127,11 +123,11 @@ class ConsistencyChecker:
         try:
             self._add_digest(store_id, await self._member.client.exchange(store_id, own, RPC_TIMEOUT_S))
         except RaftdError as error:
-            # If the member is down, it will apply the entry after its next start, and then call this node.
+            # A member that is down initiates the exchange itself when it restarts and applies the entry.
             log.debug("failed to exchange state digests with store %016x: %s", store_id, error.message)
 
     def receive(self, store_id: NodeId, digest: StateDigest) -> StateDigest:
-        """Take the digest of another member, and return that of this node for the same entry, if there is one."""
+        """Record a peer's digest, and return the local one if it is available."""
         self._add_digest(store_id, digest)
         return self._digests.get(self._member.local.store_id, StateDigest())
 
@@ -144,7 +140,7 @@ class ConsistencyChecker:
             self._check_divergence()
 
     def _check_divergence(self) -> None:
-        """Compare the digests that are there. End this node if it differs from a majority."""
+        """Compare the digests received so far, and halt if this node disagrees with a majority."""
         own = self._digests.get(self._member.local.store_id)
         if own is None or self._is_halting:
             return

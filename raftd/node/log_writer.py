@@ -1,7 +1,7 @@
-"""Write the output of the Raft core (``Ready``) to disk, and send the messages that must wait for the write.
+"""Persists each ``Ready``, then sends the messages that depend on the write.
 
-These are steps 2 and 3 of ``raftd.raft.ready``. If only the commit index has changed, it is not written at once, but
-together with the next entries or at the next tick.
+These are steps 2 and 3 in ``raftd.raft.ready``. A change to the commit index alone is written lazily, with the next
+entries or on the next tick.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from raftd.storage.writer_thread import LogStore
 
 
 class LogWriter:
-    """Writes the output of the core to disk, and keeps track of what is durable.
+    """Submits writes to storage and tracks which are durable.
 
     Args:
-        storage: writes the log and the hard state.
-        view: a copy in memory of the log entries that are on disk.
-        send: sends messages that had to wait for a write.
+        storage: persists the log and the hard state.
+        view: an in-memory copy of the durable log.
+        send: sends messages once their write is durable.
         now_ms: returns monotonic time.
     """
 
@@ -39,33 +39,33 @@ class LogWriter:
         self._now_ms = now_ms
         self._writing: deque[tuple[Ready, ReceivedSnapshot | None, int]] = deque()
         self._durable_number = 0
-        """``Ready.number`` of the last ``Ready`` that the storage has written."""
+        """The last ``Ready.number`` that storage has persisted."""
         self._unwritten_number = 0
-        """``Ready.number`` of the last ``Ready`` that was not given to the storage, because it has nothing to write.
+        """The last ``Ready.number`` that bypassed storage because it had nothing to write.
 
-        If an earlier write is in progress, such a ``Ready`` is given to the storage, too. It then waits for that write.
+        While an earlier write is in flight, such a ``Ready`` is queued behind it instead.
         """
         self._unwritten_commit: tuple[int, HardState] | None = None
 
     def durable(self, number: int) -> None:
-        """Record that all writes up to this ``Ready.number`` are on disk. Only the storage thread may call this."""
+        """Mark writes up to this ``Ready.number`` as durable. Storage thread only."""
         self._durable_number = max(self._durable_number, number)
 
     @property
     def in_progress(self) -> bool:
-        """Whether there are writes that ``take_durable`` has not handled yet."""
+        """Whether any write has yet to be consumed by ``take_durable``."""
         return bool(self._writing)
 
     @property
     def has_durable(self) -> bool:
-        """Whether a write has reached the disk since the last call of ``take_durable``."""
+        """Whether a write has become durable since the last ``take_durable``."""
         return bool(self._writing) and self._writing[0][0].number <= self._durable_number
 
     def take_durable(self) -> tuple[int, list[ReceivedSnapshot]]:
-        """Let the core read the entries that are on disk now, and send the messages that waited for these entries.
+        """Publish newly durable entries to the core's view, and send the messages that were waiting for them.
 
         Returns:
-            The last ``Ready.number`` that is on disk now (0 if none is new), and the snapshots to apply now, in order.
+            The last newly durable ``Ready.number`` (0 if none), and the snapshots to apply, in order.
         """
         last_number = 0
         installed: list[ReceivedSnapshot] = []
@@ -83,13 +83,13 @@ class LogWriter:
 
     @property
     def oldest_ms(self) -> int:
-        """The age of the oldest write in progress; 0 if there is none."""
+        """The age of the oldest in-flight write, or 0 if there is none."""
         return self._now_ms() - self._writing[0][2] if self._writing else 0
 
     def compact(self, covered: int, kept_entries: int, kept_bytes: int) -> None:
-        """Delete the log entries up to the index ``covered``, except for the newest ones.
+        """Compact the log up to index ``covered``, keeping a tail of recent entries.
 
-        The deleted entries disappear from memory at once, and from the disk a little later.
+        Entries are dropped from memory immediately, and from disk asynchronously.
         """
         index = self._view.compaction_index(covered, kept_entries, kept_bytes)
         if index >= self._view.first_index:
@@ -97,11 +97,10 @@ class LogWriter:
             self._storage.compact(index)
 
     def write(self, ready: Ready, received: ReceivedSnapshot | None = None) -> None:
-        """Start to write an output of the core, if it contains anything to write.
+        """Start persisting a ``Ready``, if it has anything to persist.
 
         Args:
-            ready: the output.
-            received: the snapshot that the output installs; None if it installs none.
+            received: the snapshot that it installs, if any.
         """
         if ready.entries or ready.must_sync or ready.messages_after_persist:
             hard_state = ready.hard_state
@@ -110,8 +109,8 @@ class LogWriter:
             self._unwritten_commit = None
             self._writing.append((ready, received, self._now_ms()))
             if not ready.entries and not ready.must_sync and len(self._writing) == 1:
-                # Send the messages of this output at once: they do not depend on a write, and no earlier write is in
-                # progress. A new commit index is written later.
+                # Fast path: with nothing to sync and no write in flight, the messages can be sent immediately. The
+                # commit index is written lazily.
                 self._unwritten_commit = None if hard_state is None else (ready.number, hard_state)
                 self._unwritten_number = ready.number
             else:
@@ -127,7 +126,7 @@ class LogWriter:
             self._unwritten_commit = (ready.number, ready.hard_state)
 
     def flush_commit(self) -> None:
-        """Write the commit index now, if it is not on disk yet."""
+        """Write the deferred commit index, if any."""
         if self._unwritten_commit is not None:
             number, hard_state = self._unwritten_commit
             self._unwritten_commit = None

@@ -1,12 +1,11 @@
-"""The loop that runs the Raft core: it passes in messages, ticks, proposals and reads, and handles the output.
+"""The Raft loop: feeds messages, ticks, proposals and reads to the core, and handles each ``Ready``.
 
-The output of the core is a ``Ready``: what to write, send and apply. Only this module handles it, in the order that
-``raftd.raft.ready`` defines. Other parts of the process use the subclass ``raftd.node.raft_node.Node``, which has calls such
-as ``propose`` and ``read_barrier``.
+A ``Ready`` lists what to persist, send and apply. Only this module handles it, in the order that ``raftd.raft.ready``
+requires. Proposals and reads enter through ``raftd.node.raft_node.RaftNode``.
 
-Everything runs on the event loop's thread except the storage thread, which reports back through
-``call_soon_threadsafe``. One turn of the loop handles everything that has arrived. So under load, many commands share
-one entry, and many entries share one write and one message.
+Everything runs on the event loop except the storage thread, which reports back through ``call_soon_threadsafe``. Each
+iteration drains all pending input, so batching grows with load: many commands share an entry, and many entries share a
+write and a message.
 """
 
 from __future__ import annotations
@@ -37,27 +36,30 @@ log = logging.getLogger(__name__)
 
 
 APPLY_BUDGET_MS = 20
-"""One turn of the loop applies entries for at most this long, plus the time for one entry. The rest waits."""
+"""The time budget for applying entries in one iteration. It can be overrun by one entry."""
 
 MAX_READIES = 8
-"""One turn handles at most this many outputs of the core. Then other tasks of the event loop can run."""
+"""An iteration yields to the event loop after this many ``Ready`` batches."""
 
 LOST_ENTRIES_EXIT_S = 0.5
-"""How long the process keeps running after the node has noticed that its disk has lost log entries.
-
-During this time, the node reports the loss to the leader.
-"""
+"""The exit delay after detecting lost log entries, which lets the node report the loss to the leader."""
 
 
 class RaftLoop:
-    """Runs the Raft core. The subclass ``raftd.node.raft_node.Node`` adds calls such as ``propose``.
+    """Drives the Raft core with input from the network, the storage thread and the clock.
 
     Args:
-        storage: writes the log and the hard state.
-        view: a copy in memory of the log entries that are on disk. The core reads this copy.
-        cluster_clock: the time for new entries.
-        on_fatal: called once if the loop cannot continue; the process must end.
-        random_u64: the random number for new entries; a simulator passes its own.
+        storage: persists the log and the hard state.
+        view: an in-memory copy of the durable log, which the core reads.
+        cluster_clock: timestamps new entries.
+        on_fatal: called once if the loop cannot continue; the process must exit.
+        random_u64: draws each new entry's random number; the simulator passes its own.
+
+    Attributes:
+        proposer: the proposal queue. Call ``wake`` after adding to it.
+        reads: the queue of linearizable reads.
+        disk_full: whether submissions must be rejected because the disk is full.
+        stopping: whether the loop has stopped or failed.
     """
 
     def __init__(
@@ -93,13 +95,13 @@ class RaftLoop:
         self._apply_queue = ApplyQueue(raw, applier, self.proposer, clock)
         self.disk_failover = DiskFailover(raw)
         self._snapshots: SnapshotManager
-        """Set by ``start``. The loop does not run before that."""
+        """Set by ``start``, before the loop first runs."""
         self.disk_full = False
         self._event_loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
-        """The ``contextvars`` of the loop. Otherwise it would run with those of the caller that wakes it."""
+        """Keeps the loop from inheriting the ``contextvars`` of whoever wakes it."""
         self._scheduled = False
-        """Whether the event loop will soon call ``_run``."""
+        """Whether a call to ``_run`` is pending."""
         self._messages: deque[Message | ReceivedSnapshot] = deque()
         self._received: list[ReceivedSnapshot] = []
         self._unreachable: set[raft.NodeId] = set()
@@ -109,25 +111,25 @@ class RaftLoop:
         self._log_writer = LogWriter(storage, view, self._send, clock.monotonic_ms)
         self._tick_ms = tick_ms
         self._awaits_disk = False
-        """Whether the storage thread must wake the loop as soon as a write is on disk."""
+        """Whether the storage thread must wake the loop as soon as a write is durable."""
         self.ticker = Ticker(clock, tick_ms, self._run_now)
         self._started = False
         self.stopping = False
         self._halting = False
-        """Set when the disk has lost log entries. The process ends ``LOST_ENTRIES_EXIT_S`` later."""
+        """Whether an exit is scheduled because log entries were lost."""
         applier.bind(raw)
 
-    # --- for other parts of the process -------------------------------------------------------------------------
+    # --- lifecycle and input -----------------------------------------------------------------------------------
 
     def start(self, hooks: LeaderHooks, snapshots: SnapshotManager) -> None:
-        """Start the loop. It gets these two parts only now, because they call it."""
+        """Start the loop. The arguments depend on it, so they cannot be passed to the constructor."""
         self.leadership.hooks = hooks
         self._snapshots = snapshots
         self._started = True
         self.wake()
 
     async def stop(self) -> None:
-        """End the loop. Callers that still wait receive ``ShuttingDown``."""
+        """Stop the loop, and fail pending proposals and reads."""
         self.stopping = True
         self.ticker.stop()
         error = ShuttingDown("this node is shutting down")
@@ -136,11 +138,11 @@ class RaftLoop:
         self.leadership.end()
 
     def on_messages(self, observer: Callable[[Sequence[Message]], None]) -> None:
-        """Call ``observer`` with all messages of Raft that this node sends or receives, except those of snapshots."""
+        """Register an observer for all Raft messages sent and received, except snapshots."""
         self._observers.append(observer)
 
     def deliver(self, messages: Sequence[Message]) -> None:
-        """Handle messages from another node."""
+        """Queue messages from a peer."""
         self._observe(messages)
         self._messages.extend(messages)
         if messages:
@@ -149,60 +151,60 @@ class RaftLoop:
             self.wake()
 
     def silence_ms(self, store_id: raft.NodeId) -> int | None:
-        """Return the time since the last message from another node; None if there was none."""
+        """Return the time since a peer's last message, or None if it has sent none."""
         heard_ms = self._heard_ms.get(store_id)
         return None if heard_ms is None else self._clock.monotonic_ms() - heard_ms
 
     def report_unreachable(self, store_id: raft.NodeId) -> None:
-        """Tell the core that messages to another node may be lost."""
+        """Report that messages to a peer may have been lost."""
         self._unreachable.add(store_id)
         self.wake()
 
     def report_exited(self, store_id: raft.NodeId) -> None:
-        """Tell the core that the process of another node has ended; see ``RawNode.report_ended``."""
+        """Report that a peer's process has exited; see ``RawNode.report_ended``."""
         self._exited.add(store_id)
         self.wake()
 
     def durable(self, number: int) -> None:
-        """Record that the core's outputs up to this ``Ready.number`` are on disk. The storage thread calls this."""
-        # Record the number in this thread. If the event loop did it and were busy, the disk would seem to be slow.
+        """Report that writes up to this ``Ready.number`` are durable. Called on the storage thread."""
+        # Record it on this thread, or a busy event loop would look like a slow disk.
         self._log_writer.durable(number)
         if self._awaits_disk:
             self._event_loop.call_soon_threadsafe(self._run_now)
 
     def storage_full(self, full: bool) -> None:
-        """Record whether the disk is too full for the next log file. The storage thread calls this."""
+        """Report whether the disk is too full for another log segment. Called on the storage thread."""
         self._event_loop.call_soon_threadsafe(self._on_storage_full, full)
 
     def wake(self) -> None:
-        """Run the loop soon. It then handles everything that has arrived."""
+        """Schedule an iteration, unless one is already pending."""
         if self._started and not self._scheduled:
             self._scheduled = True
             self._event_loop.call_soon(self._run, context=self._context)
 
     @property
     def configuration(self) -> raft.Configuration:
-        """The voters and learners that the core uses now."""
+        """The core's current voters and learners."""
         return self.raw.state.configuration
 
-    # --- for the snapshots --------------------------------------------------------------------------------------
+    # --- SnapshotHost ------------------------------------------------------------------------------------------
 
     def receive(self, received: ReceivedSnapshot) -> None:
-        """Handle a snapshot that has arrived completely."""
+        """Queue a fully received snapshot for the core."""
         self._messages.append(received)
         self.wake()
 
     def report_snapshot(self, receiver: raft.NodeId, ok: bool) -> None:
-        """Tell the core whether a follower has received its snapshot."""
+        """Report the outcome of a snapshot transfer."""
         self.raw.report_snapshot(receiver, ok)
         self.wake()
 
     def halt(self, error: BaseException) -> None:
-        """End the process because of an error."""
+        """Terminate the process with a fatal error."""
         self._on_fatal(error)
 
     def snapshot_taken(self, snapshot: raft.Snapshot, kept_entries: int, kept_bytes: int) -> None:
-        """See ``raftd.node.snapshots.Core.snapshot_taken``."""
+        """See ``raftd.node.snapshots.SnapshotHost``."""
         self.raw.snapshot_taken(snapshot)
         self._log_writer.compact(snapshot.index, kept_entries, kept_bytes)
         self.wake()
@@ -210,7 +212,7 @@ class RaftLoop:
     # --- the loop -----------------------------------------------------------------------------------------------
 
     def _run_now(self) -> None:
-        """Run a turn now, unless ``wake`` has scheduled one. ``wake`` takes another iteration of the event loop."""
+        """Run an iteration unless one is pending, without the event loop round trip that ``wake`` costs."""
         if not self._scheduled:
             self._run()
 
@@ -222,7 +224,7 @@ class RaftLoop:
             self._iterate()
             if self._log_writer.in_progress:
                 self._awaits_disk = self.raw.awaits_disk()
-                # The write may have ended before the line above. Then the storage thread has not woken the loop.
+                # Avoid a lost wakeup: the write may have completed before the flag was set.
                 if self._awaits_disk and self._log_writer.has_durable:
                     self.wake()
         except Exception as error:
@@ -236,7 +238,7 @@ class RaftLoop:
         self._process_durable()
         self._process_messages()
         self._halt_if_entries_lost()
-        self._process_reads()  # before the ticks, whose heartbeats can confirm them
+        self._process_reads()  # before the ticks, so that their heartbeats can confirm the reads
         self._process_ticks(elapsed)
         deadline_ms = self.ticker.now_ms + APPLY_BUDGET_MS
         last_applied = self.applier.last_applied
@@ -259,11 +261,11 @@ class RaftLoop:
             if self._clock.monotonic_ms() >= deadline_ms:
                 break
             if self.leadership.is_serving and self.applier.last_applied != last_applied:
-                break  # before the next plan, let the callers continue whose entries were just applied
+                break  # let the proposers of these entries resume before the next plan
         self.wake()
 
     def _sleep(self) -> None:
-        """Let the loop sleep until the next tick at which the core may have something to do."""
+        """Sleep until the next tick at which the core or the planner may have work."""
         quiet = self.raw.quiet_ticks()
         hooks = self.leadership.hooks
         if self.leadership.is_serving and hooks is not None:
@@ -302,12 +304,12 @@ class RaftLoop:
             self._event_loop.call_later(LOST_ENTRIES_EXIT_S, self._on_fatal, error)
 
     def _process_ticks(self, elapsed: ElapsedTicks) -> None:
-        """Count the ticks at which the core may campaign or send heartbeats. Then do what is due at every tick."""
+        """Deliver the ticks that may trigger an election or heartbeats, then run the periodic checks."""
         if not elapsed.quiet and not elapsed.due:
             return
         if elapsed.stalled_ms:
-            # The stall does not count as time (docs/internals/decisions/raft.md), but the followers have heard nothing
-            # meanwhile.
+            # A stall does not advance Raft's clock (docs/internals/decisions/raft.md), but the followers have gone
+            # without heartbeats.
             self.raw.send_heartbeats_soon()
             if self.leadership.hooks is not None:
                 self.leadership.hooks.stalled(elapsed.stalled_ms)
@@ -330,16 +332,16 @@ class RaftLoop:
         try:
             self.raw.read_index(context, urgent=urgent)
         except raft.NotLeader:
-            # The core has just stepped down. The rest of this node learns that from the next ``Ready``.
+            # The core has just stepped down; the next ``Ready`` will report it.
             self.reads.dropped((context,), self.leadership.not_leader())
 
     def _handle_ready(self, ready: Ready, deadline_ms: int) -> bool:
-        """Handle the output of the core in the order that ``raftd.raft.ready`` defines.
+        """Handle a ``Ready`` in the order that ``raftd.raft.ready`` requires.
 
         Returns:
-            True if the leader waits until this node has written new entries to its disk. Then the caller must return to
-            the event loop at once: the storage thread writes the entries, and needs the interpreter lock (GIL) that
-            this thread holds. Committed entries are applied in the next call of ``_iterate``.
+            True if the leader is waiting for this node to persist new entries. The caller must then yield to the event
+                loop immediately, to release the GIL for the storage thread. Committed entries are applied in the next
+                iteration.
         """
         self._send(ready.messages)
         self._log_writer.write(ready, self._claim_snapshot(ready.snapshot))
@@ -368,7 +370,7 @@ class RaftLoop:
             self._snapshots.applied(applied.entries, applied.size_bytes)
 
     def _send(self, messages: Sequence[Message]) -> None:
-        """Send messages. Snapshots have a separate stream, so that they do not delay heartbeats."""
+        """Send messages. Snapshots use a separate stream so that they do not delay heartbeats."""
         if any(isinstance(message, InstallSnapshot) for message in messages):
             for message in messages:
                 if isinstance(message, InstallSnapshot):
@@ -382,7 +384,7 @@ class RaftLoop:
             observer(messages)
 
     def _claim_snapshot(self, snapshot: raft.Snapshot | None) -> ReceivedSnapshot | None:
-        """Return the received snapshot that the core wants to install now, or None. Discard all others."""
+        """Return the received snapshot that the core is installing, if any, and discard the others."""
         claimed = None
         for received in self._received:
             if claimed is None and snapshot is not None and received.announcement.snapshot == snapshot:

@@ -1,4 +1,4 @@
-"""The one object through which the parts of a member reach each other."""
+"""The dependencies that a member's components share."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from raftd.transport.leader_discovery import Leader
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class MemberContext:
-    """What every duty of a member needs. A member is a node that has the log.
+    """Shared dependencies of a member, that is, a node that replicates the log.
 
-    The duties, such as ``Leadership`` and ``Comparison``, take this object. It contains none of them, so they never
-    import each other in a circle. It opens no socket and starts no process either: the simulator builds one, too.
+    Components such as ``Leadership`` and ``ConsistencyChecker`` take this object but are not part of it, which avoids
+    import cycles. It opens no sockets and spawns no processes, so the simulator can build one too.
 
     Attributes:
-        config: the settings of this node.
+        config: this node's settings.
         local: its name, store id and address.
-        node: proposes commands, confirms reads, and knows the leader.
-        applier: reports what each applied entry has changed.
-        members: the members and workers in the applied state, and their addresses.
-        calls: asks other members.
-        blobs: stores and reads inputs and results that are too large for the log.
-        clock: the time of this machine, for leases.
-        cluster_clock: the time of the cluster, for everything that is written to the log.
+        node: the Raft API.
+        applier: publishes each applied entry's effects.
+        members: looks up members and workers in the applied state.
+        client: sends RPCs to other members.
+        blobs: stores inputs and results that are too large for the log.
+        clock: local time, for leases.
+        cluster_clock: cluster time, for everything written to the log.
     """
 
     config: NodeConfig
@@ -47,12 +47,12 @@ class MemberContext:
 
     @property
     def state(self) -> State:
-        """The applied state. Do not keep it across an ``await``: a snapshot replaces it by another object."""
+        """The applied state. Do not hold it across an ``await``: a snapshot restore replaces the object."""
         return self.applier.machine.state
 
 
 class MemberLeaderWatch:
-    """The leader's name and address, for the executor of a member (``raftd.executor.config.LeaderWatcher``)."""
+    """A ``raftd.executor.config.LeaderWatcher`` backed by the member's own Raft node."""
 
     def __init__(self, member: MemberContext) -> None:
         self._member = member
@@ -62,7 +62,7 @@ class MemberLeaderWatch:
         local, leader = self._member.local, self._member.members.by_store_id(self._member.node.leader)
         if leader is None:
             return None
-        # The registered address of this node may be old: it changes only after this executor has reached the leader.
+        # This node's registered address may be stale, since it is updated only after the executor attaches.
         return leader.name, local.address if leader.name == local.name else leader.address
 
     async def changed(self, seen: Leader | None, /) -> Leader | None:
@@ -72,7 +72,7 @@ class MemberLeaderWatch:
         return leader
 
     def report_failure(self, leader: Leader, /) -> None:
-        """Do nothing: Raft notices a leader that does not respond."""
+        """Do nothing: Raft detects an unresponsive leader."""
 
     def report_success(self, leader: Leader, /) -> None:
-        """Do nothing. A worker notes here that this node really leads, but a member knows that from Raft."""
+        """Do nothing: unlike a worker, a member learns the leader from Raft."""

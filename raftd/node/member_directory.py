@@ -1,4 +1,4 @@
-"""The members and workers as this node knows them: their names, stores and addresses."""
+"""Name, store id and address lookups for members and workers."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ from raftd.transport.channels import RemoteNode
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """A member of the cluster, with its current address."""
+    """A cluster member with its current address."""
 
     name: str
     store_id: int
     address: str
     voter: bool
-    """Whether it votes. In a joint configuration, both the old voters and the new ones vote."""
+    """In a joint configuration, true for both outgoing and incoming voters."""
     leaving: bool = False
-    """Whether it is being removed: it votes only until the current change of the membership is complete."""
+    """Whether it is an outgoing voter, which is removed when the current membership change completes."""
     promote: bool = False
-    """Whether it is a learner that becomes a voter as soon as it has the whole log."""
+    """Whether this learner is promoted automatically once it has caught up."""
     replaces: int = 0
-    """Store id of the member that is removed when this learner becomes a voter; 0 for none."""
+    """The store id to remove when this learner is promoted, or 0."""
     by: str = ""
-    """Who has added it."""
+    """Who added the member."""
     is_worker: bool = False
 
     @property
     def remote(self) -> RemoteNode:
-        """What a call to this node needs."""
+        """The node's RPC endpoint."""
         return RemoteNode(self.name, self.store_id, self.address)
 
 
 def members_of(state: State) -> tuple[MemberView, ...]:
-    """Return every member, in the order in which they joined.
+    """Return all members in join order.
 
-    If a node has registered with a new address, the new address is used, and not the one with which it was added.
+    A member's registered address takes precedence over the one it was added with.
     """
     views = []
     for member in state.members:
@@ -63,12 +63,11 @@ def members_of(state: State) -> tuple[MemberView, ...]:
 
 
 class MemberDirectory:
-    """Finds members and workers in the applied state.
+    """Looks up members and workers in the applied state.
 
     Args:
-        machine: has the applied state.
-        own: the store id of this node.
-        heard_from: returns a node that has sent messages to this one (``Network.remote``).
+        local_id: this node's store id.
+        heard_from: returns the endpoint of a node that has contacted this one (``Network.remote``).
     """
 
     def __init__(
@@ -82,7 +81,7 @@ class MemberDirectory:
         self._heard_from = heard_from
 
     def all(self) -> tuple[MemberView, ...]:
-        """Return every member, in the order in which they joined."""
+        """Return all members in join order."""
         return members_of(self._machine.state)
 
     def by_store_id(self, store_id: int) -> MemberView | None:
@@ -94,7 +93,7 @@ class MemberDirectory:
         return next((member for member in self.all() if member.name == name), None)
 
     def all_nodes(self) -> tuple[MemberView, ...]:
-        """Return every member, followed by the workers: all other registered nodes that are not locked out."""
+        """Return all members, followed by the registered workers that are not locked out."""
         members = self.all()
         names = {member.name for member in members}
         return (
@@ -111,14 +110,14 @@ class MemberDirectory:
         return next((node for node in self.all_nodes() if node.name == name), None)
 
     def name_of(self, store_id: int) -> str:
-        """Return the name of the member with this store id, or an empty string."""
-        # Do not build the views: this is called for each batch of Raft's messages.
+        """Return a member's name, or an empty string if unknown."""
+        # This runs for every Raft message batch, so avoid building views.
         return next(
             (member.name for member in self._machine.state.members if member.store_id == store_id), ""
         )
 
     def store_of(self, name: str) -> NodeId:
-        """Return the store id of the member with this name, or 0."""
+        """Return a member's store id, or 0 if unknown."""
         member = self.by_name(name)
         return 0 if member is None else member.store_id
 
@@ -127,18 +126,17 @@ class MemberDirectory:
         return store_id in self._machine.state.removed_stores
 
     def remote(self, store_id: NodeId) -> RemoteNode | None:
-        """Return what a call to another member needs; None for this node and for unknown ids."""
+        """Return a peer's endpoint, or None for this node and unknown ids."""
         if store_id == self._local_id:
             return None
         member = self.by_store_id(store_id)
-        # If this node is joining or its log is old, the list of members may not contain the leader yet. Then use the
-        # address from which the leader has sent messages.
+        # A joining or lagging node may not know the leader as a member yet, so fall back to the sender's address.
         return self._heard_from(store_id) if member is None else member.remote
 
     def remote_by_name(self, name: str) -> RemoteNode | None:
-        """Return what a call to another member needs; None for this node and for unknown names."""
+        """Return a peer's endpoint, or None for this node and unknown names."""
         return self.remote(self.store_of(name))
 
     def remotes(self) -> tuple[RemoteNode, ...]:
-        """Return what calls to all members need, this node included."""
+        """Return every member's endpoint, including this node's."""
         return tuple(member.remote for member in self.all())

@@ -1,4 +1,4 @@
-"""Connects this node to the other members, and notices when this node itself must not continue."""
+"""Keeps peer connections in sync with the membership, and detects when this node must exit."""
 
 from __future__ import annotations
 
@@ -17,23 +17,20 @@ from raftd.transport.channels import RemoteNode
 log = logging.getLogger(__name__)
 
 REJECTION_GRACE_S = 3.0
-"""If another node says that this node was removed, wait this long for the entry with the removal.
-
-That entry may already be on its way to this node.
-"""
+"""After a peer reports this node's removal, how long to wait for the removal entry, which may be in flight."""
 
 REMOVAL_WAIT_S = 60.0
-"""How long a removed node waits until a majority of the remaining voters knows about its removal.
+"""How long a removed node waits for a majority of the remaining voters to confirm its removal.
 
-Without this limit, it could wait for ever: its list of voters may be old and contain nodes that no longer exist.
+The wait must be bounded, because the node's voter list may be stale and include nodes that no longer exist.
 """
 
 
 class MembershipMonitor:
-    """Watches the members in the applied state: connects this node to them, and notices if this node was removed.
+    """Watches the applied membership to update peer connections and detect this node's removal.
 
     Args:
-        set_peers: connects to the given nodes, and closes the connections to all others.
+        set_peers: connects to the given nodes and disconnects from all others.
     """
 
     def __init__(
@@ -50,7 +47,7 @@ class MembershipMonitor:
         self._removed = asyncio.Event()
         self._removed_at = 0
         self._was_removed = self.is_removed
-        """Whether the snapshot that this node started from says that the node was removed."""
+        """Whether the removal was already in the snapshot loaded at startup."""
         if self._was_removed:
             self._mark_removed()
         self._rejection: StoreRemoved | None = None
@@ -60,22 +57,22 @@ class MembershipMonitor:
         member.applier.on_restored(self.on_restored)
 
     async def wait_for_removal(self) -> None:
-        """Wait until this node has learned that it was removed."""
+        """Wait until this node learns of its removal."""
         await self._removed.wait()
 
     async def wait_for_exit(self, startup_commit: int = 0) -> None:
-        """Wait until this node was removed from the cluster and may end.
+        """Wait until this node has been removed and can safely exit.
 
-        When this node learns about its removal, most other nodes may not know about it yet. If this node ended at once,
-        they could ask for its vote for ever (docs/internals/decisions/raft.md). So it stays until a majority of the
-        remaining voters has refused its messages: these voters have the removal on their disks. After a timeout, one
-        refusal is enough, because the other nodes can learn about the removal from that voter.
+        A node may learn of its removal before most peers do. If it exited immediately, they could wait for its vote
+        forever (docs/internals/decisions/raft.md). It therefore stays until a majority of the remaining voters reject
+        its messages, which proves that they have persisted the removal. After a timeout one rejection suffices, since
+        that voter can inform the others.
 
         Args:
-            known: the commit index that this node's disk had when it started.
+            startup_commit: the commit index on disk at startup.
 
         Raises:
-            StoreRemoved: this node was removed before it started, or while it did not receive the log.
+            StoreRemoved: the node was removed before it started, or while it was not receiving the log.
         """
         await self._removed.wait()
         await self._wait_for_confirmation()
@@ -107,7 +104,7 @@ class MembershipMonitor:
         return not voters or len(voters.keys() & self._rejected_by) > len(voters) // 2
 
     def _voters(self) -> dict[NodeId, str]:
-        """Return the store ids and names of the other voters, as far as this node knows."""
+        """Return the other known voters' names by store id."""
         return {
             member.store_id: member.name
             for member in self._member.members.all()
@@ -119,11 +116,10 @@ class MembershipMonitor:
         await self._rejected.wait()
 
     def on_rejected(self, store_id: NodeId, error: RaftdError) -> None:
-        """Handle a peer's refusal of this node's messages.
+        """Handle a peer's rejection of this node's messages.
 
-        Believe a single peer if it says that this node was removed: the peer has checked the cluster and the store id,
-        and a removed store never joins again. Also believe it if it says that this data directory is a copy. Ignore all
-        other errors, because the mistake may be on the side of the peer.
+        A single peer is trusted to report a removal: it has verified the cluster and store ids, and removal is
+        permanent. The same goes for a cloned data directory. Other errors are ignored, since the peer may be at fault.
         """
         if isinstance(error, OldCopy | StoreTwice):
             self._member.node.loop.halt(error)
@@ -133,7 +129,7 @@ class MembershipMonitor:
         self._rejected.set()
         if self._rejection is None:
             self._rejection = error
-            # Wait a moment: if the removal has just been committed, its entry is still on the way to this node.
+            # The removal entry may still be in flight.
             asyncio.get_running_loop().call_later(REJECTION_GRACE_S, self._accept_rejection, error)
 
     def _accept_rejection(self, error: StoreRemoved) -> None:
@@ -147,14 +143,14 @@ class MembershipMonitor:
         return self._store_id in self._member.state.removed_stores
 
     def on_effects(self, index: int, effects: Sequence[Effect]) -> None:
-        """Check after an applied entry whether this node was removed or its peers have changed."""
+        """Recheck the membership if an applied entry changed a member or node."""
         if not self._removed.is_set():
             self._removed_at = index
         if not {MembersChanged, NodeChanged}.isdisjoint(map(type, effects)):
             self.on_restored()
 
     def on_restored(self) -> None:
-        """Check after a snapshot has replaced the state whether this node was removed or its peers have changed."""
+        """Refresh the peers, and check for removal or a stale data directory."""
         self._wake.set()
         if self.is_removed and not self._removed.is_set():
             self._mark_removed()
@@ -165,7 +161,7 @@ class MembershipMonitor:
         self._removed.set()
 
     async def run(self) -> None:
-        """Connect to the current members whenever they change, until cancelled."""
+        """Update the peer connections on every membership change, until cancelled."""
         connected_to: tuple[MemberView, ...] = ()
         while True:
             await self._wake.wait()
@@ -177,10 +173,10 @@ class MembershipMonitor:
                 self._member.node.members_changed()
 
     def _check_incarnation(self) -> None:
-        """End this node if its data directory is an old copy.
+        """Halt if the data directory is a stale copy.
 
-        An old copy contains a lower incarnation (start number) of this store than the cluster knows. The original
-        directory never does: a node writes each incarnation to disk before it tells other nodes.
+        Only a copy can have a lower incarnation than the cluster has recorded, because a node persists each incarnation
+        before announcing it.
         """
         node = self._member.state.nodes.get(self._name)
         if (

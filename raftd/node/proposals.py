@@ -1,8 +1,8 @@
-"""Requests that wait for consensus: proposals, changes of the membership, and linearizable reads.
+"""Requests awaiting consensus: proposals, membership changes and linearizable reads.
 
-Proposals that arrive while the loop is busy share one entry. Their callers receive the replies when that entry is
-applied. There are two queues: one for commands that keep the cluster running, for example those that record the end of
-a task, and one for commands of clients. Each entry takes some of both, so neither waits for thousands of the other.
+Proposals that arrive while the loop is busy are batched into one entry, and complete when it is applied. Internal
+commands, such as Vacate, and client commands have separate queues. Each entry draws from both, so neither starves the
+other.
 """
 
 from __future__ import annotations
@@ -58,34 +58,31 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.replies import Reply
 
 MAX_BATCH_BYTES = 768 * 1024
-"""The maximum size of a batch, so that an entry fits into one message of 1 MiB. A single larger proposal is allowed."""
+"""The batch size limit, chosen so that an entry fits in a 1 MiB message. A single proposal may exceed it."""
 
 MAX_INTERNAL_COMMANDS = 128
-"""The maximum number of ends and placements in one entry. A single proposal with more commands is allowed."""
+"""The limit on internal commands per entry. A single proposal may exceed it."""
 
 MAX_UNAPPLIED_INTERNAL = 128
 MAX_UNAPPLIED_CLIENT = 1024
-"""A queue waits while this many of its commands are in the log and not applied yet.
+"""A queue pauses while this many of its commands are appended but unapplied.
 
-Commands in the log cannot be overtaken. So if the leader is late, the backlog must stay in the queue. With twice as
-much upkeep, a client waited twice as long beside a large array, and the array ran only a little faster.
+Appended commands cannot be overtaken, so an overloaded leader must keep its backlog in the queues. Doubling the
+internal limit doubled client latency during a large job array, and barely sped up the array.
 """
 
 MAX_CLIENT_COMMANDS = 512
-"""The maximum number of client commands in one entry, because everything else waits while they are applied.
-
-A single call with more commands is allowed.
-"""
+"""The limit on client commands per entry, since applying blocks everything else. A single proposal may exceed it."""
 
 LINGER_S = 0.01
-"""A proposal that can wait is appended after this time at the latest, or earlier together with others.
+"""The longest that a non-urgent proposal waits to be batched with others.
 
-Example: thousands of short tasks run. Then everything that starts and ends within 10 ms shares one entry, one write and
-one message to each node. So the number of entries does not grow with the number of tasks.
+With thousands of short tasks, all starts and results within 10 ms share one entry, one write and one message per node,
+so the entry rate does not grow with the task rate.
 """
 
 MAX_QUEUED_BYTES = 64 * 1024 * 1024
-"""The maximum size of client proposals that are not appended yet."""
+"""The size limit of the client queue."""
 
 INTERNAL_COMMANDS = frozenset(
     (
@@ -101,26 +98,26 @@ INTERNAL_COMMANDS = frozenset(
         RecordBlob,
     )
 )
-"""Commands that keep the cluster running: they end or place tasks that were accepted already.
+"""Commands that keep already accepted work moving.
 
-They share one queue with all plans, and so keep their order. For example, if the loss of a node overtook the end of one
-of its tasks, that task would run again.
+They share a queue with all plans to preserve their order. If a NodeLost overtook a Vacate from that node, for example,
+the task would run again.
 """
 
 
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """The commands of one caller.
+    """One caller's commands.
 
     Attributes:
-        commands: applied in order, in one entry.
-        size_bytes: their approximate encoded size, by which batches are limited.
-        expires_at: the loop time after which the caller no longer waits. Nothing is appended for it then.
-        done: receives one reply per command, or a ``RaftdError``.
-        append_at: the loop time until which it can wait for other proposals, to share an entry with them.
-        appended: whether it is in the log. Then the next leader may commit it, even if this node loses the leadership.
-        upkeep: whether it is a plan, or has only commands of ``INTERNAL_COMMANDS``.
-        count: how many commands it has in the queue. Each merged submission counts, because each takes its time.
+        commands: applied in order, in a single entry.
+        size_bytes: their estimated encoded size, for batch limits.
+        expires_at: the caller's deadline, in event loop time. An expired proposal is not appended.
+        done: resolves to one reply per command, or fails with a ``RaftdError``.
+        append_at: the event loop time until which it may linger for batching.
+        appended: whether it is in the log, where a later leader may still commit it.
+        internal: whether it is a plan or consists only of ``INTERNAL_COMMANDS``.
+        count: its weight against the queue limits. Merged submissions count individually, as each takes time to apply.
     """
 
     commands: tuple[Command, ...]
@@ -141,13 +138,13 @@ class Proposal:
 
 @dataclass(slots=True, eq=False)
 class ProposedChange:
-    """A change of the membership.
+    """A proposed membership change.
 
     Attributes:
-        changes: take effect together.
-        expires_at: the loop time after which the caller no longer waits. Nothing is appended for it then.
-        done: receives the index of the entry when it is applied, or a ``RaftdError``.
-        appended: whether it is in the log. Then the next leader may commit it, even if this node loses the leadership.
+        changes: applied atomically.
+        expires_at: the caller's deadline, in event loop time. An expired change is not appended.
+        done: resolves to the log index once applied, or fails with a ``RaftdError``.
+        appended: whether it is in the log, where a later leader may still commit it.
     """
 
     changes: tuple[MembershipChange, ...]
@@ -164,14 +161,14 @@ class _PendingEntry:
 
 @dataclass(slots=True)
 class _Queue:
-    """Proposals in the order of their arrival.
+    """A FIFO proposal queue with flow control.
 
     Attributes:
-        limit: how many of their commands one entry takes.
-        max_unapplied: it waits while ``unapplied`` has reached this number.
-        size_bytes: the size of the waiting proposals.
+        limit: the maximum number of commands per entry.
+        max_unapplied: the queue pauses when ``unapplied`` reaches this.
+        size_bytes: the total size of the waiting proposals.
         append_at: the earliest ``Proposal.append_at`` since the queue was last empty.
-        unapplied: how many commands have gone from here into the log, and are not applied yet.
+        unapplied: how many of its commands are appended but not yet applied.
     """
 
     limit: int
@@ -182,7 +179,7 @@ class _Queue:
     unapplied: int = 0
 
     def take(self, batch: list[Proposal], now: float) -> None:
-        """Move proposals into the batch of the next entry."""
+        """Move proposals into ``batch``, up to the size and count limits."""
         free_bytes, count = MAX_BATCH_BYTES - sum([item.size_bytes for item in batch]), 0
         while self.waiting:
             proposal = self.waiting[0]
@@ -207,7 +204,7 @@ class _Queue:
 
 
 class ProposalTracker:
-    """The proposals that are not applied yet: queued ones, and those that are already in the log."""
+    """Tracks proposals from when they are queued until they are applied."""
 
     def __init__(self) -> None:
         self._internal = _Queue(MAX_INTERNAL_COMMANDS, MAX_UNAPPLIED_INTERNAL)
@@ -218,7 +215,7 @@ class ProposalTracker:
         return len(self._internal.waiting) + len(self._clients.waiting)
 
     def is_due(self, now: float) -> bool:
-        """Return whether a queued proposal may be appended, and should not wait any longer."""
+        """Return whether an unpaused queue has a proposal that cannot linger any longer."""
         return any(queue.append_at <= now for queue in self._ready())
 
     def _ready(self) -> list[_Queue]:
@@ -245,28 +242,25 @@ class ProposalTracker:
         queue.append_at = min(queue.append_at, proposal.append_at)
 
     def take(self, now: float) -> list[Proposal]:
-        """Return the proposals for the next entry; empty if none may be appended now. Expired proposals fail."""
+        """Dequeue the next batch, which may be empty. Expired proposals are failed."""
         batch: list[Proposal] = []
         for queue in self._ready():
             queue.take(batch, now)
         return batch
 
     def reject_clients(self, error: RaftdError) -> None:
-        """Fail all queued proposals of clients."""
+        """Fail all queued client proposals."""
         self._clients.fail(error)
 
     def appended(self, index: int, term: int, proposals: Sequence[Proposal]) -> None:
-        """Record that these proposals are in the entry (index, term)."""
+        """Record the log position of a batch."""
         self._appended[index] = _PendingEntry(term, list(proposals))
         for proposal in proposals:
             proposal.appended = True
             (self._internal if proposal.internal else self._clients).unapplied += proposal.count
 
     def applied(self, index: int, term: int, replies: Sequence[Reply]) -> None:
-        """Give the replies of the applied entry (index, term) to the callers.
-
-        The callers get an error if another leader has overwritten the entry that contained their proposals.
-        """
+        """Complete the proposals at an applied index, or fail them if another leader overwrote their entry."""
         entry = self._appended.pop(index, None)
         if entry is None:
             return
@@ -286,36 +280,34 @@ class ProposalTracker:
             start = stop
 
     def fail_appended(self, error: RaftdError) -> None:
-        """Fail the proposals that are in the log. Their outcome is unknown: the next leader may still commit them."""
+        """Fail the appended proposals. Their outcome is unknown, since the next leader may still commit them."""
         appended, self._appended = self._appended, {}
         self._internal.unapplied = self._clients.unapplied = 0
         for entry in appended.values():
             fail(entry.proposals, error)
 
     def fail_queued(self, error: RaftdError) -> None:
-        """Fail the queued proposals. They were not appended, and never will be."""
+        """Fail the queued proposals, which are guaranteed never to be appended."""
         self._internal.fail(error)
         self._clients.fail(error)
 
 
 def fail(proposals: Sequence[Proposal] | deque[Proposal], error: RaftdError) -> None:
-    """Fail every proposal whose caller still waits."""
+    """Fail the proposals that are still pending."""
     for proposal in proposals:
         if not proposal.done.done():
             proposal.done.set_exception(error)
 
 
 class Proposer:
-    """Creates entries for proposals and changes of the membership, and gives the results to the callers.
+    """Appends proposals and membership changes to the log, and delivers their results.
 
     Args:
-        raw: the core.
-        machine: the applied state, against which a change of the membership is checked.
-        cluster_clock: the time for new entries.
-        random_u64: the random number for new entries.
-        not_leader: returns the error for callers while this node does not lead.
-        extra_commands: receives the commands of a new entry, and returns further commands for this entry, for example
-            to start its new tasks.
+        machine: the applied state, for validating membership changes.
+        cluster_clock: timestamps new entries.
+        random_u64: draws each new entry's random number.
+        not_leader: returns the error to report when this node is not the leader.
+        extra_commands: given a batch, returns commands to piggyback on it, such as placements for its new tasks.
     """
 
     def __init__(
@@ -340,7 +332,7 @@ class Proposer:
 
     @property
     def has_queued(self) -> bool:
-        """Whether a proposal or a change of the membership was not appended yet."""
+        """Whether a proposal or membership change is waiting to be appended."""
         return bool(self._proposals or self._changes)
 
     def is_due(self, now: float) -> bool:
@@ -348,29 +340,27 @@ class Proposer:
         return self._proposals.is_due(now)
 
     def add(self, proposal: Proposal) -> None:
-        """Queue a proposal. Raises TooManyUncommitted."""
+        """Queue a proposal. Raises ``TooManyUncommitted``."""
         self._proposals.add(proposal)
 
     def add_change(self, change: ProposedChange) -> None:
-        """Queue a change of the membership."""
+        """Queue a membership change."""
         self._changes.append(change)
 
     def append_queued(self, now: float) -> None:
-        """Append the upkeep that may be appended now, and one batch of the clients' proposals."""
+        """Append all eligible internal commands, one client batch, and any membership changes."""
         self._shed_client_load()
         more = self._proposals.is_due(now)
         while more and (batch := self._proposals.take(now)):
             more = batch[-1].internal
-            # The extra commands start tasks that the batch creates. Add them at the end: an entry has one reply per
-            # command, in the same order, and the first replies must be those to the batch.
+            # Placements for the batch's new tasks go last, because replies are matched to commands by position.
             extra = self._extra_commands([command for proposal in batch for command in proposal.commands])
             batch += [extra] if extra is not None else []
             try:
                 data = self._encode(batch)
             except ValueError:
-                # One proposal contains a value that cannot be encoded. Append each proposal separately, so that only
-                # this one fails. The extra commands are refused, too: they can only start tasks that are created in the
-                # same entry. This does no harm, because the leader starts the new tasks later.
+                # Append the proposals individually to isolate the unencodable one. The extra commands will be rejected,
+                # as they can only place tasks created in the same entry. That is harmless: a later plan places them.
                 for proposal in batch:
                     self._append_alone(proposal)
             else:
@@ -385,19 +375,18 @@ class Proposer:
                 change.done.set_exception(error)
 
     def stamp_if_idle(self) -> None:
-        """Append an entry without commands if no entry was appended for ``TIMESTAMP_INTERVAL_MS``.
+        """Append an empty batch to persist the cluster time after ``TIMESTAMP_INTERVAL_MS`` without an entry.
 
-        It stores the cluster time. Example: a task has a delay of one day, and the cluster is idle. Without such
-        entries, the whole delay would start again if the cluster restarted after 23 hours.
+        Otherwise, restarting an idle cluster 23 hours into a task's one-day delay would reset the whole delay.
         """
         stamped_ms = max(self._stamped_ms, self._machine.state.cluster_time_ms)
         if stamped_ms and self._cluster_clock.now_ms() - stamped_ms >= TIMESTAMP_INTERVAL_MS:
             self._append([], self._encode([]))
 
     def _shed_client_load(self) -> None:
-        """Refuse proposals of clients if the uncommitted entries have reached three quarters of their maximum size.
+        """Reject client proposals once three quarters of the uncommitted quota is used.
 
-        The last quarter is for upkeep, so that tasks can end even if the quorum is slow.
+        The rest is reserved for internal commands, so that tasks can finish even when commits are slow.
         """
         quota = self._raw.state.quota
         if quota.bytes * 4 > quota.limit_bytes * 3:
@@ -410,7 +399,7 @@ class Proposer:
             )
 
     def applied(self, entry: raft.Entry, replies: Sequence[Reply]) -> None:
-        """Give the result of an applied entry to the callers that wait for it."""
+        """Deliver an applied entry's results to its proposers."""
         self._proposals.applied(entry.index, entry.term, replies)
         term, change = self._appended_changes.pop(entry.index, (0, None))
         if change is None or change.done.done():
@@ -421,7 +410,7 @@ class Proposer:
             change.done.set_exception(_change_pending_error())
 
     def leadership_lost(self) -> None:
-        """Fail all proposals. Those that are already in the log may still be committed by the next leader."""
+        """Fail all proposals. The next leader may still commit those that were appended."""
         self._fail_all(
             self._not_leader(),
             OutcomeUnknown(
@@ -431,7 +420,7 @@ class Proposer:
         )
 
     def close(self, error: RaftdError) -> None:
-        """Give an error to all callers that still wait, because this node stops."""
+        """Fail all proposals on shutdown."""
         self._fail_all(error, OutcomeUnknown("this node shut down before the command was applied"))
 
     def _fail_all(self, queued: RaftdError, appended: RaftdError) -> None:
@@ -465,8 +454,7 @@ class Proposer:
             raise InvalidChange(f"the change cannot be written to the log: {error}") from None
         except (raft.NotLeader, raft.ProposalDropped) as error:
             raise self._translate_error(error) from None
-        # If another change is pending, the core has appended an empty entry of type NORMAL instead. Then ``applied``
-        # gives the caller an error.
+        # If another change is pending, the core appends a no-op instead, and ``applied`` fails the request.
         self._appended_changes[position.index] = (position.term, change)
         change.appended = True
 
@@ -492,8 +480,7 @@ class Proposer:
             position = self._raw.propose(data)
         except raft.EntryTooLarge as error:
             if len(batch) > 1:
-                # The estimated sizes were too low. Append each proposal separately, so that only the one that is too
-                # large fails.
+                # The sizes were underestimated. Append the proposals individually to isolate the oversized one.
                 for proposal in batch:
                     self._append_alone(proposal)
             else:
@@ -504,7 +491,7 @@ class Proposer:
             self._proposals.appended(position.index, position.term, batch)
 
     def _translate_error(self, error: raft.NotLeader | raft.ProposalDropped) -> RaftdError:
-        """Return the error for the caller when nothing was appended."""
+        """Map the core's reason for dropping a proposal to a client-facing error."""
         match error:
             case raft.NotLeader():
                 return self._not_leader()
@@ -522,28 +509,28 @@ def _change_pending_error() -> RaftdError:
 
 
 Waiter = asyncio.Future[None]
-"""A read waits for this future until the applied state is up to date."""
+"""Resolves when the applied state is recent enough for a read."""
 
 
 class ReadTracker:
-    """Linearizable reads that wait to be confirmed and applied (thesis §6.4).
+    """Tracks linearizable reads through the ReadIndex protocol (thesis §6.4).
 
-    All reads that were queued while the loop was busy are confirmed together, in one *round*: the leader asks a quorum
-    whether it still leads. Each round has its own number, the *context*. The answers of the quorum contain this number.
+    Reads that arrive while the loop is busy share one *round* of leadership confirmation. Each round is identified by a
+    *context* number, which the followers echo.
     """
 
     def __init__(self) -> None:
         self._contexts = itertools.count(1)
         self._queued: list[Waiter] = []
         self.urgent = False
-        """Whether one of the queued reads must not wait for the next heartbeat."""
+        """Whether any queued read cannot wait for the next heartbeat."""
         self._in_flight: dict[ReadContext, list[Waiter]] = {}
         self._confirmed: list[tuple[int, int, list[Waiter]]] = []
         self._order = itertools.count()
 
     @property
     def queued(self) -> bool:
-        """Whether there are reads that the leader has not begun to confirm."""
+        """Whether any reads are waiting for a round to start."""
         return bool(self._queued)
 
     def add(self, waiter: Waiter, *, urgent: bool = True) -> None:
@@ -552,7 +539,7 @@ class ReadTracker:
         self.urgent = self.urgent or urgent
 
     def start_round(self) -> int:
-        """Start to confirm all queued reads together, in one round; return the number of the round."""
+        """Start a round for all queued reads, and return its context."""
         context = next(self._contexts)
         self._in_flight[context] = self._queued
         self._queued = []
@@ -560,18 +547,18 @@ class ReadTracker:
         return context
 
     def confirmed(self, states: Iterable[ReadState]) -> None:
-        """Called when a quorum has confirmed these reads. They now wait until their index is applied."""
+        """Mark rounds as confirmed by a quorum. Their reads then wait for the read index to be applied."""
         for state in states:
             waiters = self._in_flight.pop(state.context, None)
             if waiters is not None:
                 self._push(state.index, waiters)
 
     def add_confirmed(self, index: int, waiter: Waiter) -> None:
-        """Add a read that the leader has confirmed. It waits until its index is applied."""
+        """Add a read whose index is already known, and only has to be applied."""
         self._push(index, [waiter])
 
     def applied(self, index: int) -> None:
-        """Finish the confirmed reads whose index is applied now."""
+        """Complete the confirmed reads up to the applied index."""
         while self._confirmed and self._confirmed[0][0] <= index:
             _, _, waiters = heapq.heappop(self._confirmed)
             for waiter in waiters:
@@ -579,12 +566,7 @@ class ReadTracker:
                     waiter.set_result(None)
 
     def dropped(self, contexts: Iterable[ReadContext], error: RaftdError) -> None:
-        """Fail the reads of these rounds, because no quorum will confirm them.
-
-        Args:
-            contexts: the numbers of the rounds, as returned by ``start_round``.
-            error: the error for the callers.
-        """
+        """Fail the reads in rounds that will never be confirmed."""
         for context in contexts:
             _fail(self._in_flight.pop(context, []), error)
 
@@ -599,7 +581,7 @@ class ReadTracker:
         heapq.heappush(self._confirmed, (index, next(self._order), waiters))
 
     def fail_queued(self, error: RaftdError) -> None:
-        """Fail the reads that the leader has not begun to confirm."""
+        """Fail the reads that are not yet in a round."""
         queued, self._queued = self._queued, []
         _fail(queued, error)
 

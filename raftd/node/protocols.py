@@ -1,4 +1,4 @@
-"""Protocols for the parts that the node's loop uses, so that tests and the simulator can replace them."""
+"""Interfaces to the Raft loop's dependencies, which tests and the simulator replace."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftd.transport.channels import RemoteNode
 
 
 class Storage(Protocol):
-    """The durable log, as the loop uses it (``raftd.storage.writer_thread.StorageThread``)."""
+    """The durable log. Implemented by ``raftd.storage.writer_thread.StorageThread``."""
 
     def submit(
         self,
@@ -28,23 +28,23 @@ class Storage(Protocol):
         install: SnapshotWriter | None = None,
         acknowledges: bool = False,
     ) -> None:
-        """Queue the writes of one output of the core (a ``Ready``). When they are complete, ``Node.durable`` is called.
+        """Queue the writes for one ``Ready``. Completion is reported through ``RaftLoop.durable``.
 
         Args:
-            number: the number of the output (``Ready.number``), for the call of ``Node.durable``.
-            hard_state: the new term, vote and commit index; None if they have not changed.
-            entries: the entries to append to the log.
-            must_sync: whether an fsync is needed.
-            install: the file of a snapshot that replaces the whole log before the entries are appended; None for none.
-            acknowledges: whether another node waits for an acknowledgement of this write.
+            number: the ``Ready.number`` to report.
+            hard_state: the new term, vote and commit index, or None if unchanged.
+            entries: the entries to append.
+            must_sync: whether an fsync is required.
+            install: a snapshot that replaces the whole log before the entries are appended.
+            acknowledges: whether a peer is waiting for this write to be acknowledged.
         """
 
     def compact(self, index: int) -> None:
-        """Queue the removal of entries up to this index. Some may stay, because only whole files are deleted."""
+        """Queue a compaction up to this index. Only whole segments are deleted, so some entries may remain."""
 
 
 class PeerTransport(Protocol):
-    """Sends messages to the other members (``raftd.transport.network.Network``)."""
+    """Sends Raft messages. Implemented by ``raftd.transport.network.Network``."""
 
     def send(self, messages: Sequence[Message]) -> None:
         """Queue messages. Never blocks."""
@@ -52,7 +52,7 @@ class PeerTransport(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ReceivedSnapshot:
-    """A snapshot that has arrived completely: its message, its synced file, and the decoded state."""
+    """A fully received snapshot: its Raft message, synced file and decoded state."""
 
     announcement: InstallSnapshot
     file: SnapshotWriter
@@ -60,59 +60,58 @@ class ReceivedSnapshot:
 
 
 class MemberClient(Protocol):
-    """Asks other members (``raftd.transport.member_client.GrpcMemberClient``). All methods raise ``RaftdError``."""
+    """RPCs to other members (``raftd.transport.member_client``). All methods raise ``RaftdError`` on failure."""
 
     async def read_index(self, leader: raft.NodeId, timeout_s: float) -> int:
-        """Return the index that this node must have applied so that its state is up to date."""
+        """Return the index that this node must apply before it serves a linearizable read."""
 
     async def exchange(self, member: raft.NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
-        """Send the digest of this node's state to a member, and return that of the member."""
+        """Send the local state digest to a member, and return the member's."""
 
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
-        """Return if the node at this address belongs to this cluster, and has this name and store."""
+        """Verify the cluster id, name and store id of the node at an address."""
 
     async def hand_off_output(
         self, remote: RemoteNode, voters: Sequence[str], wanted_count: int, *, is_repeated: bool
     ) -> int:
-        """Let a member send its output to some of these voters. Return how many outputs are on too few of them."""
+        """Have a member replicate its task output to these voters. Return how many outputs stay under-replicated."""
 
 
 class LeaderHooks(Protocol):
-    """The work of a node while it leads (``raftd.leader.leadership.Leadership``)."""
+    """The Raft loop's callbacks into leader-only logic. Implemented by ``raftd.leader.leadership.Leadership``."""
 
     def begin(self, term: int) -> None:
-        """Start, because this node leads and has applied everything that was committed before."""
+        """Called once this node is the leader and has applied all previously committed entries."""
 
     def end(self) -> None:
-        """Stop, because this node no longer leads."""
+        """Called when this node loses leadership."""
 
     next_plan_ms: int
-    """From this monotonic time on, the next turn of the loop must call ``plan``; 0 if something has changed."""
+    """The monotonic time from which any loop iteration must call ``plan``; 0 after a change."""
 
     wake_ms: int
-    """The monotonic time at which the loop must wake up for the next plan, if nothing else wakes it before."""
+    """The monotonic time at which an otherwise idle loop must wake up to plan."""
 
     def plan(self, now_ms: int) -> Sequence[Command]:
         """Return the commands to propose now.
 
         Args:
-            now_ms: monotonic time. If the event loop was blocked, call ``stalled`` first: otherwise the other nodes
-                would seem to have been silent during that time.
+            now_ms: monotonic time. After an event loop stall, call ``stalled`` first, or other nodes will appear to
+                have missed heartbeats.
         """
 
     def extra_commands(self, batch: Sequence[Command]) -> Sequence[Command]:
-        """Return commands to add to the entry that contains ``batch``, for example to start its new tasks."""
+        """Return commands to piggyback on ``batch``, such as placements for its new tasks."""
 
     def can_wait(self, commands: Sequence[Command]) -> bool:
-        """Return whether planned commands are not urgent, so that they can share an entry with later ones."""
+        """Return whether planned commands can linger to be batched with later ones."""
 
     def on_settled(self, commands: Sequence[Command], error: RaftdError | None) -> None:
-        """Called when commands from ``plan`` are applied, or have failed.
+        """Called when planned commands have been applied or have failed.
 
         Args:
-            commands: the commands.
-            error: None if they are applied. Otherwise ``plan`` returns them again if they are still needed.
+            error: None on success. Failed commands are planned again if still needed.
         """
 
     def stalled(self, stall_ms: int) -> None:
-        """Called after the event loop was blocked for this long and received no messages of other nodes."""
+        """Called after an event loop stall, during which no messages were received."""

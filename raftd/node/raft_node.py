@@ -1,7 +1,4 @@
-"""The calls of a node for the services, the executor and operators: propose, read, change members, transfer leadership.
-
-Each call queues something for the loop (``loop``) and waits for the result.
-"""
+"""The async Raft API: proposals, linearizable reads, membership changes and leadership transfer."""
 
 from __future__ import annotations
 
@@ -19,11 +16,15 @@ from raftd.scheduler.state.commands import Command, MembershipChange, Retry, Sub
 from raftd.scheduler.state.replies import Reply
 
 LAST_ENTRIES_BYTES = 4 * 1024 * 1024
-"""The limit of ``RaftNode.last_entries``, so that a request for the log cannot block a node."""
+"""Caps ``RaftNode.last_entries``, so that inspecting the log cannot stall the node."""
 
 
 class RaftNode:
-    """The public interface of a node: propose commands, and read the state. ``RaftLoop`` does the work."""
+    """Queues requests for the Raft loop and awaits their results.
+
+    Args:
+        member_client: fetches read indexes from the leader.
+    """
 
     def __init__(self, loop: RaftLoop, member_client: MemberClient) -> None:
         self.loop = loop
@@ -35,7 +36,7 @@ class RaftNode:
 
     @property
     def leader(self) -> raft.NodeId:
-        """The store id of the leader; 0 if it is not known."""
+        """The leader's store id, or 0 if unknown."""
         return self._leadership.leader
 
     @property
@@ -45,20 +46,20 @@ class RaftNode:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads and may answer calls, because it has applied the first entry of its own term."""
+        """Whether this node is the leader and can serve requests, having applied an entry from its own term."""
         return self._leadership.is_serving
 
     def status(self) -> Status:
-        """Return the state of the Raft core."""
+        """Return the Raft core's status."""
         return self._raw.status()
 
     @property
     def lag_ms(self) -> float:
-        """The maximum delay of this loop in the current and the previous ten-second window."""
+        """The maximum event loop lag in the current and previous ten-second windows."""
         return self.loop.ticker.lag.max_ms
 
     def members_changed(self) -> None:
-        """Wake the callers that wait for the leader: its name or address may have been unknown until now."""
+        """Wake ``leader_changed`` waiters, since the leader's name or address may have just become known."""
         self._leadership.announce()
 
     async def leader_changed(self) -> None:
@@ -68,20 +69,20 @@ class RaftNode:
     async def propose(
         self, commands: Sequence[Command], *, timeout: float, size_bytes: int = 512, can_wait: bool = False
     ) -> tuple[Reply, ...]:
-        """Commit and apply commands; return one reply per command.
+        """Commit and apply commands, and return one reply per command.
 
         Args:
-            commands: applied in order, in one entry.
-            timeout: seconds.
-            size_bytes: their approximate encoded size.
-            can_wait: whether to wait a few milliseconds for other commands that can share the entry.
+            commands: applied in order, in a single entry.
+            timeout: in seconds.
+            size_bytes: the commands' estimated encoded size.
+            can_wait: whether to linger a few milliseconds to batch with other commands.
 
         Raises:
-            NotLeader: this node does not lead (yet); nothing was appended.
-            DiskFull: this node's disk has no room for new tasks; nothing was appended.
-            TooManyUncommitted: too much data waits for a quorum; nothing was appended.
-            OutcomeUnknown: the entry was appended, and then the leadership was lost or the time ran out.
-            DeadlinePassed: the time ran out before the entry was appended.
+            NotLeader: this node is not serving as the leader; nothing was appended.
+            DiskFull: there is no disk space for new tasks; nothing was appended.
+            TooManyUncommitted: the uncommitted backlog is too large; nothing was appended.
+            OutcomeUnknown: leadership was lost or the timeout expired after the entry was appended.
+            DeadlinePassed: the timeout expired before the entry was appended.
         """
         self._require_leader()
         if self.loop.disk_full and any(
@@ -108,13 +109,13 @@ class RaftNode:
             ) from None
 
     async def change_membership(self, changes: Sequence[MembershipChange], *, timeout: float) -> int:
-        """Commit and apply a change of the membership; return the index of its entry.
+        """Commit and apply a membership change, and return its log index.
 
         Raises:
-            NotLeader, OutcomeUnknown, DeadlinePassed: as for ``propose``.
-            InvalidChange, NameTaken, StoreRemoved, NodeNotFound: the change does not fit the current members; nothing
-                was changed.
-            ChangePending: another change is in progress; nothing was changed.
+            NotLeader, OutcomeUnknown, DeadlinePassed: see ``propose``.
+            InvalidChange, NameTaken, StoreRemoved, NodeNotFound: the change conflicts with the current membership and
+                had no effect.
+            ChangePending: another change is in progress; this one had no effect.
         """
         self._require_leader()
         change = ProposedChange(
@@ -131,12 +132,12 @@ class RaftNode:
             raise OutcomeUnknown("not committed in time: look at the members before trying again") from None
 
     def transfer_leadership(self, to: raft.NodeId) -> None:
-        """Begin to transfer the leadership to a voter, or to the one with the longest log if ``to`` is 0.
+        """Start a leadership transfer to a voter, or to the most up-to-date one if ``to`` is 0.
 
-        Use ``leader_changed`` to wait for the result.
+        Use ``leader_changed`` to await the result.
 
         Raises:
-            NotLeader: this node does not lead.
+            NotLeader: this node is not the leader.
             InvalidChange: ``to`` is not a voter, or no other voter is active.
         """
         self._require_leader()
@@ -150,15 +151,15 @@ class RaftNode:
         self.loop.wake()
 
     async def read_barrier(self, *, timeout: float) -> int:
-        """Wait until the applied state contains everything committed before this call; return the last applied index.
+        """Wait until everything committed before this call is applied, and return the applied index.
 
-        A leader asks a quorum to confirm that it leads. Another node asks the leader for an index and waits until it
-        has applied that entry (thesis §6.4).
+        A leader confirms its leadership with a quorum. A follower fetches a read index from the leader and waits until
+        it has applied that far (thesis §6.4).
 
         Raises:
-            NoLeader: this node knows no leader.
-            NotLeader: the leadership was lost before a quorum confirmed it.
-            DeadlinePassed: no quorum confirmed it in time.
+            NoLeader: no leader is known.
+            NotLeader: leadership was lost before a quorum confirmed it.
+            DeadlinePassed: the timeout expired.
         """
         try:
             async with asyncio.timeout(timeout):
@@ -170,13 +171,13 @@ class RaftNode:
             raise DeadlinePassed("a majority of the voters did not confirm the read in time") from None
 
     async def catch_up(self, *, timeout: float) -> None:
-        """Wait until this leader has applied its whole current log, and a quorum has confirmed that it still leads.
+        """Wait until this leader has applied its entire current log and confirmed its leadership.
 
-        Then the applied state also contains the commands of calls that have ended without an answer.
+        The applied state then also reflects proposals whose callers never received a reply.
 
         Raises:
-            NotLeader: this node does not lead (any more).
-            DeadlinePassed: no quorum confirmed it in time.
+            NotLeader: this node is not, or is no longer, the leader.
+            DeadlinePassed: the timeout expired.
         """
         try:
             async with asyncio.timeout(timeout):
@@ -188,15 +189,15 @@ class RaftNode:
     async def read_index(
         self, *, timeout: float, reader: raft.NodeId = raft.NO_NODE, urgent: bool = True
     ) -> int:
-        """Return an index for another node. The state of that node is up to date as soon as it has applied this index.
+        """Return the index that a node must apply before it serves a linearizable read.
 
-        Only a leader answers. Raises the errors of ``read_barrier``.
+        Leader only. Raises like ``read_barrier``.
 
         Args:
-            timeout: seconds.
-            reader: store id of the other node. As soon as the index is committed, this leader sends the commit index to
-                that node. Otherwise it would do so only with the next heartbeat.
-            urgent: whether to ask a majority for confirmation at once, and not with the next heartbeat.
+            timeout: in seconds.
+            reader: the reading node's store id. It is sent the commit index as soon as the read index is committed,
+                instead of with the next heartbeat.
+            urgent: whether to confirm leadership immediately instead of with the next heartbeat.
         """
         try:
             async with asyncio.timeout(timeout):
@@ -209,9 +210,9 @@ class RaftNode:
         return index
 
     def last_entries(self, count: int) -> tuple[raft.Entry, ...]:
-        """Return the last entries of the log, also those that are not committed or not on disk yet.
+        """Return up to ``count`` entries from the log tail, including uncommitted and unpersisted ones.
 
-        There may be fewer: all of them together have at most ``LAST_ENTRIES_BYTES``, except if the last one is larger.
+        The result is capped at ``LAST_ENTRIES_BYTES``, but always includes the last entry.
         """
         log = self._raw.state.log
         entries: list[raft.Entry] = []
@@ -226,7 +227,7 @@ class RaftNode:
 
     @contextmanager
     def watch(self) -> Iterator[None]:
-        """Ask the leader to send new entries without delay, because a client waits for changes on this node."""
+        """Have the leader replicate to this node without delay while a client is watching it."""
         self._change_watchers(+1)
         try:
             yield

@@ -1,4 +1,4 @@
-"""Whether this node leads, and when it hands the leadership over because of its disk."""
+"""Leadership tracking, and failover when the leader's disk is full or stalled."""
 
 from __future__ import annotations
 
@@ -21,16 +21,13 @@ _ELECTION_MESSAGES = {
 
 
 class LeadershipState:
-    """The current leader, and whether this node serves as the leader.
-
-    Args:
-        own: this node's store id.
+    """Tracks the current leader, and whether this node is serving in that role.
 
     Attributes:
-        role: the role of this node.
-        leader: the store id of the leader; 0 if it is not known.
-        term: the term in which this node serves as the leader; 0 while it does not.
-        leading: does the work of the leader; set when the loop starts.
+        role: this node's Raft role.
+        leader: the leader's store id, or 0 if unknown.
+        term: the term in which this node is serving as the leader, or 0.
+        hooks: the leader-only logic; set when the loop starts.
     """
 
     def __init__(self, local_id: raft.NodeId) -> None:
@@ -43,7 +40,7 @@ class LeadershipState:
 
     @property
     def is_serving(self) -> bool:
-        """Whether this node leads and may answer calls, because it has applied the first entry of its own term."""
+        """Whether this node is the leader and has applied an entry from its own term."""
         return self.term != 0
 
     async def changed(self) -> None:
@@ -51,7 +48,7 @@ class LeadershipState:
         await self._changed.wait()
 
     def update(self, soft: raft.SoftState) -> bool:
-        """Store the new role and leader from the core; return whether this node has just lost the leadership."""
+        """Adopt the core's soft state, and return whether this node has just lost leadership."""
         lost = self.role is raft.Role.LEADER and soft.role is not raft.Role.LEADER
         if soft.role is not self.role and soft.role in _ELECTION_MESSAGES:
             log.info(_ELECTION_MESSAGES[soft.role])
@@ -64,10 +61,7 @@ class LeadershipState:
         return lost
 
     def maybe_serve(self, term: int, applied_term: int) -> None:
-        """Begin to serve as the leader once the first entry of this term is applied.
-
-        Then this node has applied all entries that were committed in earlier terms, too.
-        """
+        """Start serving as the leader once this term's first entry, and thus every earlier one, is applied."""
         if (
             self.role is raft.Role.LEADER
             and not self.term
@@ -85,63 +79,58 @@ class LeadershipState:
             self.hooks.end()
 
     def not_leader(self) -> RaftdError:
-        """Return the error for a call that only the leader can answer, because this node does not lead."""
+        """Return the error with which a non-leader rejects a leader-only request."""
         if self.leader in (raft.NO_NODE, self._local_id):
             return no_leader()
         return NotLeader(f"this node does not lead; store {self.leader:016x} does")
 
     def announce(self) -> None:
-        """Wake the callers that wait for a change."""
+        """Wake all ``changed`` waiters."""
         self._changed.set()
         self._changed = asyncio.Event()
 
 
 STALL_MS = 1_000
-"""Transfer the leadership if a write takes longer than this.
+"""A write slower than this triggers a leadership transfer.
 
-The core steps down after twice this time. On a busy machine, writes to a healthy disk take up to a few hundred
-milliseconds.
+The core steps down after twice as long. On a busy machine, even a healthy disk can take a few hundred milliseconds.
 """
 
 
 RETRY_ELECTIONS = 8
-"""Repeat a transfer after this many election timeouts. The pause doubles after each repetition.
+"""The initial backoff between transfers, in election timeouts.
 
-The target may have failed, so the next transfer goes to another node. The pause grows, because the leadership would
-otherwise move in a circle when all disks are full.
+Each retry picks a different target, in case the last one has failed. The backoff doubles so that leadership does not
+keep circulating when all disks are full.
 """
 
 MAX_RETRY_ELECTIONS = 1_024
 
 
 class DiskFailover:
-    """Transfers the leadership to another node while this node's disk is full or stalled (thesis §3.10).
+    """Transfers leadership away while the local disk is full or stalled (thesis §3.10).
 
-    If the disk is stalled and no other node takes over, the core steps down after ``Config.disk_stall_ticks``. If the
-    disk is full, the core does nothing, because it does not know about that.
+    If no node takes over, the core steps down by itself once a stall lasts ``Config.disk_stall_ticks``. It is unaware
+    of a full disk.
     """
 
     def __init__(self, raw: RawNode) -> None:
         self._raw = raw
         self._next_tick = 0
-        """Do not transfer the leadership again before this tick of the core."""
+        """The earliest Raft tick for the next transfer."""
         self._backoff = ExponentialBackoff(RETRY_ELECTIONS, MAX_RETRY_ELECTIONS)
         self._tried: set[raft.NodeId] = set()
-        """Nodes to which this node has transferred the leadership since its disk became full or slow.
-
-        If one of them has transferred it back, the disk of that node may be full, too.
-        """
+        """The targets tried since the disk problem began. One that handed leadership back may have a full disk too."""
 
     def successor(self) -> raft.NodeId:
-        """Return the active voter with the longest log, preferably one that was not tried yet; 0 if there is none."""
+        """Return the most up-to-date active voter, preferring untried ones, or 0 if there is none."""
         status = self._raw.status()
         voters = [
             row
             for row in status.progress
             if row.node != status.id and row.node in status.configuration.voters
         ]
-        # At each check of the quorum, the core sets ``recent_active`` to False for all voters. Right after that, none
-        # of them seems active. Then use the voters that receive the log without errors.
+        # Each quorum check resets ``recent_active`` for all voters, so fall back to those replicating normally.
         rows = [row for row in voters if row.recent_active] or [
             row for row in voters if row.state == ProgressState.REPLICATE.value
         ]
@@ -149,10 +138,7 @@ class DiskFailover:
         return rows[0].node if rows else raft.NO_NODE
 
     def check(self, *, disk_full: bool, stalled_ms: int) -> None:
-        """Transfer the leadership if the disk is full or stalled.
-
-        If no other node takes over, repeat the transfer, but less and less often.
-        """
+        """Transfer leadership if the disk is full or stalled, retrying with exponential backoff."""
         reason = "the disk is full" if disk_full else "the disk is stalled" if stalled_ms > STALL_MS else ""
         state = self._raw.state
         if not reason:
@@ -165,7 +151,7 @@ class DiskFailover:
         if successor := self.successor():
             self._next_tick = state.ticks + self._backoff.next_delay() * state.config.election_ticks
             if successor in self._tried:
-                self._tried.clear()  # Every voter was tried; start again.
+                self._tried.clear()  # every voter has been tried
             self._tried.add(successor)
             log.warning("transferring leadership to store %016x: %s", successor, reason)
             self._raw.transfer_leadership(successor)

@@ -1,4 +1,4 @@
-"""Elections that people can watch: every message of an election is sent later than it could be."""
+"""Slows elections down enough for a person to watch them."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ from raftd.raft.messages import Message, RequestVote, RequestVoteReply
 
 
 class VoteDelayer:
-    """Sends messages like ``peers``, but holds back requests for votes and their answers.
+    """A transport wrapper that delays vote requests and replies.
 
-    This is safe, because a network could delay them just as well.
+    This is safe, because it is indistinguishable from network delay.
 
     Args:
-        peers: sends the messages.
-        delay_ms: how long to hold back the messages of an election. An election has four in a row: the request for
-            pre-votes, the request for votes, and the answers. So the election timeout must be longer.
+        delay_ms: the delay per message. An election takes two round trips (pre-vote and vote), so the election timeout
+            must exceed four times this.
     """
 
     def __init__(self, peers: PeerTransport, delay_ms: int) -> None:
@@ -25,7 +24,7 @@ class VoteDelayer:
         self._delay_ms = delay_ms
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Send the messages of an election later, and all others now."""
+        """Delay election messages, and send the rest immediately."""
         votes = [message for message in messages if isinstance(message, RequestVote | RequestVoteReply)]
         if votes:
             asyncio.get_running_loop().call_later(self._delay_ms / 1000, self._peers.send, votes)

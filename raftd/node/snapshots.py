@@ -1,8 +1,8 @@
-"""Snapshots of one node: take, send and receive them, compact the log, and load the newest one at startup.
+"""Snapshot creation and transfer, log compaction, and state recovery at startup.
 
-Taking a snapshot does not block the loop: the state is frozen, encoded in small parts, and written by another thread. A
-snapshot is valid only when it is complete, synced and renamed. A received snapshot is also decoded by another thread,
-before it is passed to the core.
+Snapshotting does not block the loop: the state is frozen, encoded incrementally and written in a thread. A snapshot is
+valid only once it is complete, synced and renamed. Incoming snapshots are likewise decoded in a thread before the core
+sees them.
 """
 
 from __future__ import annotations
@@ -34,29 +34,27 @@ from raftd.storage.snapshot_files import SnapshotReader, SnapshotWriter
 log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 256 * 1024
-"""The size of the parts that are written and sent. With parts, even a large snapshot needs little memory."""
+"""Snapshots are written and streamed in chunks of this size, which bounds memory use."""
 
 RETRY_ENTRIES = 4_096
-"""After a snapshot could not be written (disk full), try again when this many entries were applied."""
+"""A failed snapshot, for example on a full disk, is retried after this many applied entries."""
 
 MIN_BACKOFF_S = 0.2
 MAX_BACKOFF_S = 5.0
-"""The longest pause between two streams to a follower that cannot receive a snapshot, for example because its disk is
-full.
+"""The backoff limit for a follower that cannot accept snapshots, for example because its disk is full.
 
-The pause doubles after each failure. There is no pause after the first failure, because the connection may have been
-interrupted only briefly.
+The first failure may be a transient disconnect, so it is retried immediately.
 """
 
 CLOSE_TIMEOUT_S = 5.0
-"""The maximum time that a node waits for the disk when it stops."""
+"""How long shutdown waits for pending disk I/O."""
 
 ThreadRunner = Callable[..., Awaitable[Any]]
-"""Runs a function in another thread (``asyncio.to_thread``), so that it does not block the event loop."""
+"""Runs a blocking function off the event loop, like ``asyncio.to_thread``."""
 
 
 class SnapshotFiles(Protocol):
-    """The snapshots on disk (``raftd.storage.snapshot_files.SnapshotStore``). Its calls block."""
+    """Blocking snapshot storage. Implemented by ``raftd.storage.snapshot_files.SnapshotStore``."""
 
     @property
     def newest(self) -> Snapshot | None:
@@ -66,48 +64,48 @@ class SnapshotFiles(Protocol):
         """Create a file under a temporary name."""
 
     def publish(self, file: SnapshotWriter, /) -> Snapshot:
-        """Rename the file to its final name, with fsync. Raises ``ValueError`` if there is a newer snapshot."""
+        """Durably rename the file into place. Raises ``ValueError`` if a newer snapshot exists."""
 
     def open(self, snapshot: Snapshot) -> SnapshotReader:
         """Open this snapshot. Raises ``StorageError`` if it no longer exists."""
 
 
 class SnapshotTransport(Protocol):
-    """Sends snapshots to other nodes (``raftd.transport.snapshot_sender.SnapshotSender``)."""
+    """Streams snapshots to peers. Implemented by ``raftd.transport.snapshot_sender.SnapshotSender``."""
 
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
-        """Send a snapshot. Return when the receiver has it. Raises ``RaftdError``."""
+        """Send a snapshot and wait for the acknowledgement. Raises ``RaftdError``."""
 
 
 class SnapshotHost(Protocol):
-    """The node's loop, as snapshots use it (``raftd.node.raft_node.Node``)."""
+    """The part of ``raftd.node.loop.RaftLoop`` that snapshot handling needs."""
 
     @property
     def configuration(self) -> Configuration:
-        """The voters and learners that the core uses now."""
+        """The core's current voters and learners."""
 
     def receive(self, received: ReceivedSnapshot) -> None:
-        """Pass a snapshot that has arrived to the core."""
+        """Pass a received snapshot to the core."""
 
     def report_snapshot(self, receiver: NodeId, ok: bool) -> None:
-        """Tell the core whether a follower has received its snapshot."""
+        """Report the outcome of a snapshot transfer."""
 
     def halt(self, error: BaseException) -> None:
-        """End the process."""
+        """Terminate the process with a fatal error."""
 
     def snapshot_taken(self, snapshot: Snapshot, kept_entries: int, kept_bytes: int) -> None:
-        """Use a new snapshot, and delete log entries that it contains.
+        """Register a new snapshot and compact the log entries that it covers.
 
         Args:
-            kept_entries: how many of the newest entries to keep at most, for followers that lag a little.
-            kept_bytes: the maximum total size of the entries that are kept.
+            kept_entries: the most trailing entries to keep for slightly lagging followers.
+            kept_bytes: the size limit for those entries.
         """
 
 
 async def _run_shielded(to_thread: ThreadRunner, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Run a blocking function, and wait for its end even if this task is cancelled.
+    """Run a blocking function, deferring cancellation until it returns.
 
-    Otherwise a file might be closed while another thread still writes to it.
+    Otherwise a file could be closed while the thread is still writing to it.
     """
     future = asyncio.ensure_future(to_thread(work, *args, **kwargs))
     try:
@@ -118,10 +116,10 @@ async def _run_shielded(to_thread: ThreadRunner, work: Callable[..., Any], *args
 
 
 class SnapshotManager:
-    """Takes, sends and receives the snapshots of one node.
+    """Takes, sends and receives a node's snapshots.
 
     Args:
-        config: says when to take a snapshot, and how much of the log to keep.
+        config: supplies the snapshot thresholds and log retention.
     """
 
     def __init__(
@@ -146,9 +144,9 @@ class SnapshotManager:
         self._taking: asyncio.Task[Snapshot] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._streams: dict[NodeId, tuple[InstallSnapshot, asyncio.Task[None]]] = {}
-        """For each follower, the snapshot that is being sent to it. The core waits for the end of the transfer."""
+        """The in-flight transfer to each follower, whose outcome the core is waiting for."""
         self._backoffs: dict[NodeId, ExponentialBackoff[float]] = {}
-        """For each follower, how long to wait if the next stream to it fails. Each failure increases this."""
+        """Retry backoff for the followers whose last transfer failed."""
         self._closed = False
 
     @property
@@ -159,27 +157,24 @@ class SnapshotManager:
     # --- take -----------------------------------------------------------------------------------------------------
 
     def applied(self, entries: int, log_bytes: int) -> None:
-        """Count applied entries, and take a snapshot if one is due.
-
-        After ``close`` no snapshot is taken, even if the loop still applies some entries.
-        """
+        """Count applied entries, and take a snapshot if one is due and the manager is not closed."""
         self._entries += entries
         self._bytes += log_bytes
         if self._closed or self._taking is not None:
             return
-        # Wait until the new entries are as large as the last snapshot, so snapshots write no more than the log.
+        # Bound write amplification: wait until the log has grown by the size of the last snapshot.
         newest = self._files.newest
         due_bytes = max(self._config.snapshot_log_bytes, 0 if newest is None else newest.size_bytes)
         if self._entries >= self._config.snapshot_entries or self._bytes >= due_bytes:
             self._start_taking()
 
     async def take_snapshot(self) -> Snapshot:
-        """Take a snapshot now, or wait for the one that is being taken.
+        """Take a snapshot now, or wait for the one in progress.
 
         Raises:
-            StorageError: it could not be written.
-            ShuttingDown: this node is stopping.
-            Unavailable: nothing is applied on this node yet.
+            StorageError: the write failed.
+            ShuttingDown: this node is shutting down.
+            Unavailable: no entry has been applied yet.
         """
         if not self._applier.last_applied:
             raise Unavailable(
@@ -194,8 +189,7 @@ class SnapshotManager:
         if self._closed:
             raise ShuttingDown("this node is shutting down")
         self._entries = self._bytes = 0
-        # Freeze the state here, and not in the asyncio task that writes the snapshot. No entry is applied during this
-        # call. So the state and the configuration are those after the same entry.
+        # Freeze synchronously rather than in the task, so that the state and configuration are from the same index.
         frozen = self._applier.machine.state.freeze()
         metadata = (self._applier.last_applied, self._applier.last_applied_term, self._host.configuration)
         task = self._taking = self._spawn(self._take(metadata, encode_snapshot(frozen)))
@@ -224,7 +218,7 @@ class SnapshotManager:
             if file is not None:
                 await self._discard(file)
             if isinstance(error, ValueError):
-                # A newer snapshot has arrived from the leader meanwhile.
+                # Superseded by a snapshot from the leader.
                 newest = self._files.newest
                 if newest is not None and newest.index >= index:
                     return newest
@@ -237,7 +231,7 @@ class SnapshotManager:
         self._taking = None
         if task.cancelled() or (error := task.exception()) is None:
             return
-        # The log still works without the snapshot. Try again after some more entries.
+        # Not fatal, since the log is still complete. Retry after more entries.
         self._entries = max(0, self._config.snapshot_entries - RETRY_ENTRIES)
         if isinstance(error, StorageError):
             log.error("failed to save snapshot: %s", error.message)
@@ -247,10 +241,10 @@ class SnapshotManager:
     # --- send ---------------------------------------------------------------------------------------------------
 
     def send(self, announcement: InstallSnapshot) -> None:
-        """Stream a snapshot to a follower, and report exactly once how that has ended.
+        """Stream a snapshot to a follower, and report the outcome exactly once.
 
-        If an earlier stream to this follower is still running, cancel it and do not report its end. The core no longer
-        waits for that stream, and would confuse its end with the end of the new one.
+        An earlier transfer to the same follower is cancelled without a report, which the core would attribute to the
+        new one.
         """
         receiver = announcement.receiver
         if self._closed:
@@ -273,7 +267,7 @@ class SnapshotManager:
             finally:
                 await _run_shielded(self._to_thread, reader.close)
         except CorruptStore as error:
-            # The snapshot has changed on disk. Other files may be damaged, too, so the node must not continue.
+            # The snapshot is corrupt. Other files may be too, so this is fatal.
             self._host.halt(error)
         except RaftdError as error:
             log.warning(
@@ -284,7 +278,7 @@ class SnapshotManager:
             )
             if receiver in self._backoffs:
                 await asyncio.sleep(self._backoffs[receiver].next_delay())
-            else:  # the first failure is retried at once
+            else:  # retry the first failure immediately
                 self._backoffs[receiver] = ExponentialBackoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         finally:
             current = self._streams.get(receiver)
@@ -299,10 +293,10 @@ class SnapshotManager:
     # --- receive ------------------------------------------------------------------------------------------------
 
     def begin(self, announcement: InstallSnapshot) -> IncomingSnapshot:
-        """Start to receive a snapshot.
+        """Start receiving a snapshot.
 
         Raises:
-            ShuttingDown: this node is stopping.
+            ShuttingDown: this node is shutting down.
         """
         if self._closed:
             raise ShuttingDown("this node is shutting down")
@@ -311,7 +305,7 @@ class SnapshotManager:
     # --- stop ---------------------------------------------------------------------------------------------------
 
     async def close(self) -> None:
-        """Cancel everything that is in progress."""
+        """Cancel all work in progress."""
         self._closed = True
         for task in tuple(self._tasks):
             task.cancel()
@@ -319,7 +313,7 @@ class SnapshotManager:
             await asyncio.wait(tuple(self._tasks), timeout=CLOSE_TIMEOUT_S)
 
     def discard(self, file: SnapshotWriter) -> None:
-        """Delete a file that was not needed."""
+        """Delete an unused snapshot file in the background."""
         self._spawn(self._discard(file))
 
     async def _discard(self, file: SnapshotWriter) -> None:
@@ -336,7 +330,7 @@ class SnapshotManager:
 
 
 class IncomingSnapshot:
-    """A snapshot that is being received, chunk by chunk."""
+    """Receives one snapshot, chunk by chunk."""
 
     def __init__(
         self, files: SnapshotFiles, host: SnapshotHost, to_thread: ThreadRunner, announcement: InstallSnapshot
@@ -349,23 +343,23 @@ class IncomingSnapshot:
         self._handed_off = False
 
     async def write(self, data: bytes) -> None:
-        """Write the next bytes. Raises ``StorageError``."""
+        """Append a chunk. Raises ``StorageError``."""
         if self._file is None:
             await _run_shielded(self._to_thread, self._begin)
         assert self._file is not None, "begun"
         await _run_shielded(self._to_thread, self._file.write, data)
 
     def _begin(self) -> None:
-        """Create the file. Set ``self._file`` here, so that ``abort`` can delete it even if ``write`` is cancelled."""
+        """Create the file, assigning it on this thread so that ``abort`` finds it even if ``write`` is cancelled."""
         metadata = self._announcement.snapshot
         self._file = self._files.begin(metadata.index, metadata.term, metadata.configuration, received=True)
 
     async def finish(self) -> None:
-        """Sync and decode the complete snapshot, and pass it to the core.
+        """Sync and decode the snapshot, and pass it to the core.
 
         Raises:
-            StorageError: it is not complete, or the disk failed.
-            UnknownFormat: a newer version of raftd wrote the snapshot.
+            StorageError: the snapshot is incomplete, or the disk failed.
+            UnknownFormat: it was written by a newer raftd.
         """
         file = self._file
         if file is None:
@@ -381,7 +375,7 @@ class IncomingSnapshot:
         self._host.receive(ReceivedSnapshot(self._announcement, file, state))
 
     async def abort(self) -> None:
-        """Delete the file, unless the core has already received the snapshot. Idempotent."""
+        """Delete the file, unless the core already owns it. Idempotent."""
         file, self._file = self._file, None
         if file is not None and not self._handed_off:
             await _run_shielded(self._to_thread, file.abort)
@@ -397,15 +391,15 @@ def _decode(open_file: Callable[[], SnapshotReader]) -> State:
 
 @dataclass(frozen=True, slots=True)
 class InitialState:
-    """What a node starts from.
+    """The state recovered at startup.
 
     Attributes:
-        state: the state in the snapshot, or the empty state before entry 1.
-        applied: the index and term of the last entry whose effect the state contains.
-        configuration: the store ids of the members after that entry. Without a snapshot, they are read from the first
-            entry of the log. If the node has no log, because it is joining the cluster, there are none.
-        snapshot: the snapshot that the state was read from.
-        members: the names, addresses and roles of the members, from the state or from the first entry of the log.
+        state: the snapshot's state, or the empty state if there is no snapshot.
+        applied: the last index and term that ``state`` reflects.
+        configuration: the configuration at that index. Without a snapshot it comes from the genesis entry, and for a
+            joining node with no log it is empty.
+        snapshot: the snapshot that was loaded, if any.
+        members: member names, addresses and roles, from the state or the genesis entry.
     """
 
     state: State
@@ -416,13 +410,13 @@ class InitialState:
 
 
 def load_initial_state(directory: DataDirectory) -> InitialState:
-    """Read the state and the configuration from a data directory.
+    """Load the state and configuration from a data directory.
 
-    This also works if the node was removed from the cluster. ``MembershipMonitor`` then ends the node after it has started.
+    This succeeds even for a removed node, which ``MembershipMonitor`` shuts down after startup.
 
     Raises:
-        StorageError: the snapshot cannot be read, or the state in it does not belong to the snapshot's index.
-        UnknownFormat: a newer version of raftd wrote the snapshot, or the log does not begin with a genesis entry.
+        StorageError: the snapshot is unreadable, or its state does not match its index.
+        UnknownFormat: the snapshot was written by a newer raftd, or the log does not start with a genesis entry.
     """
     snapshot = directory.snapshots.newest
     if snapshot is None:
@@ -444,10 +438,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
 
 
 def replay_committed(start: InitialState, entries: Iterable[Entry], commit_index: int) -> InitialState:
-    """Return the state and the members after the committed entries of a log. This changes ``start.state``.
-
-    Raises the errors of ``Applier.apply``.
-    """
+    """Replay the committed entries onto ``start.state``, in place. Raises like ``Applier.apply``."""
     core = OfflineCore(start.configuration)
     applier = Applier(StateMachine(start.state), ClusterClock(SystemClock()), start.applied)
     applier.bind(core)
@@ -459,17 +450,16 @@ def replay_committed(start: InitialState, entries: Iterable[Entry], commit_index
 
 
 def registered_incarnations(entries: Iterable[Entry]) -> dict[NodeId, int]:
-    """Return the highest incarnation of each store that registers in these entries.
+    """Return each store's highest registered incarnation, without applying the entries.
 
-    The result is known before the log is applied. Entries that are not committed count, too: a node writes each
-    incarnation to its own disk before it tells other nodes, so it never uses a lower one afterwards.
+    Uncommitted entries count too: a node persists an incarnation before announcing it, and so never reverts to a lower
+    one.
     """
     highest: dict[NodeId, int] = {}
     for entry in entries:
         if entry.type is EntryType.NORMAL and entry.data:
-            with suppress(
-                UndecodableEntry
-            ):  # if this entry is committed, applying it raises an error with its index
+            # If such an entry is committed, applying it reports the error with its index.
+            with suppress(UndecodableEntry):
                 for store_id, incarnation in registrations(entry.data):
                     highest[store_id] = max(incarnation, highest.get(store_id, 0))
     return highest
@@ -478,7 +468,7 @@ def registered_incarnations(entries: Iterable[Entry]) -> dict[NodeId, int]:
 def _from_log(directory: DataDirectory) -> InitialState:
     entries = directory.recovered.entries
     if not entries:
-        # This node was created to join a cluster. A member will send it the cluster's configuration.
+        # A joining node receives the configuration from the cluster.
         return InitialState(State(), (0, 0), Configuration(()), None, ())
     if entries[0].index != 1 or entries[0].type is not EntryType.CONFIGURATION:
         raise UnknownFormat(f"the log in {directory.path} does not begin with a genesis entry")

@@ -1,4 +1,4 @@
-"""Starts the Raft core of a member from its data directory."""
+"""Builds a member's Raft core from its data directory."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from raftd.storage.directory import DataDirectory
 from raftd.storage.writer_thread import LogStore
 
 APPLY_BATCH_BYTES = 256 * 1024
-"""Committed entries are applied in portions of this size, so that a long replay does not delay heartbeats."""
+"""Committed entries are applied in batches of this size, so that a long replay does not delay heartbeats."""
 
 DISK_STALL_MS = 2_000
-"""A leader steps down if one of its writes to disk takes longer than this.
+"""A leader steps down if a disk write takes longer than this.
 
-The limit is high because a write to a healthy disk can take a few hundred milliseconds on a busy machine. That is no
-reason to change the leader.
+The limit is generous to avoid needless elections: on a busy machine, a healthy disk can take a few hundred
+milliseconds.
 """
 
 
@@ -30,7 +30,7 @@ def load_core(
     initial: InitialState,
     on_transition: Callable[[Transition], None],
 ) -> tuple[RawNode, LogStore]:
-    """Return the Raft core, and the log in memory that it reads."""
+    """Return the Raft core and the in-memory log that it reads."""
     view = _load_log(directory, config)
     raw = RawNode(
         RaftConfig(
@@ -52,7 +52,7 @@ def load_core(
 
 
 def _load_log(directory: DataDirectory, config: NodeConfig) -> LogStore:
-    """Return the log for the Raft core, without old entries that the snapshot contains. They may still be on disk."""
+    """Build the in-memory log, compacting old entries that the snapshot covers but that are still on disk."""
     recovered, snapshot = directory.recovered, directory.snapshots.newest
     view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
     if snapshot is not None:

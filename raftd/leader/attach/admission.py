@@ -33,8 +33,10 @@ from raftd.scheduler.state.replies import Rejection
 from raftd.security.attempt_tokens import SECRET_BYTES
 
 TIME_LIMIT_DRIFT_MS = 1_000
-"""A worker registers again if its time limit is this much earlier or later than in its record. Cluster time stands
-still while there is no leader, and the worker's own time goes on."""
+"""A worker re-registers once its time limit differs from the recorded one by this much.
+
+The two drift apart because cluster time pauses while there is no leader, and the worker's clock does not.
+"""
 
 _ROLES = {role.name.lower(): role for role in NodeRole}
 
@@ -64,7 +66,7 @@ class AdmissionControl:
         self._check_duplicate_process(hello)
 
     def _check_against_state(self, hello: Hello) -> None:
-        """Refuse an executor whose version, name or incarnation does not fit the replicated state."""
+        """Reject an executor whose version, name or incarnation conflicts with the replicated state."""
         if hello.format < self._member.state.format:
             raise VersionTooOld(
                 f"{hello.name} has raftd {hello.version}, which knows the formats up to {hello.format}; the cluster "
@@ -73,14 +75,14 @@ class AdmissionControl:
             )
         if hello.store_id in self._member.state.removed_stores:
             raise StoreRemoved(f"{hello.name}, store {hello.store_id:016x}, was removed from the cluster")
-        # A temporary worker can choose another name. So it need not wait for this one, and must not delete the cordon
-        # and the labels of a worker that is stopped.
+        # A temporary worker can pick another name. It need not wait for this one, and must not wipe a stopped worker's
+        # cordon and labels.
         stores = {member.store_id for member in self._member.state.members if member.name == hello.name}
         node = self._member.state.nodes.get(hello.name)
         if hello.temporary and (stores if node is None else {node.store_id}) - {hello.store_id}:
             raise NameTaken(f"another node has the name {hello.name}", try_="choose another --name")
-        # The registration checks name and store again, but that is too late. Before it, a new session replaces the old
-        # session with the same name. So an executor with a wrong name would end the session of another executor.
+        # Registration checks the name and store too, but by then the new session has replaced any other with that name.
+        # A misnamed executor would disconnect the rightful one.
         for member in self._member.state.members:
             if (member.name == hello.name) != (member.store_id == hello.store_id):
                 raise WrongIdentity(
@@ -97,7 +99,7 @@ class AdmissionControl:
                 try_="this copy lacks later changes: remove the node, and let it join with a new directory",
             )
         if node is not None and node.dismissal and node.incarnation != hello.incarnation:
-            raise Unavailable(still_leaving_error(node).message)  # after a Welcome, it would count as ready
+            raise Unavailable(still_leaving_error(node).message)  # a Welcome would make it look ready
         if self._leases.given_up(hello.name, hello.incarnation) or (
             node is not None
             and same_store
@@ -107,9 +109,9 @@ class AdmissionControl:
             raise IncarnationLost(f"incarnation {hello.incarnation} of {hello.name} counts as lost")
 
     def _name_conflict_error(self, node: Node, hello: Hello) -> RaftdError:
-        """Return the error for an executor with the name of another one whose lease has not ended.
+        """Return the error for a name whose owner still holds a lease.
 
-        If the other one is silent, it has probably ended without notice. Then the new executor should try again.
+        An unresponsive owner has probably crashed, so in that case the error is retryable.
         """
         if self._is_responsive(node.name):
             return NameTaken(
@@ -123,10 +125,9 @@ class AdmissionControl:
         )
 
     def _check_duplicate_process(self, hello: Hello) -> None:
-        """Refuse a second process with the same store and incarnation.
+        """Reject a second process with the same store and incarnation, which implies a cloned data directory.
 
-        The second process uses a copy of the first one's data directory. Voters detect such copies from Raft messages.
-        Workers send no Raft messages, so check here.
+        Voters detect clones from Raft messages, but workers send none.
         """
         nonce = self.start_nonces.setdefault((hello.store_id, hello.incarnation), hello.start)
         if nonce != hello.start:
@@ -137,7 +138,7 @@ class AdmissionControl:
             )
 
     def live_record(self, hello: Hello) -> Node | None:
-        """Return the record of the executor's present incarnation, or None if it has not registered or is lost."""
+        """Return this incarnation's node record, or None if it is unregistered or lost."""
         node = self._member.state.nodes.get(hello.name)
         if node is None or (node.store_id, node.incarnation) != (hello.store_id, hello.incarnation):
             return None
@@ -175,7 +176,7 @@ class AdmissionControl:
         commands: tuple[Command, ...] = (command,)
         previous = self._member.state.nodes.get(session.hello.name)
         if previous is not None and previous.store_id != session.hello.store_id and not command.temporary:
-            # The name belonged to a node that is lost now. If it has come back meanwhile, both commands are refused.
+            # Take over a lost node's name. If that node has since returned, both commands are rejected.
             commands = (ForgetNode(previous.name), *commands)
         *_, reply = await self._member.node.propose(commands, timeout=COMMIT_TIMEOUT_S)
         if isinstance(reply, Rejection):
@@ -183,10 +184,10 @@ class AdmissionControl:
 
 
 def _validate_fields(hello: Hello) -> None:
-    """Refuse values that the state machine would refuse, or that other nodes and clients could not use.
+    """Reject values that the state machine would not accept, or that peers and clients could not use.
 
     Raises:
-        InvalidRequest: a value is empty, unknown, malformed or over its limit.
+        InvalidRequest: a value is empty, unknown, malformed or too large.
     """
     source = f"the Hello of executor {hello.name[:MAX_NAME_CHARS]!r}"
     try:

@@ -1,12 +1,11 @@
-"""The leader's end of the Attach streams, with one session per executor (docs/internals/attach.md).
+"""Serves Attach streams on the leader, with one session per executor (docs/internals/attach.md).
 
-A session sends an executor only what the applied state assigns to its node, and converts its reports into commands.
-Every value that an executor sends is limited before it reaches the log: if the log refused it, the executor would
-send it again and again.
+A session sends only what the applied state assigns to its node, and turns the executor's reports into commands. All
+reported values are bounded before they are proposed, because the executor would endlessly resend one that the log
+rejects.
 
-A stream begins with a Hello of the executor and a Welcome of the leader. The executor counts as attached only after it
-has answered the Welcome with a heartbeat, because then both directions work. Before that it is not registered, and
-receives no tasks.
+The handshake is Hello (executor), Welcome (leader), heartbeat (executor). It proves that the stream works in both
+directions; only then is the executor registered and given tasks.
 """
 
 from __future__ import annotations
@@ -48,17 +47,17 @@ log = logging.getLogger(__name__)
 HELLO_TIMEOUT_S = 5.0
 PAYLOADS_TIMEOUT_S = 0.5
 OOM_REPORT_INTERVAL_MS = 20_000
-"""While an executor's machine is out of memory, the leader records that in the log at this interval."""
+"""How often an executor's ongoing out-of-memory condition is recorded in the Raft log."""
 
 
 class SessionManager:
-    """The sessions of all executors that are attached to this leader.
+    """Manages this leader's executor sessions.
 
     Args:
-        plan_soon: called when an executor has come or gone.
+        plan_soon: called when an executor attaches or detaches.
 
     Attributes:
-        attached: the names of the nodes whose executors are connected and can start tasks.
+        attached: names of the nodes that are connected and can start tasks.
     """
 
     def __init__(self, member: MemberContext, leases: NodeLeases, plan_soon: Callable[[], None]) -> None:
@@ -72,16 +71,16 @@ class SessionManager:
         self.results = ResultRecorder(member)
 
     def session(self, name: str) -> Session | None:
-        """Return the session of a node, or None."""
+        """Return a node's session, if any."""
         return self._sessions.get(name)
 
     def new_seal(self, name: str) -> bytes:
-        """Return the seal for a new attempt on a node. Without a session it is empty, and no token fits it."""
+        """Return the seal for a new attempt. Without a session the seal is empty and matches no token."""
         session = self._sessions.get(name)
         return b"" if session is None else new_seal(session.hello.secret)
 
     def silence_ms(self, name: str) -> int | None:
-        """Return the time since the last message of an executor; None if this leader has received none."""
+        """Return the time since an executor's last message, or None if this leader has received none."""
         session = self._sessions.get(name)
         heard_ms = self._heard_ms.get(name) if session is None else session.last_heard_ms
         return None if heard_ms is None else self._member.clock.monotonic_ms() - heard_ms
@@ -93,17 +92,17 @@ class SessionManager:
         )
 
     def heard_ms(self, node: Node) -> int:
-        """Return the cluster time at which this node was last heard; 0 if it has sent nothing to this process."""
+        """Return the cluster time of the last Attach or Raft message from a node, or 0 if there was none."""
         silences_ms = (self.silence_ms(node.name), self._member.node.loop.silence_ms(node.store_id))
         known_ms = [ms for ms in silences_ms if ms is not None]
         return self._member.cluster_clock.now_ms() - min(known_ms) if known_ms else 0
 
     def newest_format(self) -> int:
-        """Return the newest format that all nodes can read; 0 if that is not known.
+        """Return the newest format that every node supports, or 0 if unknown.
 
-        Every member must be connected, because a member that is down has a part of the log, and reads the rest later. A
-        worker reads no log, so lost workers do not count. But wait for all others: if a worker is not connected for a
-        moment and does not know the new format, it would be refused afterwards, and would end with its tasks.
+        All members must be connected, because one that is down will read the rest of the log later. Workers read no
+        log, so lost ones are ignored. All other workers count: one that is briefly disconnected and too old for the new
+        format would be rejected on reconnect, and exit along with its tasks.
         """
         state = self._member.state
         required = {member.store_id for member in state.members}
@@ -118,24 +117,24 @@ class SessionManager:
         write: Callable[[AttachDown], Awaitable[None]],
         invitation: str = "",
     ) -> None:
-        """Serve one stream until it ends.
+        """Serve one stream until it closes.
 
         Args:
             incoming: the executor's messages.
             write: sends a message to the executor.
-            invitation: the id of the invitation in its certificate; empty for a member.
+            invitation: the invitation id in the executor's certificate; empty for a member.
 
         Raises:
-            NoLeader: this node does not lead, or has lost the leadership.
-            VersionTooOld: the version of the executor does not know the format that the cluster uses.
-            WrongIdentity: a member with another store id has its name.
-            NameTaken: another executor with the same name is attached.
-            Unavailable: an executor that is silent, but not lost yet, has the same name.
+            NoLeader: this node is not, or is no longer, the leader.
+            VersionTooOld: the executor does not support the cluster's format.
+            WrongIdentity: the name belongs to a member with a different store id.
+            NameTaken: another executor is attached under the same name.
+            Unavailable: the name belongs to an executor that is unresponsive but not yet lost.
             StoreRemoved: the executor's node was removed from the cluster.
-            IncarnationLost: the executor must register again with a higher incarnation.
-            OldCopy: its data directory is an old copy: the store has registered with a higher incarnation.
+            IncarnationLost: the executor must re-register with a higher incarnation.
+            OldCopy: the data directory is stale; its store has registered with a higher incarnation.
             StoreTwice: another process uses the same store and incarnation.
-            InvalidRequest: the stream does not begin with a valid Hello.
+            InvalidRequest: the stream does not start with a valid Hello.
         """
         session = await self._open(incoming)
         session.invitation = invitation
@@ -143,8 +142,8 @@ class SessionManager:
         reader = asyncio.create_task(self._read(session, incoming), name=f"attach {name}")
         writer = asyncio.create_task(self._write(session, write), name=f"attach {name}")
         try:
-            # Do not call ``write`` here, but in ``writer``. If the executor reads nothing, ``write`` blocks, and this
-            # node could not stop.
+            # ``write`` runs in its own task because it blocks when the executor stops reading, which would hang
+            # shutdown.
             raise await session.wait_closed()
         finally:
             for task in (reader, writer, *session.handlers):
@@ -154,7 +153,7 @@ class SessionManager:
             self._update_attached()
 
     def on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
-        """Send the changes of an applied entry to the executors that they concern."""
+        """Dispatch an applied entry's effects to the affected executors."""
         starts: dict[Session, list[Assignment]] = {}
         stops: list[tuple[Session, Stop]] = []
         for effect in effects:
@@ -173,7 +172,7 @@ class SessionManager:
                     self._on_removed({member.store_id for member in effect.removed})
         for session, batch in starts.items():
             session.push_starts(batch)
-        # Send stops after starts, because the same entry may have placed and cancelled a task.
+        # Stops follow starts, because one entry may both place and cancel a task.
         for session, stop in stops:
             session.push(AttachDown(stop=(stop,)))
 
@@ -183,14 +182,14 @@ class SessionManager:
                 session.close(StoreRemoved(f"{session.hello.name} was removed from the cluster"))
 
     def close_all(self, error: RaftdError) -> None:
-        """End all sessions, because this node no longer leads."""
+        """Close all sessions after losing leadership."""
         self.attached = frozenset()
         self._heard_ms.clear()
         self._admission.start_nonces.clear()
         for session in self._sessions.values():
             session.close(error)
 
-    # --- one session --------------------------------------------------------------------------------------------
+    # --- session lifecycle -------------------------------------------------------------------------------------
 
     async def _open(self, incoming: AsyncIterator[AttachUp]) -> Session:
         try:
@@ -220,10 +219,10 @@ class SessionManager:
         return session
 
     def _send_welcome(self, session: Session) -> None:
-        """Send the Welcome (the leader's first message), with the attempts that the executor should be running.
+        """Send the Welcome, which lists the attempts that the executor should be running.
 
-        The executor kills every attempt that is not in the Welcome. So the Welcome must contain all attempts that are
-        already running; their ids are enough. New attempts that do not fit into the Welcome follow in later messages.
+        The executor kills any unlisted attempt, so all running ones must be included; their ids suffice. New attempts
+        that do not fit follow in later messages.
         """
         running = frozenset(session.hello.running)
         initial: list[Assignment] = []
@@ -242,13 +241,13 @@ class SessionManager:
         session.push_starts(overflow)
 
     def _remove_session(self, name: str, session: Session) -> None:
-        """Remove a session. Remember the time of the executor's last message as long as this node leads."""
+        """Remove a session, keeping its last contact time for the rest of this term."""
         del self._sessions[name]
         if name in self._member.state.nodes and not isinstance(session.error, NoLeader):
             self._heard_ms[name] = session.last_heard_ms
 
     def _desired_assignments(self, session: Session) -> tuple[Assignment, ...]:
-        # A node that was unreachable must register again, but it keeps its attempts.
+        # An unreachable node must re-register, but keeps its attempts.
         known = self._admission.live_record(session.hello) is not None
         return (
             assignments(self._member.state, session.hello.name, partial(self._assignment, session))
@@ -266,7 +265,7 @@ class SessionManager:
         )
 
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
-        """Handle the executor's messages until the stream ends."""
+        """Handle the executor's messages until the stream closes."""
         try:
             async for message in incoming:
                 session.last_heard_ms = received_ms = self._member.clock.monotonic_ms()
@@ -300,7 +299,6 @@ class SessionManager:
             self._fail(session, error)
 
     async def _write(self, session: Session, write: Callable[[AttachDown], Awaitable[None]]) -> None:
-        """Send the queued messages to the executor."""
         try:
             while (message := await session.next()) is not None:
                 await write(await self._inline_payloads(message))
@@ -308,9 +306,9 @@ class SessionManager:
             self._fail(session, error)
 
     async def _inline_payloads(self, message: AttachDown) -> AttachDown:
-        """Replace references to payloads by the bytes, so that the executor need not ask for each of them.
+        """Inline referenced payloads, which saves the executor a fetch for each.
 
-        If a payload cannot be read at once, the task gets it as a blob (``STDIN``).
+        A payload that cannot be read promptly is passed as the ``STDIN`` blob instead.
         """
         welcome = message.welcome
         starts = (*message.start, *(welcome.desired if welcome is not None else ()))
@@ -319,7 +317,7 @@ class SessionManager:
             return message
         payloads: dict[str, bytes] = {}
         with suppress(TimeoutError):
-            # The renewal of the executor's lease may wait behind this message.
+            # A lease renewal may be queued behind this message.
             async with asyncio.timeout(PAYLOADS_TIMEOUT_S):
                 payloads = await self._member.blobs.read(digests)
 
@@ -337,7 +335,7 @@ class SessionManager:
         return message
 
     def _fail(self, session: Session, error: BaseException) -> None:
-        """End a session because of an error. An unexpected error is logged, and ends only this session."""
+        """Close a session with an error. Unexpected errors are logged and affect only this session."""
         if isinstance(error, RaftdError):
             session.close(error)
             return
@@ -345,21 +343,20 @@ class SessionManager:
         session.close(Unavailable(f"the stream to {session.hello.name} failed: {type(error).__name__}"))
 
     def _report_oom(self, session: Session, now_ms: int) -> None:
-        """Record that the executor's machine is out of memory. This can explain why the node is lost soon after."""
+        """Record that the executor's machine is out of memory, which may explain a subsequent node loss."""
         if session.oom_reported_ms is None or now_ms - session.oom_reported_ms >= OOM_REPORT_INTERVAL_MS:
             session.oom_reported_ms = now_ms
             self._spawn(session, self._admission.register(session, out_of_memory=True))
 
     async def _renew(self, session: Session, heartbeat: Heartbeat, received_ms: int) -> None:
-        """Renew the lease, after a quorum has confirmed that this node still leads."""
+        """Renew the lease once a quorum has confirmed this node's leadership."""
         session.update_progress(assigned_tokens(self._member.state, session.hello.name), heartbeat.progress)
-        # ``read_index`` confirms that this node itself leads; ``read_barrier`` would accept another leader. The
-        # confirmation can wait for Raft's next heartbeat. This delay does not extend the lease: it begins when the
-        # executor's message arrived, and not when the confirmation does. It does not delay the first task of a new
-        # executor either, because the process of a slot takes longer to start.
+        # ``read_barrier`` would not do, because it also succeeds under another leader. The confirmation can ride on the
+        # next Raft heartbeat. That delay does not extend the lease, which runs from ``received_ms``. Nor does it hold
+        # up a new executor's first task, since slot processes take longer to start.
         await self._member.node.read_index(timeout=self._leases.lease_ms / 1000, urgent=False)
         if session.error is not None:
-            return  # If the node is unreachable, it must register again before its lease is renewed.
+            return  # an unreachable node must re-register first
         attempts = self._leases.renew(session.hello.name, session.hello.incarnation, received_ms)
         if attempts is not None:
             session.push(AttachDown(renewal=Renewal(heartbeat.sequence, attempts)))
@@ -375,7 +372,7 @@ class SessionManager:
 
         task.add_done_callback(on_done)
 
-    # --- applied changes ----------------------------------------------------------------------------------------
+    # --- effects -----------------------------------------------------------------------------------------------
 
     def _on_node(self, effect: NodeChanged) -> None:
         session = self._sessions.get(effect.node.name)
@@ -383,18 +380,18 @@ class SessionManager:
             self._heard_ms.pop(effect.node.name, None)
             self._admission.start_nonces.pop((effect.node.store_id, effect.node.incarnation), None)
         if session is None or effect.change is NodeChange.REMOVED:
-            return  # the session may belong to a new worker that has taken the name
+            return  # the session may belong to a new worker that reuses the name
         incarnation = session.hello.incarnation
         if effect.node.store_id != session.hello.store_id:
-            # Both have tried to register at the same time. This session must not get the tasks of the other node.
+            # This session lost a registration race, and must not receive the winner's tasks.
             session.close(
                 Unavailable(f"store {effect.node.store_id:016x} has registered as {effect.node.name}")
             )
         elif effect.change in (NodeChange.LOST, NodeChange.STOPPED) or effect.node.incarnation > incarnation:
             session.close(IncarnationLost(f"incarnation {incarnation} of {effect.node.name} counts as lost"))
         elif effect.change is NodeChange.UNREACHABLE:
-            # The executor must compare its attempts with the record again before its lease is renewed: it may still
-            # have some that can start elsewhere now.
+            # The executor must reconcile its attempts before its lease is renewed, because some of them may have been
+            # requeued.
             session.close(Unavailable(f"{effect.node.name} counts as unreachable, and must register again"))
         elif effect.node.incarnation == incarnation:
             session.registered = True

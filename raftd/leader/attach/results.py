@@ -31,10 +31,10 @@ class ResultRecorder:
         self.missing = MissingModules()  # shared with the planner
 
     def accept(self, session: Session, message: AttachUp) -> list[AttemptEnded]:
-        """Return the reported ends of attempts that the applied state has given to this node. Drop all others.
+        """Return the reports for attempts that the applied state assigns to this node, and drop the rest.
 
-        Any node can guess the ids and fencing tokens of attempts, also of one that is about to be applied. So it is not
-        enough to drop the attempts that are known to belong to other nodes.
+        Attempt ids and fencing tokens are guessable, even before they are applied, so it is not enough to drop the
+        attempts that are known to belong to other nodes.
         """
         name, accepted, unknown = session.hello.name, [], []
         for report in message.ended:
@@ -45,15 +45,14 @@ class ResultRecorder:
                 unknown.append(report.token)
         if unknown:
             log.warning("%s reported %d attempts not assigned to it; ignoring them", name, len(unknown))
-            # Answer anyway. An honest node gets here if the record of its task was deleted, and would repeat the end.
+            # Acknowledge anyway. An honest node ends up here if its task was evicted, and would keep resending.
             session.push(AttachDown(recorded=tuple(unknown)))
         return accepted
 
     async def record(self, session: Session, ended: Sequence[AttemptEnded]) -> None:
-        """Record the ends of attempts.
+        """Commit and acknowledge results.
 
-        The state machine refuses the end of an attempt that was replaced by a later one. The executor does not report
-        such an end again.
+        The state machine rejects a superseded attempt's result. It is acknowledged too, so that it is not resent.
         """
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
         settings = state.settings
@@ -82,9 +81,9 @@ class ResultRecorder:
             session.push(AttachDown(recorded=tuple(report.token for report in batch)))
 
     async def _store_results(self, ended: Sequence[AttemptEnded], limit_bytes: int) -> Sequence[AttemptEnded]:
-        """Store the results that are too large for the log as small blobs, and replace them by references.
+        """Move results that are too large for the log into small blobs.
 
-        If this fails, leave out these ends. The executor reports them again after some seconds.
+        On failure the affected reports are omitted, and the executor resends them a few seconds later.
         """
         results = {
             report.token: report.result
@@ -107,22 +106,20 @@ class ResultRecorder:
         ]
 
     def _has_backlog(self, name: str, ended_count: int) -> bool:
-        """Return whether at least two reserved tasks wait on this node for each attempt that has ended.
+        """Return whether the node has at least two prefetched tasks per finished attempt.
 
-        Reserved tasks start without the leader. So the node has work, even if the leader records the ends a little
-        later.
+        Prefetched tasks start without the leader, so the node stays busy even if its results are committed late.
         """
         node = self._member.state.nodes.get(name)
         return node is not None and sum(map(len, node.reserved)) >= 2 * ended_count
 
     async def record_waiting(self, session: Session, waiting: Waiting, ended: Sequence[AttemptEnded]) -> None:
-        """Record the ends of attempts. Then record which attempts wait for other tasks, if this has changed."""
+        """Commit results, then any change in which attempts are blocked on other tasks."""
         session.waiting = tuple(
             sorted(assigned_tokens(self._member.state, session.hello.name).intersection(waiting.attempts))
         )
         await self.record(session, ended)
-        # ``SetWaiting`` records in the state which attempts wait. Until the previous one is applied, the state has an
-        # old list, so the comparison below would be wrong.
+        # Serialize updates: until the previous ``SetWaiting`` is applied, the comparison would use stale state.
         async with session.waiting_lock:
             node, tasks = self._member.state.nodes.get(session.hello.name), self._member.state.tasks
             recorded = (
@@ -134,10 +131,9 @@ class ResultRecorder:
 
 
 def assigned_tokens(state: State, name: str) -> frozenset[FencingToken]:
-    """Return the attempts that are assigned to a node.
+    """Return the fencing tokens of a node's attempts.
 
-    This includes reserved attempts, which wait for an occupied slot. The node starts them as soon as the slot is
-    free, and the leader learns it later.
+    Prefetched attempts are included, because the node starts them before the leader finds out.
     """
     node = state.nodes.get(name)
     tasks = () if node is None else node.task_ids
@@ -145,10 +141,9 @@ def assigned_tokens(state: State, name: str) -> frozenset[FencingToken]:
 
 
 def to_cluster_time(report: AttemptEnded, clock_ms: int, now_ms: int) -> AttemptEnded:
-    """Return the end of an attempt with its times converted to cluster time.
+    """Convert a report's timestamps to cluster time.
 
     Args:
-        end: as reported.
         clock_ms: the executor's clock when it sent the report.
         now_ms: the cluster time when the report arrived.
     """
@@ -162,11 +157,11 @@ def to_cluster_time(report: AttemptEnded, clock_ms: int, now_ms: int) -> Attempt
 
 
 def _verify_blobs(report: AttemptEnded, state: State) -> AttemptEnded:
-    """Return the end of an attempt with only results and files that exist. If one does not, the attempt has failed."""
-    report = replace(report, blob_holders=())  # the log has the holders of all that an executor has stored
+    """Check that a report references only blobs stored by its task, and fail the attempt otherwise."""
+    report = replace(report, blob_holders=())  # the holders of an executor's blobs are already in the log
     if not report.output_files and not isinstance(report.result, BlobRef):
         return report
-    # Only these blobs are certain to exist until the end is applied.
+    # Only these blobs are guaranteed to exist until the Vacate is applied.
     stored = set(state.tasks[report.task_id].stored)
 
     def verify(ref: BlobRef) -> BlobRef:
@@ -192,10 +187,10 @@ def _without_result(report: AttemptEnded, reason: str) -> AttemptEnded:
 
 
 def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
-    """Return the command that records the end of an attempt.
+    """Return the Vacate command for a report.
 
-    If the result is too large for the log, the attempt counts as failed. The state machine has the same rule, but it
-    sees a result only after the result is in the log.
+    An oversized result fails the attempt. The state machine enforces the same limit, but only once the result is
+    already in the log.
     """
     if reason := result_error(report.result, settings):
         report = _without_result(report, reason)
@@ -215,7 +210,7 @@ def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
 
 
 def vacate_bytes(command: Vacate) -> int:
-    """Return how many bytes a command that ends an attempt takes in a log entry, approximately."""
+    """Estimate a Vacate command's encoded size."""
     result = len(command.result) if isinstance(command.result, bytes) else 0
     files = sum(80 + 4 * len(name) for name, _ in command.output_files)
     return (
@@ -224,9 +219,9 @@ def vacate_bytes(command: Vacate) -> int:
 
 
 def split_vacates(vacates: Sequence[Vacate]) -> Iterator[tuple[tuple[Vacate, ...], int]]:
-    """Split a list of commands that end attempts. Yield each part with its approximate size in bytes.
+    """Yield batches of commands with their estimated sizes in bytes.
 
-    Each part fits into one log entry, and its answers fit into one message.
+    Each batch fits in one log entry, and its acknowledgements fit in one message.
     """
     batch: list[Vacate] = []
     size = 0

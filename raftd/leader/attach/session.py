@@ -1,4 +1,4 @@
-"""The session of one attached executor, and the conversion of its messages into commands."""
+"""Per-executor session state and the outbound message queue."""
 
 from __future__ import annotations
 
@@ -15,44 +15,38 @@ from raftd.security.attempt_tokens import derive_token
 COMMIT_TIMEOUT_S = 30.0
 MAX_PER_MESSAGE = 256
 MESSAGE_BYTES = 1024 * 1024
-"""The maximum size of a message, unless a single assignment is larger.
+"""The message size limit. Only a single oversized assignment may exceed it.
 
-gRPC refuses messages over its own limit. That would end the stream, and each new stream would fail with the same
-message.
+A message over gRPC's own limit would break the stream, and break it again after every reconnect.
 """
 
 MAX_QUEUED_MESSAGES = 4096
-"""The maximum number of messages that wait for an executor.
-
-If there are more, the stream ends, and the executor must open a new one.
-"""
+"""If the outbound queue overflows this limit, the stream is closed and the executor must reconnect."""
 
 MAX_HANDLERS = 64
-"""How many heartbeats and results of one executor are handled at the same time. Further ones wait in its stream."""
+"""How many heartbeats and result reports are handled concurrently per executor. The rest wait in the stream."""
 
 MAX_PROGRESS_CHARS = 200
 
 
 class Session:
-    """The stream of one executor. Its queues are limited, so an executor cannot fill this node's memory.
+    """One executor's stream. All queues are bounded, so an executor cannot exhaust the leader's memory.
 
     Attributes:
         hello: the executor's first message.
-        invitation: the id of the invitation in its certificate; empty for a member.
-        ends_at_ms: the cluster time at which the worker ends by itself; 0 means never.
-        registered: whether the node has registered in the replicated state with the incarnation (start number) in
-            ``hello``. Before that, it receives no tasks.
-        confirmed: whether the executor has answered the leader's first message (the Welcome), so both directions work.
-        leaving: whether the node is shutting down. It still reports results, but refuses new tasks.
-        error: the reason why the stream ends; None while it is open.
-        progress: the last reported progress of the attempts that it runs.
-        waiting: the attempts that wait for other tasks.
-        waiting_lock: a lock, which is held while ``waiting`` is written to the log.
-        last_heard_ms: monotonic time of its last message.
-        previous_heard_ms: the same for the earlier session of this node; None if this leader knows of none.
-        oom_reported_ms: monotonic time at which the leader last wrote to the log that the executor's machine is out of
-            memory; None if never.
-        work: the asyncio tasks that handle the executor's messages.
+        invitation: the invitation id in its certificate; empty for a member.
+        ends_at_ms: the cluster time at which the worker's time limit expires; 0 for no limit.
+        registered: whether the incarnation in ``hello`` is in the replicated state. Required to receive tasks.
+        confirmed: whether the executor has responded to the Welcome, completing the handshake.
+        leaving: whether the node is shutting down. It still reports results but accepts no new tasks.
+        error: why the stream was closed; None while it is open.
+        progress: the latest progress report for each running attempt.
+        waiting: the attempts that are blocked on other tasks.
+        waiting_lock: held while ``waiting`` is being committed.
+        last_heard_ms: monotonic time of the last message.
+        previous_heard_ms: the same for the node's previous session with this leader, if any.
+        oom_reported_ms: monotonic time at which an out-of-memory condition was last recorded, if ever.
+        handlers: the asyncio tasks that are handling the executor's messages.
     """
 
     def __init__(self, hello: Hello) -> None:
@@ -88,12 +82,12 @@ class Session:
         self._wake.set()
 
     def assignment(self, task: Task) -> Assignment:
-        """Return the assignment for the current attempt of a task on this executor, with its access token."""
+        """Return the assignment for a task's current attempt, including its access token."""
         attempt = task.attempts[-1]
         return assignment(task, derive_token(self.hello.secret, attempt.seal, task.id, attempt.token))
 
     def push_starts(self, assignments: Iterable[Assignment]) -> None:
-        """Queue new attempts, in messages of limited size."""
+        """Queue new attempts, split into size-limited messages."""
         batch: list[Assignment] = []
         size = 0
         for start in assignments:
@@ -107,9 +101,9 @@ class Session:
             self.push(AttachDown(start=tuple(batch)))
 
     async def next(self) -> AttachDown | None:
-        """Wait for the next message; return None when the session has ended.
+        """Wait for the next outbound message, or return None once the session is closed.
 
-        Queued messages are merged into one if that does not change their meaning.
+        Queued messages are coalesced where that preserves their meaning.
         """
         while not self._queue and self.error is None:
             self._wake.clear()
@@ -117,25 +111,25 @@ class Session:
         return self._coalesce() if self.error is None else None
 
     def close(self, error: RaftdError) -> None:
-        """End the stream with this error. Only the first error counts."""
+        """Close the stream. The first error wins."""
         if self.error is None:
             self.error = error
             self._closed.set()
             self._wake.set()
 
     async def wait_closed(self) -> RaftdError:
-        """Wait for the end of the stream; return the reason."""
+        """Wait until the stream is closed, and return the reason."""
         await self._closed.wait()
         assert self.error is not None, "set before the event"
         return self.error
 
     async def wait_for_capacity(self) -> None:
-        """Wait until fewer than ``MAX_HANDLERS`` messages are being handled."""
+        """Apply backpressure: wait until fewer than ``MAX_HANDLERS`` handlers are running."""
         while len(self.handlers) >= MAX_HANDLERS:
             await asyncio.wait(tuple(self.handlers), return_when=asyncio.FIRST_COMPLETED)
 
     def update_progress(self, current: Collection[FencingToken], progress: Iterable[AttemptProgress]) -> None:
-        """Replace the progress of the attempts. Attempts that are not in ``current`` are ignored."""
+        """Replace the progress reports, ignoring attempts that are not in ``current``."""
         self.progress = {
             report.token: AttemptProgress(
                 report.token, _clamp_fraction(report.fraction), report.message[:MAX_PROGRESS_CHARS]
@@ -157,7 +151,7 @@ class Session:
             if message.renewal and following.renewal:
                 break
             if message.stop and (following.start or following.renewal):
-                break  # the executor would handle these parts before the stop
+                break  # the executor would reorder these ahead of the stop
             self._queue.popleft()
             message = AttachDown(
                 welcome=message.welcome,
@@ -170,19 +164,19 @@ class Session:
 
 
 def assignment_bytes(assignment: Assignment) -> int:
-    """Return the approximate size of an assignment in a message. It is at most three times as large."""
+    """Estimate an assignment's wire size. The actual size is at most three times the estimate."""
     payload_bytes = 0 if assignment.payload_ref is None else assignment.payload_ref.size_bytes
     return encoded_bytes(assignment) + payload_bytes
 
 
 def message_bytes(message: AttachDown) -> int:
-    """Return the approximate size of a message."""
+    """Estimate a message's wire size."""
     assignments = message.start if message.welcome is None else (*message.welcome.desired, *message.start)
     return 64 + sum(map(assignment_bytes, assignments)) + 32 * (len(message.recorded) + len(message.stop))
 
 
 def _clamp_fraction(fraction: float) -> float:
-    """Return the reported progress, limited to the range from 0 to 1; -1 for unknown progress (negative or NaN)."""
+    """Clamp progress to [0, 1]. Negative values and NaN become -1, meaning unknown."""
     if fraction > 1:
         return 1.0
     return fraction if fraction >= 0 else -1.0
