@@ -101,8 +101,8 @@ async def test_a_learner_that_does_not_get_the_log_is_not_promoted(learner: Prog
 async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(member_changes, "CHECK_S", 0)
-    monkeypatch.setattr(member_changes, "COPY_AGAIN_S", 0)
+    monkeypatch.setattr(member_changes, "CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(member_changes, "DECOMMISSION_RETRY_S", 0)
     state = State()
     state.members = (
         MemberRecord("n1", 1, "h:1", Standing.VOTER),
