@@ -1,6 +1,6 @@
-"""How a node or a client proves who it is: join files, certificates, and encrypted channels.
+"""Credentials and transport security: join files, certificates, TLS and attempt tokens.
 
-Nodes and clients both use this package. What a caller may do does not belong here but in ``raftd.rpc.permissions``.
+Nodes and clients share this package. Authorization lives in ``raftd.rpc.permissions``.
 
-Read ``join_file`` first, then ``tls``.
+Start with ``join_file``, then ``tls``.
 """

@@ -1,8 +1,8 @@
-"""The tokens of attempts. The leader makes them, and each member can check them, but no member stores what makes one.
+"""Per-attempt access tokens: derived by the leader, verifiable by every member, and never persisted.
 
-Each executor draws a secret when it starts, keeps it in memory, and sends it to each leader. For each attempt, the
-leader draws a salt. The key in the token is computed from both. The log has only the *seal*: the salt and a digest of
-the key. So a new leader can make the same token again, and a token reveals nothing about any other one.
+Each executor generates an in-memory secret at startup and sends it to every leader it attaches to. The leader derives a
+token's key from that secret and a random per-attempt salt. The log stores only the *seal*: the salt and a digest of the
+key. A new leader can therefore derive the same token, and one token reveals nothing about another.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ import secrets
 from hashlib import blake2s
 
 SECRET_BYTES = 32
-_KEY_BYTES = 16  # of a key and of its digest
+_KEY_BYTES = 16  # also the size of the key's digest
 _SALT_BYTES = 8
 
 
 def new_seal(secret: bytes) -> bytes:
-    """Return the seal for a new attempt of the executor that has this secret."""
+    """Create the seal for a new attempt from its executor's secret."""
     salt = secrets.token_bytes(_SALT_BYTES)
     return salt + _digest(_derive_key(secret, salt))
 
 
 def derive_token(secret: bytes, seal: bytes, task_id: int, fencing_token: object) -> str:
-    """Return the token of an attempt. It names the attempt, so that a node can find the seal."""
+    """Derive an attempt's token. It embeds the attempt's identity so that a verifier can look up the seal."""
     return f"attempt-t{task_id}-{fencing_token}-{_derive_key(secret, seal)}"
 
 
 def verify(token: str, seal: bytes) -> bool:
-    """Return whether a token has the key of the attempt with this seal."""
+    """Return whether the token's key matches the seal."""
     return hmac.compare_digest(_digest(token.rpartition("-")[2]), seal[_SALT_BYTES:])
 
 

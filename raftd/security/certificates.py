@@ -1,9 +1,8 @@
-"""Certificates of the nodes of a cluster: who signs them, what they contain, and when a node needs a new one.
+"""The cluster's certificate authority (CA): issuing, inspecting and renewing node certificates.
 
-Each cluster has a signing key of its own, which only members have. ``raftd.security.tls`` explains the names in
-a certificate, and uses the certificates.
+Each cluster has its own signing key, held only by members. ``raftd.security.tls`` documents the subject names.
 
-Keys and certificates are PEM texts, as gRPC and ``ssl`` expect them. This module reads no clock: callers pass the time.
+Keys and certificates are PEM-encoded, as gRPC and ``ssl`` expect. This module reads no clock; callers pass the time.
 """
 
 from __future__ import annotations
@@ -29,37 +28,35 @@ MEMBER_LIFETIME = timedelta(days=365)
 WORKER_LIFETIME = timedelta(days=1)
 
 CLOCK_SKEW = timedelta(hours=1)
-"""A certificate is valid from this long before it is issued, because the clocks of machines differ."""
+"""Certificates are backdated by this much to tolerate clock skew."""
 
 FOREVER = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
-"""When the certificate of a signing key is valid. The end is that of RFC 5280 for certificates that do not end."""
+"""The validity period of CA certificates. The end is RFC 5280's value for certificates that never expire."""
 
 _CURVE = ec.SECP256R1
-"""gRPC refuses Ed25519 certificates, and RSA keys are slow to create."""
+"""gRPC rejects Ed25519 certificates, and RSA keys are slow to generate."""
 
 
 def create_key() -> bytes:
-    """Return a new private key."""
+    """Generate a private key."""
     return _encode_private(ec.generate_private_key(_CURVE()))
 
 
 def private_key(text: bytes) -> bytes:
-    """Return the private key in a PEM text that also contains its certificate."""
+    """Extract the private key from a PEM bundle."""
     return _encode_private(_load_private(text))
 
 
 def public_key(key: bytes) -> bytes:
-    """Return the public key of a private key. A worker sends it to a member, which signs a certificate for it."""
+    """Derive the public key from a private key. A worker sends it to a member to request a certificate."""
     return _encode_public(_load_private(key).public_key())
 
 
 def derive_store_id(public: bytes) -> int:
-    """Return the store id of the worker that has this public key.
-
-    Because the id is computed from the key, no other key can get a certificate for the same store.
+    """Derive a worker's store id from its public key, so that no other key can be certified for that store.
 
     Raises:
-        InvalidRequest: this is not a public key that nodes use.
+        InvalidRequest: the key is malformed or of an unsupported type.
     """
     encoded = _load_public(public).public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
@@ -69,12 +66,11 @@ def derive_store_id(public: bytes) -> int:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Signer:
-    """A key that signs certificates. While it is being replaced, this contains the old key and the new one.
+    """The CA's signing key. During key rotation, it holds both the old and the new key.
 
     Attributes:
-        key: the private keys. The first one signs. Only members have them.
-        certificate: the certificates of the keys, in the same order. Nodes and clients need them to verify the
-            certificates of others, and accept those of all these keys.
+        key: the private keys, held only by members. The first one signs.
+        certificate: the CA certificates, in the same order. Nodes and clients trust all of them.
     """
 
     key: bytes
@@ -89,25 +85,25 @@ class Signer:
 
     @property
     def keys(self) -> dict[str, Signer]:
-        """Each key by its fingerprint. It covers the private key too, so a certificate cannot come with another one."""
+        """The keys by fingerprint. A fingerprint covers both certificate and private key, so neither can be swapped."""
         pairs = zip(pem_blocks(self.key), pem_blocks(self.certificate), strict=False)
         return {hashlib.sha256(key + pem).hexdigest(): Signer(key, pem) for key, pem in pairs}
 
     @property
     def token(self) -> str:
-        """The cluster's token that belongs to the first key. Only the first token of a cluster is random instead."""
+        """The cluster token derived from the first key. A cluster's initial token is random instead."""
         return hmac.digest(pem_blocks(self.key)[0], b"token", "sha256").hex()
 
 
 def select_keys(trusted: Sequence[str], current: Signer, *received: Signer) -> Signer:
-    """Return the keys that a member must use: those that the log names, if it has them.
+    """Select the signing keys that the log specifies, provided that the member has them all.
 
-    A member keeps its own keys if they are of a later step. It applies old entries when it has started or joined.
+    Never reverts to an earlier rotation step: a member replays old entries after it restarts or joins.
 
     Args:
         trusted: the fingerprints in the applied state.
-        own: the keys that the member uses now.
-        received: what another member has sent.
+        current: the keys in use.
+        received: keys received from another member.
     """
     known = {name: key for signer in (current, *received) for name, key in signer.keys.items()}
     if not trusted or not known.keys() >= set(trusted):
@@ -118,18 +114,17 @@ def select_keys(trusted: Sequence[str], current: Signer, *received: Signer) -> S
 
 
 def is_newer(trusted: bytes, other: bytes) -> bool:
-    """Return whether these signing certificates are of a later step than others (``raftd.scheduler.rules.key_rotation``)."""
+    """Return whether one CA bundle is at a later step than another (``raftd.scheduler.rules.key_rotation``)."""
     first, second = ([_not_before(pem) for pem in pem_blocks(text)] for text in (trusted, other))
     return (max(first), first[0], min(first)) > (max(second), second[0], min(second))
 
 
 def create_signer(cluster_id: int, replaces: bytes = b"") -> Signer:
-    """Return a new signing key, with a certificate that does not end.
+    """Generate a signing key with a non-expiring CA certificate.
 
     Args:
-        cluster_id: the cluster.
-        replaces: the certificates of the present keys. The new one begins a second later. This orders the keys, and
-            needs no clock.
+        replaces: the current CA certificates. The new one's validity starts a second later, which orders the keys
+            without relying on a clock.
     """
     start = max(map(_not_before, pem_blocks(replaces))) + timedelta(seconds=1) if replaces else FOREVER[0]
     key_pem = create_key()
@@ -162,17 +157,14 @@ def issue(
     now: datetime,
     lifetime: timedelta | None = None,
 ) -> bytes:
-    """Return a certificate for a node.
+    """Issue a node certificate.
 
     Args:
-        signer: the signing key of the cluster.
-        public: the public key of the node.
-        owner: the node. The caller must know that the public key belongs to it.
-        now: the time.
-        lifetime: how long the certificate is valid; None for ``MEMBER_LIFETIME`` or ``WORKER_LIFETIME``.
+        public: the node's public key. The caller must have verified that it belongs to ``subject``.
+        lifetime: defaults to ``MEMBER_LIFETIME`` or ``WORKER_LIFETIME``.
 
     Raises:
-        InvalidRequest: this is not a public key that nodes use.
+        InvalidRequest: the key is malformed or of an unsupported type.
     """
     if lifetime is None:
         lifetime = MEMBER_LIFETIME if subject.is_member else WORKER_LIFETIME
@@ -180,9 +172,9 @@ def issue(
 
 
 def issue_non_expiring(signer: Signer, public: bytes, subject: CertificateSubject) -> bytes:
-    """Return a certificate as ``issue`` does, which is valid whatever the clock shows.
+    """Like ``issue``, but the certificate is valid regardless of the clock.
 
-    This is for local clusters: a laptop may sleep for years, or start with its clock in 1970.
+    Intended for local clusters: a laptop may be suspended for years, or boot with its clock set to 1970.
     """
     return _sign(signer, public, subject, *FOREVER)
 
@@ -213,29 +205,29 @@ def _sign(
 
 @dataclass(frozen=True, slots=True)
 class Validity:
-    """When a node's certificate was issued, and when it ends."""
+    """A node certificate's validity period."""
 
     issued: datetime
     expires: datetime
 
     def needs_renewal(self, now: datetime) -> bool:
-        """Return whether a twelfth of the time has passed. Then the node asks for a new certificate."""
+        """Return whether renewal is due: a twelfth of the lifetime has elapsed."""
         return now >= self.issued + (self.expires - self.issued) / 12
 
     def is_overdue(self, now: datetime) -> bool:
-        """Return whether half of the time has passed: the renewal has failed for a long time. Users must know it."""
+        """Return whether half the lifetime has elapsed. Renewal has then been failing long enough to warn users."""
         return now >= self.issued + (self.expires - self.issued) / 2
 
     def is_expired(self, now: datetime) -> bool:
-        """Return whether other nodes refuse the certificate."""
+        """Return whether the certificate has expired."""
         return now > self.expires
 
 
 @lru_cache(maxsize=4096)
 def issuer_key_id(certificate: bytes, trusted: bytes) -> str:
-    """Return the ``key_id`` of the key that has signed a node's certificate; empty if it is not one of ``trusted``.
+    """Return the ``key_id`` of the trusted key that signed a certificate, or "" if none did.
 
-    Only the signature shows this: a key can write any issuer into a certificate.
+    Verifies the signature, because the issuer field can be forged.
     """
     parsed = x509.load_pem_x509_certificate(certificate)
     for pem in pem_blocks(trusted):
@@ -246,7 +238,7 @@ def issuer_key_id(certificate: bytes, trusted: bytes) -> str:
 
 
 def is_usable(pem: bytes, trusted: bytes, now: datetime) -> bool:
-    """Return whether a PEM text with a private key also contains a valid certificate of the key that signs now."""
+    """Return whether a PEM bundle contains an unexpired certificate issued by the active signing key."""
     if b"BEGIN CERTIFICATE" not in pem:
         return False
     return bool(issuer_key_id(pem, pem_blocks(trusted)[0])) and not read_validity(pem).is_expired(now)
@@ -260,10 +252,10 @@ def read_subject(certificate: bytes) -> CertificateSubject:
 
 
 def check_pem(text: bytes, *, signing: bool) -> None:
-    """Raise ``ValueError`` unless a PEM text has intact keys, certificates, or both in the same order.
+    """Raise ``ValueError`` unless a PEM bundle holds well-formed keys, certificates, or matching pairs in order.
 
     Args:
-        signing: whether these are signing keys. Each has a certificate, which it has signed itself.
+        signing: whether these are signing keys, each of which needs a self-signed certificate.
     """
     blocks = pem_blocks(text)
     try:
@@ -272,7 +264,7 @@ def check_pem(text: bytes, *, signing: bool) -> None:
         certified = [pem.public_key() for pem in certificates]
         for pem in certificates if signing else ():
             pem.verify_directly_issued_by(pem)
-    except Exception as error:  # the library has many errors for this, without a common base class
+    except Exception as error:  # cryptography's exceptions have no common base class
         raise ValueError("a key or a certificate in it is not valid") from error
     if not (certificates if signing else keys) or b"".join(blocks).split() != text.split():
         raise ValueError("a key or a certificate in it is missing or incomplete")
@@ -281,13 +273,12 @@ def check_pem(text: bytes, *, signing: bool) -> None:
 
 
 def read_validity(certificate: bytes) -> Validity:
-    """Return when a node's certificate was issued, and when it ends."""
+    """Return a node certificate's validity period, excluding the backdating."""
     parsed = x509.load_pem_x509_certificate(certificate)
     return Validity(parsed.not_valid_before_utc + CLOCK_SKEW, parsed.not_valid_after_utc)
 
 
 def _not_before(certificate: bytes) -> datetime:
-    """Return from when on the certificate of a signing key is valid."""
     return x509.load_pem_x509_certificate(certificate).not_valid_before_utc
 
 
@@ -303,10 +294,9 @@ def _builder(
     not_before: datetime,
     not_after: datetime,
 ) -> x509.CertificateBuilder:
-    """Return what the certificates of signing keys and of nodes have in common.
+    """Return a builder with the fields common to CA and node certificates.
 
-    Both contain the identifiers of the two keys. While the signing key is being replaced, there are two signing
-    certificates with the same name, and the identifier says which of them to use.
+    The key identifiers disambiguate the two CA certificates that share a subject during key rotation.
     """
     return (
         x509.CertificateBuilder()
@@ -329,7 +319,7 @@ def _load_private(key: bytes) -> ec.EllipticCurvePrivateKey:
 
 
 def _load_public(key: bytes) -> ec.EllipticCurvePublicKey:
-    """Read a public key, which can come from any program that has a worker's token."""
+    """Parse an untrusted public key. Anyone with a worker token can supply one."""
     try:
         parsed = serialization.load_pem_public_key(key)
     except (ValueError, UnsupportedAlgorithm) as error:

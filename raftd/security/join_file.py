@@ -1,7 +1,7 @@
-"""Join files: all that a machine or a person needs to take part in a cluster, in one file.
+"""Join files: the addresses and credentials that a node or user needs to access a cluster.
 
-``raftctl cluster prepare`` writes one for each member of a new cluster, and ``raftctl cluster invite`` one for workers
-or for a person. ``raftctl cluster up`` writes those of a local cluster. A join file is TOML::
+``raftctl cluster prepare`` writes one per initial member, ``raftctl cluster invite`` one for workers or a user, and
+``raftctl cluster up`` those of a local cluster. The syntax is TOML::
 
     # Member m1 of cluster farm. This file contains secrets.
     # To use it: raftd run --join-file m1.join
@@ -17,8 +17,8 @@ or for a person. ``raftctl cluster up`` writes those of a local cluster. A join 
     signing_certificates = '''...'''
     signing_key = '''...'''
 
-Only its owner may read it. ``join_file`` is the format (``raftd.base.formats``). So a node of a version that cannot
-take part in the cluster refuses the file, before it creates a data directory or calls a member.
+The file must be readable only by its owner. ``join_file`` is the format version (``raftd.base.formats``), which lets an
+incompatible node fail before it creates a data directory or contacts a member.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ CHECKSUM_KEY = "signing_checksum"
 MEMBER = "member"
 WORKER = "worker"
 INVITED_ROLES = (WORKER, "submitter", "viewer", "operator")
-"""The roles of invitations. All except the first are for persons. ``raftd.rpc.permissions`` has their rights."""
+"""The roles that an invitation can grant (``raftd.rpc.permissions``). All but the first are for users."""
 
 _RECOPY_HINT = "copy the file to this machine again"
 
@@ -69,20 +69,19 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     Attributes:
         role: ``MEMBER`` or one of ``INVITED_ROLES``.
-        name: the name of the member, or of the invitation.
-        cluster: the name of the cluster, for people.
+        name: the member or invitation name.
+        cluster: the human-readable cluster name.
         cluster_id: 16 hex digits.
-        members: the members when the file was written, each as ``NAME=STORE_ID@HOST:PORT``.
-        token: the token of the cluster, or that of the invitation.
-        allow: the kinds of tasks to allow, as for ``raftd run --allow``.
-        signing_certificates: the certificates with which those of nodes are verified (``raftd.security.certificates``).
-        signing_key: the private key that signs certificates; only for members. While the key is being replaced, this
-            and ``signing_certificates`` contain the old one and the new one.
-        backup: the backup from which the cluster is made, as ``EPOCH:CHECKSUM:NAME`` (``raftd.backup.archive``). At its
-            first start, each member reads the file with this name in the directory of the join file. Empty if the
-            cluster begins without tasks.
-        address: the ``HOST:PORT`` of a member that joins a running cluster. It is not in ``members``, and chooses its
-            store id itself. So if its disk is lost, its next store is another one, which has no votes.
+        members: the members at the time of writing, as ``NAME=STORE_ID@HOST:PORT``.
+        token: the cluster token or the invitation token.
+        allow: the allowed task kinds, as for ``raftd run --allow``.
+        signing_certificates: the CA certificates (``raftd.security.certificates``).
+        signing_key: the CA's private key; members only. During key rotation, this field and ``signing_certificates``
+            hold both the old and the new one.
+        backup: the backup to restore, if any, as ``EPOCH:CHECKSUM:NAME`` (``raftd.backup.archive``). On first start,
+            each member reads ``NAME`` from the join file's directory.
+        address: the ``HOST:PORT`` of a member that joins a running cluster. It is not listed in ``members`` and
+            generates its own store id, so after losing its disk it returns as a new, non-voting store.
     """
 
     role: str
@@ -98,23 +97,20 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     address: str = ""
 
     def __repr__(self) -> str:
-        return f"JoinFile({self.role} {self.name} of {self.cluster})"  # without the secrets
+        return f"JoinFile({self.role} {self.name} of {self.cluster})"  # omit the secrets
 
     @property
     def signer(self) -> Signer:
-        """The key that signs certificates. Only members have it."""
-        from raftd.security.certificates import Signer  # not at the top, because it is slow to import
+        """The signing key; members only."""
+        from raftd.security.certificates import Signer  # slow to import
 
         return Signer(self.signing_key.encode(), self.signing_certificates.encode())
 
     def node_settings(self, path: Path) -> dict[str, Any]:
-        """Return the settings of the node (``raftd.base.config.Config``).
-
-        Args:
-            path: this file.
+        """Return the node settings (``raftd.base.config.NodeConfig``) for this join file, located at ``path``.
 
         Raises:
-            ConfigError: the file belongs to a person.
+            ConfigError: the file is for a user, not a node.
         """
         common = {"join_file": path.absolute(), "allow": self.allow}
         if self.role == MEMBER:
@@ -129,8 +125,8 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def _member_settings(self) -> dict[str, Any]:
         address = self.address or dict(self.addresses)[self.name]
         host, port = split_reachable_address("members", address)
-        # The name of a machine often belongs to a loopback address on that machine itself (Debian's /etc/hosts). So
-        # listen on all addresses, unless the others are on this machine, too.
+        # A host's own name often resolves to a loopback address (Debian's /etc/hosts), so bind to all interfaces unless
+        # the cluster is local.
         wildcard = "[::]" if ":" in host else "0.0.0.0"
         return {
             "name": self.name,
@@ -139,17 +135,17 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         }
 
     def for_new_member(self, name: str, address: str, members: tuple[str, ...]) -> JoinFile:
-        """Return the file of a node that is going to be added to the cluster. This must be the file of a member.
+        """Derive the join file for a new member from an existing member's.
 
         Args:
-            members: the present members. This file may be old, and name members that were replaced.
+            members: the current members; the list in this file may be stale.
         """
         return msgspec.structs.replace(self, name=name, address=address, members=members, backup="")
 
     def for_invitation(
         self, name: str, role: str, token: str, members: tuple[str, ...], allow: tuple[str, ...] = ()
     ) -> JoinFile:
-        """Return the file of an invitation to the same cluster. It contains none of the secrets of this file."""
+        """Derive the join file for an invitation. It inherits none of this file's secrets."""
         return JoinFile(
             role=role,
             name=name,
@@ -169,24 +165,24 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def addresses(self) -> tuple[tuple[str, str], ...]:
-        """The name and the address of each member."""
+        """Each member's name and address."""
         return tuple((name, address) for name, _, address in map(_parse, self.members))
 
     @property
     def store_id(self) -> int:
-        """The store id of a founding member."""
+        """The store id; initial members only."""
         return next(store_id for name, store_id, _ in map(_parse, self.members) if name == self.name)
 
     @property
     def nodes_dir(self) -> Path:
-        """The directory for the data of this cluster's members on this machine, unless ``--data-dir`` names another."""
+        """The default location of this cluster's member data directories. ``--data-dir`` overrides it."""
         home = os.environ.get("XDG_STATE_HOME") or Path("~/.local/state").expanduser()
-        # The name of a cluster is not enough: a cluster that is prepared again has the same name and new members.
+        # Include the id: preparing a cluster again reuses its name, but creates new members.
         return Path(home) / "raftd" / f"{self.cluster}-{self.cluster_id}"
 
 
 def _worker_name() -> str:
-    """Return the name of this machine, and the id of the job if this process runs in one. A pod has its own name."""
+    """Return the host name, plus the Slurm job or Nomad allocation id, if any. Pods have their own host names."""
     job = os.environ.get("SLURM_JOB_ID") or os.environ.get("NOMAD_ALLOC_ID", "").partition("-")[0]
     name = f"{socket.gethostname().partition('.')[0]}-{job}"
     return re.sub(r"[^A-Za-z0-9-]", "-", name).strip("-")[-64:].lstrip("-") or "worker"
@@ -199,33 +195,33 @@ def prepare(
     backup: str = "",
     names: Sequence[str] = (),
 ) -> tuple[JoinFile, ...]:
-    """Return the join files of the members of a new cluster.
+    """Create the join files for a new cluster's initial members.
 
     Args:
-        cluster: the name of the cluster.
-        addresses: ``HOST:PORT`` of each member.
-        allow: the kinds of tasks to allow; None allows all that a machine offers.
+        cluster: the cluster name.
+        addresses: each member's ``HOST:PORT``.
+        allow: the allowed task kinds; None allows all.
         backup: see ``JoinFile``.
-        names: the name of each member; by default, they are taken from the addresses.
+        names: the member names; derived from the addresses by default.
 
     Raises:
-        ConfigError: an address is wrong, or there are none.
+        ConfigError: an address is invalid, or there are none.
     """
-    import secrets  # these two are slow to import, and each command of raftctl imports this module
+    import secrets  # both imports are slow, and every raftctl command loads this module
 
     from raftd.security.certificates import create_signer
 
     if not addresses:
         raise ConfigError("a cluster needs at least one member", try_="give HOST:PORT of each machine")
     cluster_id = secrets.randbits(63) + 1
-    default_names = _member_names(addresses)  # this also checks the addresses
+    default_names = _member_names(addresses)  # also validates the addresses
     names = names or default_names
     members = tuple(
         f"{name}={secrets.randbits(63) + 1:016x}@{address}"
         for name, address in zip(names, addresses, strict=True)
     )
     for member in members:
-        _parse(member)  # this refuses addresses such as 0.0.0.0, which other nodes cannot call
+        _parse(member)  # rejects unroutable addresses such as 0.0.0.0
     signer = create_signer(cluster_id)
     token = secrets.token_urlsafe(32)
     return tuple(
@@ -246,15 +242,15 @@ def prepare(
 
 
 def allow_list(kinds: Sequence[str] | None) -> tuple[str, ...]:
-    """Return the value of ``JoinFile.allow`` for these kinds of tasks; None means all that a machine offers."""
+    """Return the value for ``JoinFile.allow``. None allows every kind installed on the node."""
     return (ALLOW_ALL,) if kinds is None else tuple(kinds)
 
 
 def _member_names(addresses: Sequence[str]) -> tuple[str, ...]:
-    """Return a name for each member: the first part of its host name, or n1, n2, ... if these are not all different.
+    """Name the members after their short host names, or n1, n2, ... if those are not unique, valid names.
 
     Raises:
-        ConfigError: an address is not valid, or two members would use the same port.
+        ConfigError: an address is invalid, or two members would share a port.
     """
     endpoints = [split_reachable_address("member", address) for address in addresses]
     used = Counter((host, number) for host, port in endpoints for number in (port, node_port(port)))
@@ -271,18 +267,15 @@ def _member_names(addresses: Sequence[str]) -> tuple[str, ...]:
 
 
 def write(path: Path, content: JoinFile, *, replace: bool = False) -> None:
-    """Write a join file that only its owner can read.
-
-    Args:
-        replace: whether to replace an existing file. Without this, it is never changed.
+    """Write a join file with mode 0600.
 
     Raises:
-        FileExistsError: the file exists.
-        OSError: it cannot be written.
+        FileExistsError: the file exists and ``replace`` is false.
+        OSError: the write failed.
     """
     data = _encode(path.name, content).encode("ascii")
     if not replace:
-        path.touch(0o600, exist_ok=False)  # fails if another process creates the file at the same time
+        path.touch(0o600, exist_ok=False)  # exclusive create, in case of a concurrent writer
     try:
         with replacing(path, mode=0o600, durable=True) as file:
             file.write(data)
@@ -293,15 +286,15 @@ def write(path: Path, content: JoinFile, *, replace: bool = False) -> None:
 
 
 def read(path: Path, *, verify: bool = False) -> JoinFile:
-    """Read a join file.
+    """Read and validate a join file.
 
     Args:
-        verify: whether to load the keys and certificates, too. This is too slow for each command of raftctl, which
-            relies on their checksum.
+        verify: also parse the keys and certificates. This is too slow to do in every raftctl command, which relies on
+            the checksum instead.
 
     Raises:
-        ConfigError: the file cannot be read, is damaged or is not a join file, or other users can read it.
-        UnknownFormat: the file is too old or too new for this version.
+        ConfigError: the file is unreadable, corrupt, not a join file, or accessible to other users.
+        UnknownFormat: this version does not support the file's format.
     """
     try:
         mode, data = path.stat().st_mode, read_small(path)
@@ -332,7 +325,7 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
 
 
 def reread(path: Path, fallback: JoinFile) -> JoinFile:
-    """Return what a join file contains now; ``fallback`` if it cannot be read any more, or is that of another cluster."""
+    """Reload a join file. Return ``fallback`` if it has become unreadable or belongs to another cluster."""
     with suppress(RaftdError):
         if (current := read(path)).cluster_id == fallback.cluster_id:
             return current
@@ -340,7 +333,7 @@ def reread(path: Path, fallback: JoinFile) -> JoinFile:
 
 
 def _check(content: JoinFile) -> None:
-    """Raise ``ConfigError`` if a value is not valid."""
+    """Raise ``ConfigError`` if a field is invalid."""
     check_name("cluster", content.cluster)
     parse_hex_id("cluster_id", content.cluster_id)
     check_name("name", content.name)
@@ -358,7 +351,7 @@ def _check(content: JoinFile) -> None:
 
 
 def _checksum(content: JoinFile) -> str:
-    """Return the checksum of the keys and certificates. People may edit the other values."""
+    """Checksum only the keys and certificates; users may edit the other fields."""
     return f"{crc32((content.signing_key + content.signing_certificates).encode()):08x}"
 
 
@@ -367,7 +360,7 @@ def _parse(member: str) -> tuple[str, int, str]:
 
 
 def _encode(file_name: str, content: JoinFile) -> str:
-    """Return the file as text."""
+    """Serialize a join file as TOML."""
     lines = [
         f"# {content.role.capitalize()} {content.name} of cluster {content.cluster}. This file contains secrets.",
         f"# To use it: {content.command(file_name)}",
@@ -380,6 +373,6 @@ def _encode(file_name: str, content: JoinFile) -> str:
     for key, value in msgspec.to_builtins(content).items():
         if isinstance(value, str) and "\n" in value:
             lines.append(f"{key} = '''\n{value}'''")
-        else:  # ASCII text and lists look the same in JSON and TOML
+        else:  # JSON and TOML encode ASCII strings and lists identically
             lines.append(f"{key} = {json.dumps(value)}")
     return "\n".join(lines) + "\n"

@@ -1,19 +1,16 @@
-"""How the connections of a cluster are encrypted, and which node is at the other end.
+"""TLS configuration and peer identity.
 
-Each cluster has a signing key, and each node has a certificate (``raftd.security.certificates``). A certificate
-contains names instead of addresses, so that a node keeps its certificate if it moves:
+Each cluster has its own CA, which issues a certificate to every node (``raftd.security.certificates``). The subject
+alternative names (SANs) are logical names rather than addresses, so a certificate survives an address change:
 
-- ``<store id>.raftd``: the store that the certificate was issued to. Other nodes check it, because they know whom they
-  call.
-- ``<cluster id>.cluster.raftd``: only for members. Clients check it, because they know only addresses. So a client
-  never sends its token to a worker.
-- ``<id>.<index>.invitation.raftd``: only for workers. Members check that this invitation still admits the worker.
+- ``<store id>.raftd``: the node's store. Other nodes verify this name, since they know which store they are dialing.
+- ``<cluster id>.cluster.raftd``: members only. Clients know only addresses and verify this name, so they never send a
+  token to a worker.
+- ``<id>.<index>.invitation.raftd``: workers only. Members check that this invitation still admits the worker.
 
-A node has two ports: PORT for clients, which have tokens and no certificates, and PORT+1 for other nodes, which must
-have a certificate.
+A node listens on two ports: PORT for clients, which authenticate with tokens, and PORT+1 for nodes (mutual TLS).
 
-``open_channel`` is the only place that decides how to connect with gRPC. No token or key is sent before the other end
-has shown its certificate.
+``open_channel`` alone determines how gRPC connects. No token or key is sent before the peer's certificate is verified.
 """
 
 from __future__ import annotations
@@ -41,27 +38,27 @@ _SIGNER_NAME = r"raftd cluster ([0-9a-f]{16})"
 
 
 def store_name(store_id: int) -> str:
-    """Return the name in the certificate of this store."""
+    """Return the SAN that identifies a store."""
     return f"{store_id:016x}.raftd"
 
 
 def cluster_name(cluster_id: int) -> str:
-    """Return the name that the certificates of all members of this cluster contain."""
+    """Return the SAN shared by all members of a cluster."""
     return f"{cluster_id:016x}.cluster.raftd"
 
 
 def signer_name(cluster_id: int) -> str:
-    """Return the name in the certificate of the cluster's signing key."""
+    """Return the common name of a cluster's CA."""
     return f"raftd cluster {cluster_id:016x}"
 
 
 def pem_blocks(text: bytes) -> list[bytes]:
-    """Return the keys or certificates in a PEM text."""
+    """Split a PEM bundle into its keys and certificates."""
     return re.findall(rb"-----BEGIN .*?-----END [^\n]*\n", text, re.DOTALL)
 
 
 def key_id(certificate: bytes) -> str:
-    """Return a short name for the signing key that has this certificate."""
+    """Derive a signing key's short id from its certificate."""
     return hashlib.sha256(certificate).hexdigest()[:16]
 
 
@@ -69,10 +66,9 @@ class CertificateSubject(Struct, frozen=True):
     """The node that a certificate was issued to.
 
     Attributes:
-        store_id: the store of the node.
-        cluster_id: the cluster of which the node is a member; None for a worker.
-        invitation: the id of the invitation of a worker.
-        invited_index: a node that has applied the log up to this index has seen that invitation.
+        cluster_id: a member's cluster; None for a worker.
+        invitation: a worker's invitation id.
+        invited_index: a node that has applied this log index knows about the invitation.
     """
 
     store_id: int
@@ -82,22 +78,22 @@ class CertificateSubject(Struct, frozen=True):
 
     @property
     def is_member(self) -> bool:
-        """Whether the node is a member, and not a worker."""
+        """Whether the node is a member rather than a worker."""
         return self.cluster_id is not None
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names in the certificate."""
+        """The certificate's SANs."""
         cluster = () if self.cluster_id is None else (cluster_name(self.cluster_id),)
         invited = (f"{self.invitation}.{self.invited_index}.invitation.raftd",) if self.invitation else ()
         return (store_name(self.store_id), *cluster, *invited)
 
 
 def parse_subject(names: Iterable[bytes]) -> CertificateSubject:
-    """Return the node that has a certificate with these names. The certificate must have been verified.
+    """Parse the SANs of a verified certificate.
 
     Raises:
-        WrongIdentity: these are not the names of a node.
+        WrongIdentity: they do not identify a node.
     """
     texts = [name.decode("ascii", "replace") for name in names]
     stores = [int(match[1], 16) for text in texts if (match := re.fullmatch(_STORE_NAME, text))]
@@ -130,23 +126,20 @@ _TLS_ERRORS = (
         "let an operator run: raftctl cluster update-file FILE. For a member's file, see docs/rules/machines.md",
     ),
     ("Hostname Verification", *_WRONG_PEER),
-    ("is not in peer certificate", *_WRONG_PEER),  # the text of gRPC 1.76
+    ("is not in peer certificate", *_WRONG_PEER),  # gRPC 1.76's wording
 )
-"""Parts of gRPC's error texts, what they say about the node, and what to do."""
+"""Known failures, as (substring of gRPC's error, diagnosis, hint)."""
 
 
 def diagnose_tls_error(details: str, tls: TlsConfig) -> tuple[str, str] | None:
-    """Return why the certificates of two machines do not fit together, and what to do about it.
+    """Return a diagnosis and a hint for a TLS failure, or None if the RPC failed for another reason.
 
     Args:
-        details: gRPC's text about a failed call.
-        encryption: that of the caller.
-
-    Returns:
-        None if the call has failed for another reason.
+        details: gRPC's status details.
+        tls: the caller's configuration.
     """
-    # A node refuses a certificate by closing the connection after the handshake. If a node stops during the handshake,
-    # the text ends with "Handshake read failed (Socket closed)".
+    # A server rejects a client certificate by closing the connection after the handshake. If it shuts down during the
+    # handshake, the details end with "Handshake read failed (Socket closed)" instead.
     if tls.identity and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
             "refuses the certificate of this node: it has expired, belongs to another cluster, or has an old key",
@@ -156,17 +149,17 @@ def diagnose_tls_error(details: str, tls: TlsConfig) -> tuple[str, str] | None:
 
 
 class TlsConfig:
-    """What a node or a client needs to connect to the nodes of one cluster.
+    """A node's or client's TLS credentials for one cluster.
 
     Args:
-        trusted: the certificates of the signing keys to accept, as a PEM text.
-        own: the private key and the certificate of this node, in one PEM text; empty for a client.
+        trusted: the CA certificates, as a PEM bundle.
+        identity: this node's private key and certificate, as a PEM bundle; empty for a client.
 
     Raises:
-        ConfigError: ``trusted`` does not contain the certificates of a cluster.
+        ConfigError: ``trusted`` is not a cluster's CA bundle.
 
     Attributes:
-        trusted, own: the current values. ``renew`` replaces them.
+        trusted, identity: the current values; see ``renew``.
         keys: the ``key_id`` of each key in ``trusted``. The first one signs.
     """
 
@@ -181,12 +174,7 @@ class TlsConfig:
             self.renew(identity)
 
     def renew(self, identity: bytes, trusted: bytes = b"") -> None:
-        """Use another certificate for all new connections. Open ones keep the old certificate.
-
-        Args:
-            own: as for the class.
-            trusted: as for the class; empty to accept the same signing keys as before.
-        """
+        """Replace the identity and, if given, the CA bundle. Established connections are unaffected."""
         trusted = trusted or self.trusted
         self._credentials = grpc.ssl_channel_credentials(trusted, identity, identity)
         self.trusted = trusted
@@ -194,35 +182,31 @@ class TlsConfig:
         self.identity = identity
 
     def check_keys(self, *keys: str) -> None:
-        """Raise ``PeerUnreachable`` unless these keys are still valid. TLS checks them only for a new connection.
+        """Raise ``PeerUnreachable`` if a key is no longer trusted. TLS checks this only during the handshake.
 
         Args:
-            keys: the key that has proved a caller. Or, for a connection that this node has opened, all ``keys`` of that
-                time, because gRPC does not tell which of them the other end has used.
+            keys: the key that authenticated a caller. For an outbound connection, all keys that were trusted when it
+                was opened, because gRPC does not reveal which one the server used.
         """
         for key in keys:
             if key not in self.keys:
                 raise PeerUnreachable("the connection is older than the present signing key of the cluster")
 
     def name(self, store_id: int) -> str:
-        """Return the name that the certificate of a node must contain.
-
-        Args:
-            store_id: the store of the node; 0 if only its address is known. It must be a member then.
-        """
+        """Return the SAN to verify. A ``store_id`` of 0 accepts any member."""
         return store_name(store_id) if store_id else cluster_name(self.cluster_id)
 
     def channel(self, address: str, options: Options, store_id: int) -> tuple[str, Any, Options]:
-        """Return the arguments of ``secure_channel`` for a node; see ``open_channel``."""
+        """Return the arguments for ``secure_channel``; see ``open_channel``."""
         if self.identity:
             address = node_address(address)
         return address, self._credentials, (*options, ("grpc.ssl_target_name_override", self.name(store_id)))
 
     def server_credentials(self, *, for_nodes: bool) -> grpc.ServerCredentials:
-        """Return the credentials of a gRPC port. New connections always get the current certificate.
+        """Return server credentials that pick up the current certificate for each new connection.
 
         Args:
-            for_nodes: whether callers must have a certificate. gRPC for Python cannot make it optional.
+            for_nodes: require client certificates. gRPC for Python cannot make them optional.
         """
         current = self.identity, self.trusted
 
@@ -241,7 +225,7 @@ class TlsConfig:
 
 
 def node_address(address: str) -> str:
-    """Return the address for gRPC calls of other nodes; ``address`` is that for clients."""
+    """Convert a node's client address to its peer address."""
     host, _, port = address.rpartition(":")
     return f"{host}:{node_port(int(port))}"
 
@@ -250,22 +234,22 @@ def open_channel(address: str, options: Options, tls: TlsConfig, store_id: int =
     """Open a gRPC channel to a node.
 
     Args:
-        address: ``host:port`` of the node's port for clients. Nodes call the next port.
-        store_id: the store of the node; 0 if only its address is known. It must be a member then.
+        address: the node's client address, as ``host:port``. Nodes connect to the next port.
+        store_id: the expected store; 0 accepts any member.
     """
     return grpc.aio.secure_channel(*tls.channel(address, options, store_id))
 
 
 @cache
 def _silence_handshakes() -> None:
-    """Prevent gRPC from printing a line for each failed handshake. ``diagnose_tls_error`` says the same once.
+    """Suppress gRPC's log line for each failed handshake; ``diagnose_tls_error`` reports the cause instead.
 
-    gRPC would write such lines between the output of a program on stderr, for example when a node stops.
+    The lines would be interleaved with a program's stderr, for example when a node shuts down.
     """
     if "GRPC_VERBOSITY" in os.environ:
         return
-    # gRPC reads this variable when the first channel is created; this one never connects. Do not change `os.environ`:
-    # another thread may be copying it for a task.
+    # gRPC reads the variable when the first channel is created; this one never connects. Bypass `os.environ`, which
+    # another thread may be copying for a task.
     os.putenv("GRPC_VERBOSITY", "NONE")
     try:
         grpc.insecure_channel("localhost:1").close()
@@ -274,15 +258,15 @@ def _silence_handshakes() -> None:
 
 
 def _cluster_id(trusted: bytes) -> int:
-    """Return the cluster to which the accepted signing certificates belong. Raises ``ConfigError``."""
-    # Let `ssl` read them. Each command of raftctl comes here, and `cryptography` is slow to import.
+    """Extract the cluster id from a CA bundle. Raises ``ConfigError``."""
+    # Parse with `ssl`: every raftctl command runs this, and `cryptography` is slow to import.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(cadata=trusted.decode("ascii"))
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError(f"the signing certificates of the cluster are damaged: {error}") from None
     for certificate in context.get_ca_certs():
-        subject: Any = certificate["subject"]  # each part of the name is a tuple of pairs
+        subject: Any = certificate["subject"]  # a sequence of RDNs, each a tuple of (key, value) pairs
         for (_, text), *_ in subject:
             if match := re.fullmatch(_SIGNER_NAME, text):
                 return int(match[1], 16)

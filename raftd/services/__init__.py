@@ -1,8 +1,8 @@
-"""The gRPC services: the calls that a node answers, and who may make them.
+"""The gRPC service implementations, with one module or subpackage per service.
 
-A handler converts a request, asks a lower package, and converts the answer. Rules for tasks do not belong here but in
-``raftd.scheduler``, and calls that this node makes are in ``raftd.transport``.
+Handlers are thin: they decode a request, delegate to a lower layer and encode the response. Scheduling rules belong in
+``raftd.scheduler`` and outbound RPCs in ``raftd.transport``. ``raftd.rpc`` authenticates and authorizes every RPC
+before its handler runs.
 
-Read ``serving_member`` first, then ``task_calls``. ``client_port`` and ``node_port`` check each caller before a handler
-runs.
+Start with ``member_service``, then ``scheduler.service``.
 """

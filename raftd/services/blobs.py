@@ -1,8 +1,8 @@
-"""The Blobs service: stores bytes under their digest, and returns them from any node.
+"""The Blobs service: content-addressed storage, readable through any node.
 
-The *directory* is the replicated list of all blobs and of the nodes that have a copy (the holders). A put stores the
-bytes on this node, then on enough other nodes, then records the holders in the directory, and only then answers. If it
-is interrupted, there may be copies that the directory does not list; they are deleted later.
+The replicated *directory* maps each blob to its holders, the nodes that store a replica. A put writes the blob locally,
+replicates it, and records the holders in the directory before it responds. An interrupted put can leave orphaned
+replicas, which are garbage-collected later.
 """
 
 from __future__ import annotations
@@ -72,11 +72,11 @@ MAX_PAGE = 1000
 MAX_LISTED_TASKS = 10
 
 DOWNLOAD_BUDGET_BYTES = 8 * 1024 * 1024
-"""The frames of all downloads grow only up to this total, because ``raftd.rpc.stream_limits`` limits what waits."""
+"""Caps the combined frame size of concurrent downloads, because ``raftd.rpc.stream_limits`` limits buffered bytes."""
 
 
 def _keepalive(message: Message) -> Callable[[Handler], Handler]:
-    """Let a handler send this message while its next answer takes long, but makes progress."""
+    """Make a streaming handler send ``message`` as a keepalive while it is slow but making progress."""
 
     def decorate(handler: Handler) -> Handler:
         @functools.wraps(handler)
@@ -91,7 +91,7 @@ def _keepalive(message: Message) -> Callable[[Handler], Handler]:
 
 
 class BlobsService(MemberService, BlobsServicer):
-    """Serves blobs on one member."""
+    """A member's implementation of the Blobs service."""
 
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
@@ -117,14 +117,14 @@ class BlobsService(MemberService, BlobsServicer):
                 _frames(first, requests), ref.digest or None, ref.size_bytes or None
             )
             ref, holders = blob.ref, await blobs.replicate([blob])
-        # The holders keep a new blob only for a while (``raftd.node.blob_gc``), so do not wait for a leader as
-        # long as the client would.
+        # Holders keep an unrecorded blob only for a grace period (``raftd.node.blob_gc``), so do not wait for a leader
+        # until the client's deadline.
         request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders)
         record = await self._record(request, local_context())
         yield pb.PutResponse(blob=request.blob, holders=record.holders)
 
     async def _check_upload(self, ref: BlobRef) -> None:
-        """Refuse a blob that does not fit, before it is sent."""
+        """Reject a blob that will not fit before the client uploads it."""
         if not is_small(ref):
             await asyncio.to_thread(
                 self._member.blobs.local.disk.check_upload, ref.digest or None, ref.size_bytes
@@ -134,11 +134,11 @@ class BlobsService(MemberService, BlobsServicer):
     async def PutCopies(
         self, request_iterator: AsyncIterator[pb.Copies], context: Context
     ) -> AsyncIterator[pb.PutCopiesResponse]:
-        """Store a group of blobs for another node; see blobs.proto."""
+        """Store a group of replicas for a peer; see blobs.proto."""
         requests = aiter(request_iterator)
         first = await anext(requests, pb.Copies())
         if not first.has_more:
-            # Read the end of the stream. Otherwise gRPC keeps the message in memory until a garbage collection.
+            # Drain the stream, or gRPC keeps the message alive until the next garbage collection.
             await anext(requests, None)
         responses = self._put_replicas(decode_piece(first), requests if first.has_more else None)
         async with aclosing(
@@ -152,7 +152,7 @@ class BlobsService(MemberService, BlobsServicer):
     ) -> AsyncGenerator[pb.PutCopiesResponse, None]:
         local = self._member.blobs.local
         if rest is not None:
-            # An earlier try may have succeeded here, and failed on another node.
+            # An earlier put may have succeeded here but failed on another node.
             if len(first) == 1 and not is_small(*first) and await local.pin_intact(list(first)):
                 return
             yield pb.PutCopiesResponse(accepted=True)
@@ -162,19 +162,19 @@ class BlobsService(MemberService, BlobsServicer):
 
     @rpc_handler
     async def RenewCopies(self, request: pb.RenewCopiesRequest, context: Context) -> pb.RenewCopiesResponse:
-        """Keep new copies for another while; see blobs.proto."""
+        """Extend the grace period of new replicas; see blobs.proto."""
         _check_group(request.blobs)
         await self._member.blobs.local.renew(list(map(decode_ref, request.blobs)))
         return pb.RenewCopiesResponse()
 
     @rpc_handler
     async def Record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
-        """Record which nodes have a copy of a blob; see blobs.proto."""
+        """Record a blob's holders; see blobs.proto."""
         if (request.holders or request.task_id) and not (current_principal().node or was_forwarded(context)):
             raise InvalidRequest("only nodes may record holders and tasks", try_="store the blob with Put")
         return await self._record(request, context)
 
-    @on_leader(idempotent=True)  # it only adds holders
+    @on_leader(idempotent=True)  # only adds holders
     async def _record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
         if current_principal().role is AccessRole.WORKER:
@@ -188,7 +188,7 @@ class BlobsService(MemberService, BlobsServicer):
         )
 
     async def _check_worker(self, request: pb.RecordBlobRequest) -> None:
-        """Refuse a record unless it is for an attempt of the calling worker, and each holder confirms its replica."""
+        """Raise unless the calling worker is running the task and every holder confirms its replica."""
         member, digest = self._member, request.blob.digest
         task = member.state.tasks.get(request.task_id)
         attempt = None if task is None else task.current
@@ -201,7 +201,7 @@ class BlobsService(MemberService, BlobsServicer):
                 raise Unavailable(f"{name} does not have blob {digest[:12]}") from None
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        """See ``raftd.blobs.cluster.Enter``."""
+        """See ``raftd.blobs.cluster.RecordHolders``."""
         request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders, task_id=task_id)
         await self._record(request, local_context())
 
@@ -212,7 +212,7 @@ class BlobsService(MemberService, BlobsServicer):
     async def GetCopies(
         self, request: pb.GetCopiesRequest, context: Context
     ) -> AsyncGenerator[pb.Copies, None]:
-        """Yield this node's copies of a group of blobs to another node; see blobs.proto."""
+        """Stream a group of local replicas to a peer; see blobs.proto."""
         _check_group(request.digests)
         local = self._member.blobs.local
         async with aclosing(
@@ -226,7 +226,7 @@ class BlobsService(MemberService, BlobsServicer):
     async def Get(
         self, request: pb.GetBlobRequest, context: Context
     ) -> AsyncGenerator[pb.GetBlobResponse, None]:
-        """Yield the bytes of a blob, from this node or from a holder; see blobs.proto."""
+        """Stream a blob from this node or from a holder; see blobs.proto."""
         digest = check_digest(request.digest)
         if not await self._is_known(digest, context):
             async with aclosing(self._from_leader(request)) as responses:
@@ -257,10 +257,10 @@ class BlobsService(MemberService, BlobsServicer):
         return self._member.blobs.local.stat(digest) is not None
 
     async def _is_known(self, digest: str, context: Context) -> bool:
-        """Return whether this node has the blob or knows its holders. If not, the caller must ask the leader.
+        """Return whether this node has the blob or knows its holders. If not, the caller must query the leader.
 
         Raises:
-            BlobNotFound: this node leads, and the directory does not list the blob.
+            BlobNotFound: this node is the leader, and the blob is not in the directory.
         """
         if self._is_local(digest) or self._member.blobs.directory.record(digest) is not None:
             return True
@@ -272,7 +272,7 @@ class BlobsService(MemberService, BlobsServicer):
         return True
 
     def _not_found(self, digest: str) -> BlobNotFound:
-        """Return the error for a blob that the directory does not list."""
+        """Build the error for a blob that is not in the directory."""
         if is_missing_from_backup(self._member.state, digest):
             return NotInBackup(
                 f"blob {digest[:12]} is not in the backup from which this cluster was made",
@@ -281,7 +281,7 @@ class BlobsService(MemberService, BlobsServicer):
         return BlobNotFound(f"there is no blob {digest[:12]}", try_="raftctl blob list")
 
     async def _from_leader(self, request: pb.GetBlobRequest) -> AsyncGenerator[pb.GetBlobResponse, None]:
-        """Yield the bytes of a blob from the leader, which may know of copies that this node does not know yet."""
+        """Proxy a download through the leader, whose directory may be more recent."""
         raw = self._member.forwarder.stream_from_leader(GET, request, Purpose.BLOBS)
         async with aclosing(raw) as responses:
             async for response in responses:
@@ -289,13 +289,13 @@ class BlobsService(MemberService, BlobsServicer):
 
     @rpc_handler
     async def Stat(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
-        """Return the size and the holders of a blob; see blobs.proto."""
+        """Return a blob's size and holders; see blobs.proto."""
         if not request.name:
             check_digest(request.digest)
         elif current_principal().role is AccessRole.WORKER:
             raise InvalidRequest("a worker reads blobs only by their digests")
-        # Another node looks for a copy, and can use an answer that is a little old. Clients get an up-to-date answer,
-        # so that they do not see a blob that they have just removed.
+        # A stale read is good enough for a node locating a replica. Clients need a linearizable read, or they could see
+        # a blob that they have just removed.
         if current_principal().node and (known := self._find(request)) is not None:
             return known
         response = await self._stat_on_leader(request, context)
@@ -313,7 +313,7 @@ class BlobsService(MemberService, BlobsServicer):
         raise self._not_found(request.digest if name is None else name.digest)
 
     def _find(self, request: pb.StatBlobRequest) -> pb.StatBlobResponse | None:
-        """Return the requested blob as far as this node's applied state knows it."""
+        """Look up the requested blob in the local applied state."""
         digest = request.digest
         if request.name:
             name = self._member.state.blob_names.get(request.name)
@@ -335,7 +335,7 @@ class BlobsService(MemberService, BlobsServicer):
 
     @rpc_handler
     async def List(self, request: pb.ListBlobsRequest, context: Context) -> pb.ListBlobsResponse:
-        """Return a page of the list of all blobs; see blobs.proto."""
+        """Return a page of blobs; see blobs.proto."""
         if not re.fullmatch(r"[0-9]{0,9}", request.page_token):
             raise InvalidRequest(f"{request.page_token[:80]!r} is not a page token")
         await self._member.node.read_barrier(timeout=remaining_s(context))
@@ -355,7 +355,7 @@ class BlobsService(MemberService, BlobsServicer):
         return pb.ListBlobsResponse(blobs=blobs, next_page_token=page.next_after)
 
     async def _add_tasks(self, blobs: Sequence[pb.StatBlobResponse]) -> None:
-        """Add the tasks that refer to these blobs. No index has them, so this reads all tasks."""
+        """Fill in the tasks that reference these blobs. There is no reverse index, so this scans all tasks."""
         task_ids = {blob_key(blob.blob.digest): blob.task_ids for blob in blobs}
         for tasks in self._member.state.tasks.freeze():
             for task in map(as_task, tasks.values()):
@@ -369,7 +369,7 @@ class BlobsService(MemberService, BlobsServicer):
     @rpc_handler
     @on_leader()
     async def Name(self, request: pb.NameBlobRequest, context: Context) -> pb.NameBlobResponse:
-        """Give a blob a name; see blobs.proto."""
+        """Assign a name to a blob; see blobs.proto."""
         command = NameBlob(check_blob_name(request.name), check_digest(request.digest))
         reply = await self._execute(command, context)
         assert isinstance(reply, Named), f"unexpected reply to NameBlob: {reply!r}"
@@ -377,7 +377,7 @@ class BlobsService(MemberService, BlobsServicer):
 
     @rpc_handler
     async def Remove(self, request: pb.RemoveBlobsRequest, context: Context) -> pb.RemoveBlobsResponse:
-        """Remove the given names, and the given blobs that nothing uses; see blobs.proto."""
+        """Remove the given names and unreferenced blobs; see blobs.proto."""
         return await self._remove(request, context)
 
     @on_leader()
@@ -390,8 +390,7 @@ class BlobsService(MemberService, BlobsServicer):
                     f"{count} tasks and names refer to blob {digest[:12]}",
                     try_="remove its names, or wait until the tasks have ended, and purge those that have failed",
                 )
-        # All in one entry: if this node lost the leadership between two entries, the next leader would get the whole
-        # request again.
+        # Use a single entry: after a leader change between two entries, the whole request would be retried.
         removals: list[Command] = [*map(RemoveBlobName, request.names), ForgetBlobs(digests, at_once=True)]
         names = filter(None, map(self._member.state.blob_names.get, request.names))
         cleanup = ForgetBlobs(tuple(name.digest for name in names if not name.removed), at_once=True)
@@ -399,10 +398,10 @@ class BlobsService(MemberService, BlobsServicer):
         return pb.RemoveBlobsResponse(removed_count=sum(map(_removed_count, replies)))
 
     async def write_barrier(self) -> None:
-        """Wait until all commands that were proposed before are applied on this node, or will never be committed.
+        """Wait until every previously proposed command is either applied locally or can never commit.
 
         Raises:
-            RaftdError: there is no leader, or no quorum.
+            RaftdError: there is no leader or no quorum.
         """
         await self._remove(pb.RemoveBlobsRequest(), local_context())
         await self._member.node.read_barrier(timeout=DEFAULT_DEADLINE_S)
@@ -414,7 +413,7 @@ class BlobsService(MemberService, BlobsServicer):
     async def Verify(
         self, request: pb.VerifyBlobRequest, context: Context
     ) -> AsyncGenerator[pb.VerifyBlobResponse, None]:
-        """Verify this node's copy of a blob; see blobs.proto."""
+        """Verify the local replica and repair it if necessary; see blobs.proto."""
         digest, blobs, name = check_digest(request.digest), self._member.blobs, self._member.local.name
         record = await blobs.directory.latest_record(digest)
         if record is None or name not in record.holders:
@@ -439,15 +438,15 @@ class BlobsService(MemberService, BlobsServicer):
 
     @rpc_handler
     async def DropCopies(self, request: pb.DropCopiesRequest, context: Context) -> pb.DropCopiesResponse:
-        """Take the calling member off the holders of blobs; see blobs.proto."""
+        """Remove the calling member from the blobs' holders; see blobs.proto."""
         _check_group(request.digests)
         name = self._member.members.name_of(current_principal().store_id)
         await self._execute(DropCopies(name, tuple(map(check_digest, request.digests))), context)
         return pb.DropCopiesResponse()
 
     async def drop(self, digests: Sequence[str]) -> None:
-        """See ``raftd.blobs.cluster.Drop``."""
-        # Not ``on_leader``: during a ``Hold``, that would pass on the node that has asked as the caller.
+        """See ``raftd.blobs.cluster.DropReplicas``."""
+        # Avoid ``on_leader``: during a ``Hold``, it would forward the requesting node's principal instead of ours.
         if (leader := self._member.forwarder.leader()) is None:
             await self._execute(DropCopies(self._member.local.name, tuple(digests)), local_context())
             return
@@ -471,12 +470,11 @@ def _removed_count(reply: Reply) -> int:
 
 
 def _require_header(first: pb.PutRequest | None) -> pb.PutRequest:
-    """Return the first message of a put if it has a valid header."""
+    """Validate and return the first message of a put."""
     if first is None or not first.HasField("header"):
         raise InvalidRequest("the first message of a put must have the header")
     if not first.header.digest and not first.header.size_bytes:
-        # A cancelled upload can look like a complete one. Without a digest or a size, an incomplete blob would be
-        # stored.
+        # A cancelled upload can look complete. Without a digest or size, a truncated blob would be stored.
         raise InvalidRequest(
             "the header of a put must have the digest or the size", try_="set size_bytes in the header"
         )
@@ -484,7 +482,7 @@ def _require_header(first: pb.PutRequest | None) -> pb.PutRequest:
 
 
 async def _chunks(first: Chunk, rest: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Chunk]:
-    """Yield what another node sends."""
+    """Yield the chunks of a ``PutCopies`` stream."""
     yield first
     if rest is not None:
         async for request in rest:
@@ -492,7 +490,7 @@ async def _chunks(first: Chunk, rest: AsyncIterator[pb.Copies] | None) -> AsyncI
 
 
 async def _frames(first: pb.PutRequest, requests: AsyncIterator[pb.PutRequest]) -> AsyncIterator[bytes]:
-    """Yield the bytes of a put."""
+    """Yield the data frames of a ``Put`` stream."""
     if data := _check_frame(first):
         yield data
     async for request in requests:
@@ -502,7 +500,7 @@ async def _frames(first: pb.PutRequest, requests: AsyncIterator[pb.PutRequest]) 
 
 
 def _check_frame(request: pb.PutRequest) -> bytes:
-    data = request.data  # each access makes a copy
+    data = request.data  # protobuf copies the bytes on every access
     if len(data) > MAX_FRAME_BYTES:
         raise PayloadTooLarge(
             f"a frame of {len(data)} bytes is over the limit of {MAX_FRAME_BYTES}", try_="send smaller frames"

@@ -1,11 +1,10 @@
-"""Receives Raft's messages and snapshots from other nodes, and passes them to the node's loop.
+"""The Consensus service: receives Raft messages and snapshots from peers and delivers them to the Raft loop.
 
-Before a handler runs, the server has checked who calls. This module refuses copies of data directories: senders
-that lack the latest start that this node knows of their store (``raftd.storage.start_history``).
+The server has already authenticated the sender. This module also rejects cloned or rolled-back data directories, whose
+history is missing the store's latest known start (``raftd.storage.start_history``).
 
-Messages are also accepted from senders that this node does not know as members: its list of members may be old (the
-paper, §6), and a node that is just joining has none. The Raft core accepts requests from any sender, but replies only
-from members.
+Messages from unknown senders are accepted, because the local configuration may be stale (paper §6) or, on a joining
+node, empty. The Raft core accepts requests from any sender, but responses only from members.
 """
 
 from __future__ import annotations
@@ -35,24 +34,24 @@ from raftd.transport.snapshot_sender import CHUNK_BYTES
 from raftd.wire.stream import respond
 
 IDLE_TIMEOUT_S = 30.0
-"""If the sender of a snapshot is silent for this long, the partial snapshot is deleted."""
+"""A snapshot transfer that stalls for this long is aborted, and the partial snapshot deleted."""
 
 REMOVAL_GRACE_S = 1.0
-"""If a sender is removed while its stream is open, its messages are still accepted for this long."""
+"""How long an open stream keeps accepting messages after its sender has been removed."""
 
 
 class ConsensusService(MemberService, ConsensusServicer):
-    """Receives what peers send."""
+    """A member's implementation of the Consensus service."""
 
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
         self._starts = member.directory.starts
         self._admission = Admission(member.local, member.members)
         self._recovered = registered_incarnations(member.directory.recovered.entries)
-        """The highest incarnation of each store in the log at this node's start. The log is applied only later."""
+        """Each store's highest incarnation in the recovered log, which has not been applied yet at startup."""
 
     @rpc_handler
-    async def Stream(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
+    async def Stream(  # type: ignore[override]  # the stubs omit gRPC's reader/writer API
         self, request_iterator: AsyncIterator[pb.RaftBatch], context: Context
     ) -> None:
         """Receive batches until the stream ends; see consensus.proto."""
@@ -60,8 +59,8 @@ class ConsensusService(MemberService, ConsensusServicer):
         self._admission.log_if_unknown(
             sender.node, sender.store_id, self._member.members.store_of(sender.node)
         )
-        # Read the known start first. The sender creates its headers later, from its data directory. So a header lacks
-        # this start only if the directory is an old copy, and not because the header was delayed.
+        # Capture the known start before the sender builds its headers from its data directory. A header without this
+        # start then proves a stale directory, rather than a delayed message.
         known = self._latest_start(sender.node, sender.store_id)
         await respond(context, pb.Receipt(known_start=known.number))
         batches = _with_receipts(request_iterator, context)
@@ -70,14 +69,14 @@ class ConsensusService(MemberService, ConsensusServicer):
                 if not self._accept_start(sender, batch.header, known):
                     return
                 self._deliver(sender, batch)
-                # A stream stays open for days, and the sender may have been removed since it was opened.
+                # Streams stay open for days, so recheck that the sender has not been removed.
                 self._admission.check_store(sender.node, sender.store_id)
-                # The member list may have an old address. A member that has moved cannot register its new address
-                # before it knows the leader, and the leader cannot reach it at the old address.
+                # The registered address may be stale. A member that has moved cannot update it until it knows the
+                # leader, and the leader cannot reach it at the old one.
                 self._member.network.learn(RemoteNode(sender.node, sender.store_id, batch.header.address))
         except StoreRemoved:
-            # Accept the sender's messages for a moment longer. The sender may be the leader: its last messages announce
-            # that it was removed, and then tell another node to start an election.
+            # Keep receiving briefly. A removed leader's final messages announce its removal and tell a successor to
+            # start an election.
             with suppress(TimeoutError):
                 async with asyncio.timeout(REMOVAL_GRACE_S):
                     async for batch in batches:
@@ -87,13 +86,13 @@ class ConsensusService(MemberService, ConsensusServicer):
             self._member.network.connection_lost(sender.store_id)
 
     def _accept_start(self, sender: Principal, header: pb.PeerHeader, known: Start) -> bool:
-        """Record the start of a sender, or refuse the sender if its data directory is a copy.
+        """Record the sender's start, or reject the sender if its data directory is a copy.
 
-        Return False if this node has heard of another start of the store since the call began. If the sender still
-        runs, it opens another stream, and must show that start.
+        Return False if another start of the store has been seen since the RPC began. A sender that is still alive then
+        reconnects and must present that start.
 
         Args:
-            known: the start that the sender had to show: the latest one when the call began.
+            known: the start that the sender must present: the latest one when the RPC began.
         """
         if sender.store_id == self._member.local.store_id:
             self._admission.reject(
@@ -110,7 +109,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         try:
             self._starts.record(sender.store_id, Start(header.incarnation, header.start))
         except StorageFailed as error:
-            # If this node answered without a record, and then restarted, it would not know of this start.
+            # Do not respond without a durable record, or a restart would lose track of this start.
             text = (
                 f"{self._member.local.name} cannot record the start of {_describe(sender)}: {error.message}"
             )
@@ -133,7 +132,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         first = await self._next_chunk(chunks)
         if first is None:
             raise InvalidRequest("the snapshot has no chunks")
-        # The sender has already shown the known start on its stream for messages.
+        # The sender has already presented the known start on its message stream.
         sender = current_principal()
         announcement = _parse_announcement(first)
         if not self._accept_start(sender, first.header, Start()):
@@ -165,7 +164,7 @@ class ConsensusService(MemberService, ConsensusServicer):
 
     @rpc_handler
     async def GetReadIndex(self, request: pb.ReadIndexRequest, context: Context) -> pb.ReadIndexResponse:
-        """Confirm that this node leads, for a read on a follower; see consensus.proto."""
+        """Confirm leadership and return the read index for a follower read; see consensus.proto."""
         index = await self._member.node.read_index(
             timeout=remaining_s(context), reader=current_principal().store_id
         )
@@ -173,7 +172,7 @@ class ConsensusService(MemberService, ConsensusServicer):
 
     @rpc_handler
     async def CompareStates(self, request: pb.StateDigest, context: Context) -> pb.StateDigest:
-        """Exchange the digests of the replicated state with another member; see consensus.proto."""
+        """Exchange state digests with another member; see consensus.proto."""
         return DIGEST.to_message(
             self._member.consistency.receive(current_principal().store_id, DIGEST.from_message(request))
         )
@@ -182,13 +181,13 @@ class ConsensusService(MemberService, ConsensusServicer):
     async def GetLatestStart(
         self, request: pb.LatestStartRequest, context: Context
     ) -> pb.LatestStartResponse:
-        """Return the latest start of a store that this node knows; see consensus.proto."""
+        """Return a store's latest known start; see consensus.proto."""
         members = self._member.members
         start = self._latest_start(members.name_of(request.store_id), request.store_id)
         return latest_start_response(start, members.remotes(), self._member.state.removed_stores)
 
     def _latest_start(self, name: str, store_id: NodeId) -> Start:
-        """Return the latest start of a store that this node has heard of, or that has registered in the log."""
+        """Return a store's latest start, whether observed directly or registered in the log."""
         seen, node = self._starts.latest(store_id), self._member.state.nodes.get(name)
         applied = node.incarnation if node is not None and node.store_id == store_id else 0
         return Start(max(seen.incarnation, applied, self._recovered.get(store_id, 0)), seen.number)
@@ -197,7 +196,7 @@ class ConsensusService(MemberService, ConsensusServicer):
 async def _with_receipts(
     batches: AsyncIterator[pb.RaftBatch], context: Context
 ) -> AsyncIterator[pb.RaftBatch]:
-    """Yield the batches of a stream, and send the receipts for which its sender waits."""
+    """Yield the batches, sending the receipts that the sender needs for flow control."""
     count = 0
     async for batch in batches:
         yield batch
@@ -210,7 +209,7 @@ async def _with_receipts(
 def latest_start_response(
     start: Start, members: Iterable[RemoteNode], removed: Iterable[NodeId]
 ) -> pb.LatestStartResponse:
-    """Return the answer to ``GetLatestStart``."""
+    """Build a ``GetLatestStart`` response."""
     known = [pb.KnownMember(name=node.name, store_id=node.store_id, address=node.address) for node in members]
     return pb.LatestStartResponse(
         incarnation=start.incarnation, start=start.number, members=known, removed_stores=removed
@@ -222,9 +221,9 @@ def _describe(sender: Principal) -> str:
 
 
 def _is_missing_start(header: pb.PeerHeader, start: Start) -> bool:
-    """Return whether the sender has not shown that its data directory contains this start of its store.
+    """Return whether the header fails to prove that the sender's history includes ``start``.
 
-    The incarnations are compared, too, because the log has no numbers of starts.
+    Incarnations are compared as well, because the log does not record start numbers.
     """
     return start.number not in (0, header.start, header.shown_start) or header.incarnation < start.incarnation
 
@@ -239,7 +238,7 @@ def _parse_announcement(chunk: pb.SnapshotChunk) -> InstallSnapshot:
 
 
 def _check_sender(message: Message, sender: Principal) -> None:
-    """Refuse a message in the name of another store than the caller."""
+    """Reject a message with a spoofed sender."""
     if message.sender != sender.store_id:
         raise InvalidRequest(
             f"{_describe(sender)} sends a message in the name of store {hex_id(message.sender)}"

@@ -1,4 +1,4 @@
-"""What the services of members and of workers have in common."""
+"""Dependencies shared by member and worker services."""
 
 from __future__ import annotations
 
@@ -19,12 +19,11 @@ from raftd.transport.peer_client import PeerClient
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ServingNode:
-    """The parts that the services of every node use.
+    """The components available to the services on every node.
 
     Attributes:
-        peer_client: calls other nodes.
-        faults: the injected network faults.
-        started_at_ms: when the process started, in Unix milliseconds.
+        faults: injected network faults.
+        started_at_ms: the process start time, in Unix milliseconds.
     """
 
     config: NodeConfig
@@ -36,11 +35,11 @@ class ServingNode:
 
     @property
     def slots_ready(self) -> bool:
-        """Whether the executor is connected to a leader and all its slot processes are ready."""
+        """Whether the executor is attached to a leader and all slot processes are ready."""
         return bool(self.executor.attach.attached_to) and self.executor.slots.slots_ready == self.config.slots
 
     def node_info(self) -> admin_pb2.NodeInfoResponse:
-        """Return the fields of ``NodeInfo`` that members and workers both have."""
+        """Return the ``NodeInfo`` fields common to members and workers."""
         return admin_pb2.NodeInfoResponse(
             name=self.local.name,
             cluster_id=hex_id(self.local.cluster_id),
@@ -59,9 +58,9 @@ class ServingNode:
 
 
 def old_certificate_ends_ms(local: LocalNode) -> int:
-    """Return when the certificate of this node ends, in Unix milliseconds, if half of its time has passed; otherwise 0.
+    """Return the certificate's expiry time in Unix milliseconds if half its lifetime has elapsed, otherwise 0.
 
-    The node renews it much earlier, so the renewal has failed for a long time.
+    Renewal is due much earlier, so a non-zero value indicates a persistent renewal failure.
     """
     validity = read_validity(local.tls.identity)
     return int(validity.expires.timestamp() * 1000) if validity.is_overdue(datetime.now(UTC)) else 0

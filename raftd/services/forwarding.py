@@ -1,8 +1,8 @@
-"""Answers calls that need the leader: on this node if it leads, otherwise by forwarding them to the leader.
+"""Leader forwarding: handle an RPC locally on the leader, or proxy it there from a follower.
 
-A call is tried again only if it is certain that nothing has happened yet: the leader was not reached, or it answered
-that it does not lead. If the connection broke after the request had been sent, the caller gets ``OutcomeUnknown`` and
-may repeat the call with the same request id. Reads may always be repeated.
+An RPC is retried only if it certainly had no effect: the leader was unreachable or had stepped down. If the connection
+breaks after the request was sent, the caller receives ``OutcomeUnknown`` and may retry with the same request id. Reads
+are always safe to retry.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ log = logging.getLogger(__name__)
 Response = TypeVar("Response", bound=Message)
 
 LEADER_WAIT_S = 5.0
-"""How long a call waits for a leader that accepts it."""
+"""How long an RPC waits for a leader to accept it."""
 
 RETRY_DELAY_S = 0.1
-"""How long to wait before a call is tried again if the leader is not ready. A change of the leader ends the wait."""
+"""The retry delay while the leader is not ready. A leader change triggers an immediate retry."""
 
 DEPOSED_GRACE_S = 0.3
-"""How long to wait for the answer of a leader after another node has replaced it. One that hangs would never answer."""
+"""How long to keep waiting for a deposed leader's response. A hung leader would never send one."""
 
 SAFE_TO_RETRY = frozenset({NoLeader.code, NotLeader.code, ShuttingDown.code})
-"""A node that answers with one of these errors has not appended anything to its log."""
+"""Error codes that guarantee that nothing was appended to the log."""
 
 _TRANSPORT_CODES = frozenset({
     grpc.StatusCode.UNAVAILABLE,
@@ -58,11 +58,11 @@ _TRANSPORT_CODES = frozenset({
     grpc.StatusCode.UNKNOWN,
     grpc.StatusCode.INTERNAL,
 })  # fmt: skip
-"""Statuses that gRPC sets itself if the other node did not answer."""
+"""Status codes that gRPC generates itself when the peer does not respond."""
 
 
 class _Method(NamedTuple):
-    """A gRPC method: its full name, the type of its answer, and the advice in an ``OutcomeUnknown`` error."""
+    """A gRPC method's path and response type, and the hint for an ``OutcomeUnknown`` error."""
 
     path: str
     response: type[Message]
@@ -70,7 +70,7 @@ class _Method(NamedTuple):
 
 
 class _RetryableError(Exception):
-    """The call had no effect and may be tried again; ``error`` is the reason."""
+    """Wraps an error after which the RPC is safe to retry."""
 
     def __init__(self, error: RaftdError) -> None:
         super().__init__(error.message)
@@ -78,7 +78,7 @@ class _RetryableError(Exception):
 
 
 class Forwarder:
-    """Forwards calls to the leader."""
+    """Forwards RPCs to the leader."""
 
     def __init__(self, node: RaftNode, members: MemberDirectory, client: PeerClient) -> None:
         self._node = node
@@ -86,7 +86,7 @@ class Forwarder:
         self._client = client
 
     def leader(self) -> RemoteNode | None:
-        """Return the leader if it is another node; None if no leader is known or this node leads."""
+        """Return the remote leader, or None if the leader is unknown or this node."""
         return self._members.remote(self._node.leader) if self._node.leader else None
 
     async def leader_or_forward(
@@ -97,22 +97,22 @@ class Forwarder:
         *,
         idempotent: bool = False,
     ) -> Response:
-        """Answer a call with ``local`` if this node leads; otherwise forward it to the leader.
+        """Run ``local`` if this node is the leader; otherwise forward the request.
 
         Args:
-            request: the message to forward. Its type says which method is called.
-            context: the context of the call. Its deadline includes repetitions after a change of the leader.
-            local: answers the call on the leader.
-            repeatable: whether the call may be repeated even if the leader may have executed it (reads).
+            request: the message to forward. Its type determines the method.
+            context: the RPC context. Its deadline covers all retries.
+            local: the handler to run on the leader.
+            idempotent: retry even if the leader may already have executed the RPC.
 
         Raises:
-            NotLeader: another node has forwarded the call to this one, which does not lead. The error names the leader.
+            NotLeader: the RPC was already forwarded once, and this node is not the leader. The error names the leader.
             NoLeader: no leader was found in time, or this node was removed.
-            OutcomeUnknown: the leader disappeared after it had received the call.
-            Unavailable: the leader refuses calls from this node, because the node no longer belongs to the cluster.
-            DeadlinePassed: the caller's deadline has passed.
-            RpcFailed: the leader's error, passed on unchanged to a client.
-            RaftdError: any error that ``local`` raises. For an ``LocalContext``, also the leader's error.
+            OutcomeUnknown: the leader was lost after the request was sent.
+            Unavailable: the leader rejects this node because it no longer belongs to the cluster.
+            DeadlinePassed: the caller's deadline expired.
+            RpcFailed: the leader's error, to be relayed to the client unchanged.
+            RaftdError: raised by ``local`` or, with a ``LocalContext``, by the leader.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
@@ -127,8 +127,7 @@ class Forwarder:
                     raise _not_leader(self._client.local.name, leader)
                 if leader is not None:
                     try:
-                        # The cast is right: ``local`` is this node's handler of the same gRPC method, so the leader's
-                        # answer has the type that ``local`` returns.
+                        # ``local`` implements the same gRPC method, so the response types match.
                         return cast("Response", await self._forward(request, context, leader))
                     except RpcFailed as failed:
                         self._check_failure(
@@ -154,11 +153,11 @@ class Forwarder:
     async def stream_from_leader(
         self, method: str, request: Message, purpose: Purpose
     ) -> AsyncGenerator[bytes, None]:
-        """Forward a call that is answered by a stream. It is tried only once.
+        """Forward a server-streaming RPC, without retries.
 
         Raises:
-            NoLeader: no other node is known as the leader.
-            PeerUnreachable: the leader cannot be reached.
+            NoLeader: no remote leader is known.
+            PeerUnreachable: the leader is unreachable.
             RpcFailed: the leader's error.
         """
         leader = self.leader()
@@ -171,7 +170,7 @@ class Forwarder:
 
     async def _run_locally(self, local: Callable[[], Awaitable[Response]]) -> Response:
         try:
-            revalidate_principal()  # this node may have been a follower with an old state when the call began
+            revalidate_principal()  # this node may have been a stale follower when the RPC began
             return await local()
         except (NotLeader, NoLeader) as error:
             raise _RetryableError(error) from None
@@ -186,12 +185,12 @@ class Forwarder:
             response = await self._await_response(leader, rpc)
         except PeerUnreachable as error:
             raise _RetryableError(error) from None
-        # The client can send its next call directly to the leader.
+        # Let the client send its next RPC directly to the leader.
         context.set_trailing_metadata((leader_hint(leader),))
         return method.response.FromString(response)
 
     async def _await_response(self, leader: RemoteNode, rpc: Coroutine[Any, Any, bytes]) -> bytes:
-        """Return the leader's answer. Raise RpcFailed if another node leads and the old leader does not answer."""
+        """Await the leader's response. Raise ``RpcFailed`` if it is deposed and does not respond promptly."""
         response = asyncio.create_task(rpc)
         deposed = asyncio.create_task(self._wait_until_deposed(leader))
         try:
@@ -206,16 +205,16 @@ class Forwarder:
         raise RpcFailed(grpc.StatusCode.UNAVAILABLE, "it does not answer, and another node leads now")
 
     async def _wait_until_deposed(self, leader: RemoteNode) -> None:
-        """Wait until another node leads."""
+        """Wait until a different node is the leader."""
         while self._node.leader in (0, leader.store_id):
             await self._node.leader_changed()
 
     def _check_failure(
         self, failed: RpcFailed, leader: RemoteNode, method: _Method, idempotent: bool
     ) -> None:
-        """Raise an error if the leader has not answered the call, or refuses all calls from this node.
+        """Raise if the leader did not handle the RPC, or rejects this node altogether.
 
-        Do nothing if ``failed`` is the leader's answer to the call, for example "there is no task t17".
+        Return normally for an application error, such as an unknown task.
         """
         if failed.peer_refused:
             raise failed.client_error(self._client.local.name, leader.name) from None
@@ -233,14 +232,14 @@ class Forwarder:
             ) from None
 
     async def read_barrier(self, context: Context) -> None:
-        """Wait until this node's state includes everything that was committed before the call (thesis §6.4).
+        """Wait until the local state reflects everything committed before this call (ReadIndex, thesis §6.4).
 
-        If the leader changes meanwhile, ask the next one.
+        Unlike ``RaftNode.read_barrier``, this retries across leader changes and revalidates the principal.
 
         Raises:
             NoLeader, NotLeader, PeerUnreachable: no leader confirmed the read in time.
-            Unavailable: the leader refuses calls from this node.
-            Unauthenticated: the new state says that the caller is not allowed any more.
+            Unavailable: the leader rejects this node.
+            Unauthenticated: the caller's credentials have been revoked.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
@@ -256,9 +255,9 @@ class Forwarder:
             await self._wait_for_leader_change(delay)
 
     async def _try_read_barrier(self, timeout_s: float) -> int:
-        """Call ``RaftNode.read_barrier``, but stop when the leader changes.
+        """Call ``RaftNode.read_barrier``, but abort on a leader change.
 
-        Otherwise a read that waits for a frozen leader would fail at its deadline, although another node leads by then.
+        Otherwise a read sent to a hung leader would time out even though a new leader is available.
         """
         if self._node.is_leader:
             return await self._node.read_barrier(timeout=timeout_s)
@@ -282,7 +281,7 @@ class Forwarder:
 
 
 def was_forwarded(context: Context) -> bool:
-    """Return whether another node has forwarded this call. Such a call must not be forwarded again."""
+    """Return whether a peer forwarded this RPC, in which case it must not be forwarded again."""
     return any(key == FORWARDED_KEY for key, _ in context.invocation_metadata() or ())
 
 
@@ -297,7 +296,7 @@ def _not_leader(local: str, leader: RemoteNode) -> NotLeader:
 
 @cache
 def _find_method(request_name: str) -> _Method:
-    """Return the method that takes this type of request. No two forwarded methods take the same one."""
+    """Look up a method by its request type, which is unique among forwarded methods."""
     request = descriptor_pool.Default().FindMessageTypeByName(request_name)
     (method,) = [
         method
@@ -308,7 +307,7 @@ def _find_method(request_name: str) -> _Method:
     service = method.containing_service
     hint = (
         "before you repeat the command, check the members and the leader: raftctl raft status"
-        if service.name == "Admin"  # its requests have no ids
+        if service.name == "Admin"  # Admin requests have no request ids
         else "retry under the same request id"
     )
     return _Method(f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type), hint)

@@ -1,4 +1,4 @@
-"""The one object that the services of a member take, and the decorator for handlers that run on the leader."""
+"""The dependencies and base class of member services, and the ``on_leader`` decorator."""
 
 from __future__ import annotations
 
@@ -33,16 +33,15 @@ from raftd.transport.network import Network
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ServingMember(MemberContext, ServingNode):
-    """A ``MemberContext`` with its duties, and with the parts that only a real process has.
+    """A ``MemberContext`` plus its background tasks and the components that exist only in a real process.
 
     Attributes:
         storage: writes the log.
-        network: sends the messages of Raft.
-        registry: the task kinds of this installation.
-        change_feed: the latest changes of tasks, jobs and nodes.
-        awaited: reports the ends of the tasks that clients wait for.
-        output_replicas: the output of other nodes' attempts that this node stores.
-        signing_keys: the keys that sign certificates.
+        network: sends Raft messages.
+        registry: the installed task kinds.
+        change_feed: recent task, job and node changes.
+        awaited: notifies waiting clients when their tasks finish.
+        output_replicas: replicas of other nodes' task output.
     """
 
     directory: DataDirectory
@@ -63,13 +62,13 @@ class ServingMember(MemberContext, ServingNode):
 
 
 class MemberService:
-    """The base class of everything that answers calls on a member."""
+    """Base class for a member's RPC handlers."""
 
     def __init__(self, member: ServingMember) -> None:
         self._member = member
 
     async def _execute(self, command: Command, context: Context) -> Reply:
-        """Propose a command, and return its reply. If the command is refused, raise the reason."""
+        """Propose a command and return its reply. A rejection is raised as an error."""
         (reply,) = await self._member.node.propose((command,), timeout=remaining_s(context))
         if isinstance(reply, Rejection):
             raise from_code(reply.code, reply.message, reply.try_)
@@ -82,14 +81,14 @@ Handler = TypeVar("Handler", bound=Callable[[Any, Any, Context], Coroutine[Any, 
 def on_leader(
     *, idempotent: bool = False, unless: Callable[[Any], bool] = lambda _: False
 ) -> Callable[[Handler], Handler]:
-    """Run a handler of a ``MemberService`` only on the leader. Any other member forwards the call to the leader.
+    """Run a ``MemberService`` handler on the leader; other members forward the RPC there.
 
-    The handler runs again if it raises ``NotLeader`` or ``NoLeader`` and this node is then elected again. So it may
-    raise these errors only while it has changed nothing. ``Forwarder.leader_or_forward`` lists the errors of the call.
+    A handler that raises ``NotLeader`` or ``NoLeader`` is rerun if this node is re-elected, so it must raise them only
+    before it has any side effects. See ``Forwarder.leader_or_forward`` for the possible errors.
 
     Args:
-        repeatable: whether the call may be sent again although the leader may have executed it.
-        unless: returns whether any member may answer this request itself, for example a stale read.
+        idempotent: retry even if the leader may already have executed the RPC.
+        unless: a predicate for requests that any member may serve locally, such as stale reads.
     """
 
     def decorate(handler: Handler) -> Handler:

@@ -1,8 +1,7 @@
-"""The rule that submitters and attempts may use only their own tasks. ``raftd.rpc.permissions`` says who may call.
+"""Per-owner access control for submitters and attempts. ``raftd.rpc.permissions`` covers per-method access.
 
-They see the tasks of other owners in lists, and may wait for them. They cannot change them, and get nothing that these
-tasks were given or have produced. The owner of a task never changes and ids are never used again. So a check before a
-command is proposed still holds when the command is applied.
+These *restricted* principals can list and wait for other owners' tasks, but cannot modify them or read their inputs or
+outputs. Owners are immutable and ids are never reused, so a check made before a proposal still holds at apply time.
 """
 
 from __future__ import annotations
@@ -43,27 +42,27 @@ _PUBLIC_FIELDS = {
     ),
     Measured: ("usage",),
 }  # fmt: skip
-"""The fields of other owners' tasks that are shown. Arguments can contain digests, and reasons can quote output."""
+"""The fields visible to other owners. Arguments can contain digests and reasons can quote output, so both are hidden."""
 
 
 def is_restricted() -> bool:
-    """Return whether the caller may use only its own tasks."""
+    """Return whether the caller is restricted to its own tasks."""
     return current_principal().role in _RESTRICTED_ROLES
 
 
 def is_hidden(spec: TaskSpec) -> bool:
-    """Return whether a task with this spec belongs to another owner, and the caller may use only its own."""
+    """Return whether the caller is restricted and the spec belongs to another owner."""
     return is_restricted() and spec.owner != current_principal().owner
 
 
 def redact(task: Task) -> Task:
-    """Return what the caller may see of a task. Make all answers about a task from this record."""
+    """Strip the fields that the caller may not see. Every response about a task must be built from the result."""
     if (
         task.spec.surroundings_digest
         and current_principal().has_name
         and task.spec.owner != current_principal().owner
     ):
-        # With the digest, a viewer could test guesses of a password.
+        # The digest would let a viewer guess a password offline.
         task = replace(task, spec=replace(task.spec, surroundings_digest=""))
     if not is_hidden(task.spec):
         return task
@@ -78,7 +77,7 @@ def redact(task: Task) -> Task:
 
 
 def redact_spec(spec: TaskSpec) -> TaskSpec:
-    """Return what the caller may see of a spec."""
+    """Strip the spec fields that the caller may not see."""
     return TaskSpec(**_public_fields(spec)) if is_hidden(spec) else spec
 
 
@@ -87,9 +86,9 @@ def _public_fields(record: Task | TaskSpec | Attempt | Measured) -> dict[str, An
 
 
 def validate(state: State, name: str) -> Rejection | None:
-    """Return why the caller may not change the task or job ``t5`` or ``j2``, or read its output; None if it may.
+    """Return a rejection if the caller may not modify a task or job (``t5``, ``j2``) or read its output.
 
-    An id that does not exist yet is refused, because another owner may get it. One whose record was deleted is not.
+    Unassigned ids are rejected, because they may go to another owner. Evicted ids are allowed.
     """
     if not is_restricted():
         return None
@@ -114,7 +113,7 @@ def validate(state: State, name: str) -> Rejection | None:
 
 
 async def check(member: ServingMember, name: str, context: Context) -> None:
-    """Raise the ``validate`` of a task or job, if there is one in the latest state."""
+    """Like ``validate``, but confirm a rejection with a linearizable read and raise it."""
     if validate(member.state, name) is not None:
         await member.forwarder.read_barrier(context)
         if (rejection := validate(member.state, name)) is not None:
@@ -122,9 +121,9 @@ async def check(member: ServingMember, name: str, context: Context) -> None:
 
 
 def scope_id(text: str) -> str:
-    """Return a name that the caller has chosen, such as a request id, so that it differs from those of other owners.
+    """Prefix a client-chosen id, such as a request id, with its owner to prevent collisions between owners.
 
-    Idempotent, because both a follower and the leader may do this.
+    Idempotent, because both a forwarding follower and the leader may apply it.
     """
     principal = current_principal()
     if not text or not principal.has_name:
@@ -133,10 +132,10 @@ def scope_id(text: str) -> str:
 
 
 def invitation_for_schedule(state: State, now_ms: int) -> str:
-    """Return the id of the invitation with which the caller's schedules end; empty for the cluster's token.
+    """Return the id of the invitation that bounds the lifetime of the caller's schedules; "" for the cluster token.
 
     Raises:
-        Refused: the caller is a task whose owner may have had an invitation, and has none now.
+        Refused: the caller is a task whose owner may have been invited, but has no valid invitation now.
     """
     principal = current_principal()
     if principal.attempt is None:
@@ -145,16 +144,16 @@ def invitation_for_schedule(state: State, now_ms: int) -> str:
         if invitation.name == principal.owner and invitation.role in SUBMITTING_ROLES:
             return invitation.id
     task = state.tasks.get(principal.attempt.task_id)
-    if task is None or OWNER_SEPARATOR in task.request_id:  # it was not submitted with the cluster's token
+    if task is None or OWNER_SEPARATOR in task.request_id:  # not submitted with the cluster token
         message = f"{principal.user} cannot submit a schedule, because its owner has no invitation"
         raise from_code("refused", message, "submit the schedule from outside of the cluster")
     return ""
 
 
 def assign_owner(submissions: Iterable[pb.Submission]) -> None:
-    """Make the caller the owner of submissions. With the cluster's token, the word of the client counts."""
+    """Make the caller the owner of the submissions. A client with the cluster token may specify any owner."""
     principal = current_principal()
     for submission in submissions if principal.has_name else ():
         submission.owner = principal.owner
-        # Otherwise a caller could keep the tasks of another owner alive, or run its code in their interpreter.
+        # Otherwise a caller could keep another owner's tasks alive, or run code in that owner's interpreter.
         submission.client, submission.program = scope_id(submission.client), scope_id(submission.program)

@@ -1,4 +1,4 @@
-"""A member's answer to the question of the gate: is this caller still allowed? It comes from the applied state."""
+"""Credential verification and revocation checks on a member."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftd.services.member_service import ServingMember
 
 
 class MemberVerifier(CredentialVerifier):
-    """The callers that a member knows."""
+    """Verifies invitations, attempt tokens and workers against the applied state."""
 
     def __init__(self, member: ServingMember) -> None:
         self._member = member
@@ -34,7 +34,7 @@ class MemberVerifier(CredentialVerifier):
 
     async def authenticate_attempt(self, attempt: AttemptId, token: str) -> Principal:
         """See ``CredentialVerifier``."""
-        # Strangers must not cause a wait. So wait only for an attempt that the leader has sent to this node.
+        # Unauthenticated clients must not trigger a read barrier, so wait only for attempts assigned to this node.
         if not self._has_applied(attempt) and self._member.executor.slots.has_token(attempt.token, token):
             await self._member.forwarder.read_barrier(local_context())
         task = self._require_task(attempt)
@@ -46,7 +46,7 @@ class MemberVerifier(CredentialVerifier):
     def check(self, principal: Principal) -> None:
         """See ``CredentialVerifier``."""
         if self._member.state.applied_index < self._committed_at_start and principal.has_name:
-            # A later entry may withdraw the invitation or end the attempt.
+            # An unapplied entry may revoke the invitation or finish the attempt.
             raise NoLeader(f"{self._member.local.name} still reads its log", try_="ask another node")
         if principal.attempt is not None:
             self._require_task(principal.attempt)
@@ -61,7 +61,7 @@ class MemberVerifier(CredentialVerifier):
             self._require_invitation(principal.invitation, principal.user, principal.invited_index)
 
     def _check_worker(self, worker: Principal) -> None:
-        """Refuse a worker that is locked out. ``StoreRemoved`` ends its process, so an old state must not cause it."""
+        """Reject a locked-out worker. ``StoreRemoved`` terminates the worker, so stale state must never trigger it."""
         state = self._member.state
         if not worker.invitation:
             raise Unauthenticated(
@@ -73,7 +73,7 @@ class MemberVerifier(CredentialVerifier):
         node = state.nodes.get(worker.node)
         if node is not None and node.store_id != worker.store_id:
             node = None
-        # Use the time of the state, not the clock: the worker may have registered in an entry that is not applied yet.
+        # Use the state's time, not the clock: the worker may have registered in an unapplied entry.
         if state.admits(worker.invitation, node, state.cluster_time_ms):
             if node is None or not node.is_locked_out:
                 return
@@ -85,27 +85,27 @@ class MemberVerifier(CredentialVerifier):
         raise from_code(rejection.code, rejection.message, rejection.try_)
 
     def _require_invitation(self, id_: str, name: str, index: int) -> Invitation:
-        """Return an invitation that has not ended. It was made at this index of the log, or earlier."""
+        """Return a valid invitation, or raise. It was created at or before log index ``index``."""
         state = self._member.state
         if state.invitations is not self._indexed:
             self._indexed, self._by_id = state.invitations, {entry.id: entry for entry in state.invitations}
         invitation = self._by_id.get(id_)
         if invitation is None and state.applied_index < index:
-            # Do not wait for the log here: a stranger can make up a token with any index.
+            # Do not wait for the log: anyone can forge a token with an arbitrary index.
             self._require_leader(f"the invitation {name}")
         if invitation is None or invitation.withdrawn:
             raise _revoked_error(name)
-        # A token for workers allows only ``Join``, which accepts an expired one for the workers that it has admitted.
+        # A worker token permits only ``Join``, which accepts an expired token from previously admitted workers.
         if invitation.role != WORKER and not invitation.is_valid(self._member.cluster_clock.now_ms()):
             raise _revoked_error(name)
         return invitation
 
     def _require_task(self, attempt: AttemptId) -> Task:
-        """Return the task of an attempt that has not ended, on a node that is not locked out."""
+        """Return the attempt's task. Raise if the attempt has finished or its node is locked out."""
         state = self._member.state
         task = state.tasks.get(attempt.task_id)
         if task is not None and task.current is not None and task.current.token == attempt.token:
-            # The attempt goes on until its lease ends, which can take minutes. Its node has the token.
+            # A removed node still holds the token, and the attempt's lease can take minutes to expire.
             if state.is_removed(state.nodes[task.current.node]):
                 raise invalid_attempt_token(attempt)
             return task
@@ -118,7 +118,7 @@ class MemberVerifier(CredentialVerifier):
         return attempt.token <= FencingToken(state.epoch, state.token_counter)
 
     def _require_leader(self, subject: str) -> None:
-        """Send the caller to another node, unless this node leads and so has applied all that a caller can know."""
+        """Redirect the caller unless this node is the leader, whose state covers everything a caller can know."""
         if not self._member.node.is_leader:
             raise NoLeader(f"{self._member.local.name} does not know {subject} yet", try_="ask the leader")
 

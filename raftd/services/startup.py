@@ -1,4 +1,4 @@
-"""What a node answers while it asks the other members about earlier starts of its store."""
+"""The minimal server that a node runs during its startup rollback check (``raftd.app.rollback_check``)."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from raftd.transport.partitions import FaultTable
 
 
 class StartupServer(Ports):
-    """Answers which starts of other stores this node knows. It refuses all other calls, so that callers try again.
+    """Serves ``GetLatestStart``, and rejects all other RPCs with a retryable error.
 
     Args:
-        latest: returns the latest start of a store that this node knows.
-        members: returns the members of the cluster that this node knows.
-        removed: the stores that this node knows to be removed.
-        refusal: returns the error for all other calls: why this node waits.
+        latest_start: returns a store's latest known start.
+        members: returns the known members.
+        removed: the stores known to be removed.
+        make_error: builds the error for other RPCs, which explains what this node is waiting for.
 
     Raises:
-        ConfigError: the port is in use, or the address does not belong to this machine.
+        ConfigError: the port is in use, or the address is not local.
 
     Attributes:
-        reached_self: whether a call with this node's own store id has arrived. If the address of this node
-            leads to another process, there is none.
+        reached_self: whether an RPC from this node's own store has arrived. Stays false if the node's address routes to
+            another process.
     """
 
     def __init__(
@@ -65,11 +65,11 @@ class StartupServer(Ports):
         )
 
     def name_of(self, store_id: int) -> str:
-        """See ``Stores``."""
+        """See ``StoreDirectory``."""
         return next((member.name for member in self._members() if member.store_id == store_id), "")
 
     def is_removed(self, store_id: int) -> bool:
-        """See ``Stores``."""
+        """See ``StoreDirectory``."""
         return store_id in self._removed
 
     async def _get_latest_start(self, request: bytes, context: Context) -> bytes:

@@ -1,6 +1,6 @@
-"""The services of a worker: the output of its attempts, and its identity.
+"""A worker's gRPC services: its local attempts, their output, and its identity.
 
-A worker has no log. It refuses every other call and names the leader.
+A worker has no log, so it redirects all other RPCs to the leader.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from raftd.wire.proto_mapper import parse_id
 
 @rpc_handler
 async def _reject(self: Any, request: Any, context: Context) -> Any:
-    """Refuse a call. gRPC also accepts a coroutine as the handler of a streaming method."""
+    """Reject an RPC. gRPC accepts a coroutine as the handler for streaming methods, too."""
     raise self._redirect_error()
 
 
 def _rejecting_base(*services: type) -> Any:
-    """Return a base class that refuses all calls of these services, including calls that are added to them later."""
+    """Build a base class that rejects every method of these services, including any added in the future."""
     methods = [name for service in services for name in vars(service) if not name.startswith("_")]
     return type("Rejecting", services, dict.fromkeys(methods, _reject))
 
@@ -43,8 +43,8 @@ def _rejecting_base(*services: type) -> Any:
 _RejectingServices = _rejecting_base(SchedulerServicer, AdminServicer, BlobsServicer)
 
 
-class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices):  # type: ignore[misc,valid-type]  # made at runtime
-    """All services of a worker. ``members`` knows the members and the leader; ``renew`` gets a new certificate."""
+class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices):  # type: ignore[misc,valid-type]  # dynamic base class
+    """Implements all services on a worker. ``renew`` obtains a new certificate."""
 
     def __init__(
         self, node: ServingNode, members: LeaderDiscovery, renew: Callable[[], Awaitable[None]]
@@ -55,7 +55,7 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
         self._renew = renew
 
     async def authenticate_attempt(self, attempt: AttemptId, token: str) -> Principal:
-        """See ``CredentialVerifier``. A worker does not know the owners of tasks."""
+        """See ``CredentialVerifier``. Workers do not know task owners."""
         if not self._node.executor.slots.has_token(attempt.token, token):
             raise invalid_attempt_token(attempt)
         return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", attempt=attempt)
@@ -74,14 +74,14 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
     async def EndInterpreters(
         self, request: pb.EndInterpretersRequest, context: Context
     ) -> pb.EndInterpretersResponse:
-        """Let the idle interpreters of a program on this node exit. Clients must ask a member."""
+        """Shut down a program's idle interpreters on this node. Clients must go through a member."""
         self._reject_if_restricted()
         if not was_forwarded(context):
             raise self._redirect_error()
         return pb.EndInterpretersResponse(has_more=self._executor.end_interpreters(request.program))
 
     def _redirect_error(self) -> NotLeader:
-        """Return the error for a call that only a member can answer."""
+        """Build the error for an RPC that only members serve."""
         leader, address = self._members.leader() or ("", "")
         return NotLeader(
             f"{self._node.local.name} is a worker and has no log",
@@ -92,10 +92,10 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
 
     @rpc_handler
     async def Logs(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
-        """Yield the output of an attempt that ran here. The request must contain the attempt's number."""
+        """Stream a local attempt's output. The request must specify the attempt number."""
         self._reject_if_restricted()
         if not request.attempt:
-            # The client wants the last attempt. Only members know which one that is.
+            # Only members know which attempt is the latest.
             raise self._redirect_error()
         output = self._node.executor.logs.open(parse_id(request.task_id, "t"), request.attempt)
         async for response in serve_logs(output, self._node.local.name, request.attempt, request):
@@ -106,7 +106,7 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
     async def NodeInfo(
         self, request: admin_pb2.NodeInfoRequest, context: Context
     ) -> admin_pb2.NodeInfoResponse:
-        """Return what this worker knows about itself."""
+        """Return this worker's status."""
         info, members = self._node.node_info(), self._members
         info.role = info.membership = "worker"
         info.leader, info.term = members.leader_name, members.term
@@ -118,7 +118,7 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
     async def UpdateKeys(
         self, request: admin_pb2.UpdateKeysRequest, context: Context
     ) -> admin_pb2.UpdateKeysResponse:
-        """Get the present signing keys and a new certificate from a member; see admin.proto."""
+        """Fetch the current CA bundle and a new certificate from a member; see admin.proto."""
         local = self._node.local
         if local.tls.trusted != request.certificates:
             await self._renew()
@@ -128,7 +128,7 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
 
     @rpc_handler
     async def Members(self, request: admin_pb2.MembersRequest, context: Context) -> admin_pb2.MembersResponse:
-        """Return the members that this worker knows."""
+        """Return the members known to this worker."""
         return admin_pb2.MembersResponse(
             members=[
                 admin_pb2.Member(

@@ -1,4 +1,4 @@
-"""Invitations on a member: make and withdraw them, and let new workers join."""
+"""Creating and revoking invitations, and issuing certificates to workers."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from raftd.transport.channels import hex_id
 
 
 class InvitationMixin(MemberService):
-    """The calls of the Admin service that concern invitations."""
+    """The Admin service's invitation RPCs."""
 
     @rpc_handler
     @on_leader()
     async def Invite(self, request: pb.InviteRequest, context: Context) -> pb.InviteResponse:
-        """Make a token for a person or for workers; see admin.proto."""
+        """Create an invitation token for a user or for workers; see admin.proto."""
         if request.role not in INVITED_ROLES:
             raise InvalidRequest(f"{request.role!r} is not a role", try_=f"one of {', '.join(INVITED_ROLES)}")
         secret = InvitationToken.make_secret(request.role, check_name("the name", request.name))
@@ -37,7 +37,7 @@ class InvitationMixin(MemberService):
     @rpc_handler
     @on_leader()
     async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
-        """Withdraw such a token; see admin.proto."""
+        """Revoke an invitation; see admin.proto."""
         command = Uninvite(request.name, current_principal().user, request.now)
         reply = await self._execute(command, context)
         assert isinstance(reply, Uninvited)
@@ -47,7 +47,7 @@ class InvitationMixin(MemberService):
     async def GetInvitations(
         self, request: pb.GetInvitationsRequest, context: Context
     ) -> pb.GetInvitationsResponse:
-        """Return the invitations that are valid or still have workers."""
+        """List the invitations that are valid or still have workers."""
         await self._member.forwarder.read_barrier(context)
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
         rows = {
@@ -66,12 +66,13 @@ class InvitationMixin(MemberService):
 
     @rpc_handler
     async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
-        """Return what a new worker needs for its calls to other nodes. Only here does it get any credentials.
+        """Issue or renew a worker's certificate.
 
-        It gets only a certificate, and no token or key with which it could make the calls of others.
+        This is the only credential that members issue to a worker. It never receives a token or key that would let it
+        impersonate others.
         """
-        # The store id depends on the key, so a worker cannot choose it. Still never sign for the store of a member: the
-        # worker could then answer in its place.
+        # Defense in depth: a worker cannot choose its store id, which is derived from its key. Still, never certify a
+        # member's store, since the worker could then impersonate that member.
         store_id = derive_store_id(request.public_key)
         if member := self._member.members.name_of(store_id):
             raise NameTaken(
@@ -87,11 +88,11 @@ class InvitationMixin(MemberService):
                 f"{principal.node} can renew only the certificate of its own store",
                 try_="start a further worker with a join file: raftd run --join-file FILE",
             )
-        # A removed member can make any certificate with the old key. It does not have the token of the invitation.
+        # A removed member can forge any certificate with the old key, but does not have the invitation token.
         if principal.key and principal.key != self._member.local.tls.keys[0]:
             _check_token(principal, request.token)
         if not self._admits(principal, store_id):
-            await self._member.forwarder.read_barrier(context)  # this node may lack the record of the worker
+            await self._member.forwarder.read_barrier(context)  # the worker's record may not be applied yet
             if not self._admits(principal, store_id):
                 raise Unauthenticated(
                     "the invitation has ended, and admits no new workers",
@@ -110,7 +111,7 @@ class InvitationMixin(MemberService):
 
 
 def _check_token(worker: Principal, text: str) -> None:
-    """Refuse a worker unless this is the token of its invitation, which may have ended."""
+    """Raise unless ``text`` is the token of the worker's invitation, which need not still be valid."""
     token = InvitationToken.read(text.encode())
     if token is None or token.invitation != worker.invitation:
         raise Unauthenticated(

@@ -1,9 +1,9 @@
-"""Replaces the signing key and the cluster's token while the cluster runs (``raftd.scheduler.rules.key_rotation``).
+"""Online rotation of the signing key and the cluster token (``raftd.scheduler.rules.key_rotation``).
 
-Each call of ``RenewKey`` asks the nodes, and takes at most one step. The log has all that the next call needs, so
-another leader or another command can continue at any time.
+Each ``RenewKey`` RPC updates the nodes and advances the rotation by at most one step. All progress is in the log, so a
+new leader or a later command can resume at any point.
 
-The leader sends the new key to the addresses of the members. No call returns it: a removed member could make that call.
+The leader pushes the new key to the members' addresses. No RPC returns the key, because a removed member could call it.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ log = logging.getLogger(__name__)
 UPDATE_KEYS = "/raftd.v1.Admin/UpdateKeys"
 UPDATE_TIMEOUT_S = 5.0
 MAX_CONCURRENT_UPDATES = 32
-"""How many nodes the leader asks at the same time. A thousand new connections at once would delay its heartbeats."""
+"""Limits the fan-out. Opening a thousand connections concurrently would delay the leader's heartbeats."""
 
 _MEMBER_HINT = "start it, or: raftctl node remove {}"
 _WORKER_HINT = "stop it, or: raftctl node remove {} --force"
 
 
 class KeyRotationMixin(MemberService):
-    """The calls of the Admin service that replace the signing key."""
+    """The Admin service's key rotation RPCs."""
 
     @rpc_handler
     @on_leader(idempotent=True)
     async def RenewKey(self, request: pb.RenewKeyRequest, context: Context) -> pb.RenewKeyResponse:
-        """Take the next step if all nodes and the caller have taken the present one; see admin.proto."""
+        """Advance the rotation if all nodes and the caller have completed the current step; see admin.proto."""
         member, keyring = self._member, self._member.signing_keys
         await member.forwarder.read_barrier(context)
         keyring.update()
         keys, missing = member.state.keys, {}
-        # An earlier leader may have failed before it gave its new key to this one. That key has signed nothing yet.
+        # Start over if a previous leader failed before sending its new key here. That key has signed nothing yet.
         if keys.new not in keyring.active.keys if keys.new else not request.certificates:
             await self._start_rotation(keys, context)
         elif keys.new:
@@ -73,13 +73,13 @@ class KeyRotationMixin(MemberService):
         keyring.update(new)
 
     async def _distribute(self) -> dict[str, str]:
-        """Tell the nodes to take the present step. Return the names of those that have not, and why."""
+        """Push the current step to all nodes. Return the failure reasons by node name."""
         member, active = self._member, self._member.signing_keys.active
         keys = member.state.keys
         request = pb.UpdateKeysRequest(
             certificates=active.certificate, keys=b"" if keys.trusted[0] == keys.new else active.key
         )
-        # Members come first, because a worker gets its certificate from any of them.
+        # Update the members first, because a worker may renew its certificate with any of them.
         if missing := await self._push(member.members.remotes(), request, _MEMBER_HINT):
             return missing
         workers = [
@@ -104,7 +104,7 @@ class KeyRotationMixin(MemberService):
                     )
                     acked.add(node.store_id)
                 except RaftdError as error:
-                    # An operator must not be told to type what a worker suggests.
+                    # Workers are untrusted: never relay their hints as commands for an operator to run.
                     hint = error.try_ if self._member.members.name_of(node.store_id) else ""
                     missing[node.name] = f"{error.message} (try: {hint or default_hint.format(node.name)})"
 
@@ -113,7 +113,7 @@ class KeyRotationMixin(MemberService):
 
     @rpc_handler
     async def UpdateKeys(self, request: pb.UpdateKeysRequest, context: Context) -> pb.UpdateKeysResponse:
-        """Take the present step, with the new key in the request; see admin.proto."""
+        """Apply the current rotation step, using the new key in the request; see admin.proto."""
         member, keyring = self._member, self._member.signing_keys
         await member.forwarder.read_barrier(context)
         received = Signer(request.keys, request.certificates if request.keys else b"")

@@ -1,6 +1,6 @@
-"""What clients see of the Raft algorithm on one node: its latest events, and the end of its log.
+"""Raft introspection: a node's recent events and the tail of its log.
 
-A node answers from its own memory. So this also works for a node that is cut off from the others.
+Both are served from local memory, so they remain available on a partitioned node.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ MAX_ENTRIES = 500
 
 
 class RaftInspectionMixin(MemberService):
-    """The calls of the Admin service that show Raft."""
+    """The Admin service's Raft inspection RPCs."""
 
     @rpc_handler
     async def WatchRaft(
         self, request: pb.WatchRaftRequest, context: Context
     ) -> AsyncIterator[pb.WatchRaftResponse]:
-        """Yield all events that are kept, and then new ones if the client wants to follow."""
+        """Stream the retained events and, with ``follow``, new ones as they occur."""
         events, number = self._member.raft_events, 0
         while True:
             batch = events.after(number)
@@ -53,7 +53,7 @@ class RaftInspectionMixin(MemberService):
 
     @rpc_handler
     async def ReadLog(self, request: pb.ReadLogRequest, context: Context) -> pb.ReadLogResponse:
-        """Return the last entries of the log."""
+        """Return the tail of the log."""
         entries = self._member.node.last_entries(min(request.entry_count, MAX_ENTRIES))
         status = self._member.node.status()
         describe = (lambda _: "") if request.only_terms else summarize_entry

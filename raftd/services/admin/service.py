@@ -1,6 +1,6 @@
-"""The Admin service of a member: its identity and status, the membership, the leadership, nodes and settings.
+"""The Admin service: node status, membership, leadership, node management, settings and backups.
 
-A node answers questions about itself, so this works without a leader. Changes are forwarded to the leader.
+Queries about the local node work without a leader. Writes are forwarded to the leader.
 """
 
 from __future__ import annotations
@@ -44,18 +44,17 @@ from raftd.transport.member_client import NODE_INFO
 log = logging.getLogger(__name__)
 
 HEARTBEAT_S = 5.0
-"""While a node prepares the next piece of a backup, it sends an empty one this often. Before it sends a large result,
-it may have to fetch and verify gigabytes, and the client would give up."""
+"""Interval between empty keepalive messages in a backup stream. Producing the next chunk can require fetching and verifying gigabytes, during which the client would otherwise time out."""
 
 _ELIGIBILITY = {eligibility.name.lower(): eligibility for eligibility in Eligibility}
 
 
 class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, AdminServicer):
-    """Serves operators on one member."""
+    """A member's implementation of the Admin service."""
 
     @rpc_handler
     async def NodeInfo(self, request: pb.NodeInfoRequest, context: Context) -> pb.NodeInfoResponse:
-        """Return what this node knows about itself, or what the node in ``NODE_KEY`` knows."""
+        """Return the status of this node, or of the node named by the ``NODE_KEY`` metadata."""
         member = self._member
         if name := str(dict(context.invocation_metadata() or ()).get(NODE_KEY, "")):
             return await self._proxy_node_info(name, context)
@@ -88,7 +87,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         return info
 
     async def _proxy_node_info(self, name: str, context: Context) -> pb.NodeInfoResponse:
-        """Ask a worker for a client. Clients send their tokens only to members: a worker could use such a token."""
+        """Query a worker on a client's behalf. Clients never send tokens to workers, which could replay them."""
         node = self._member.members.node(name)
         if node is None:
             raise NodeNotFound(f"there is no node {name!r}", try_="raftctl node list")
@@ -123,7 +122,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         ]
 
     def _name(self, store_id: int) -> str:
-        """Return the name of a member, or the id of a store that is not a member."""
+        """Return a member's name, or the hex id of any other store."""
         return self._member.members.name_of(store_id) or (hex_id(store_id) if store_id else "")
 
     @rpc_handler
@@ -154,7 +153,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     async def WatchMembers(
         self, request: pb.WatchMembersRequest, context: Context
     ) -> AsyncIterator[pb.WatchMembersResponse]:
-        """Yield the leader and the members, now and after every change; see admin.proto."""
+        """Stream the leader and the members, initially and on every change; see admin.proto."""
         node, previous = self._member.node, None
         while True:
             leader = self._member.members.by_store_id(node.leader)
@@ -163,7 +162,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
                 response.leader, response.leader_address = leader.name, leader.address
                 response.term = node.status().term
             if response == previous:
-                await node.leader_changed()  # this also returns when the members have changed
+                await node.leader_changed()  # also wakes on membership changes
             else:
                 yield (previous := response)
 
@@ -189,7 +188,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     async def PromoteMember(
         self, request: pb.PromoteMemberRequest, context: Context
     ) -> pb.PromoteMemberResponse:
-        """Make a learner a voter as soon as it has caught up; see admin.proto."""
+        """Promote a learner to voter once it has caught up; see admin.proto."""
         index = await self._member.membership.promote(
             request.name, force=request.force, timeout=remaining_s(context), by=current_principal().user
         )
@@ -214,7 +213,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     async def CheckDeparture(
         self, request: pb.CheckDepartureRequest, context: Context
     ) -> pb.CheckDepartureResponse:
-        """Verify and copy the blobs of a member that will leave, or that has left; see admin.proto."""
+        """Verify and re-replicate the blobs of a decommissioning or removed member; see admin.proto."""
         if max(len(request.name), len(request.successor)) > MAX_NAME_CHARS:
             raise InvalidRequest(f"the name of a node has at most {MAX_NAME_CHARS} characters")
         wait_s = min(1.0, remaining_s(context) / 2)
@@ -230,7 +229,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     async def TransferLeadership(
         self, request: pb.TransferLeadershipRequest, context: Context
     ) -> pb.TransferLeadershipResponse:
-        """Transfer the leadership; see admin.proto."""
+        """Transfer leadership; see admin.proto."""
         leader, term = await self._member.membership.transfer(request.target, timeout=remaining_s(context))
         return pb.TransferLeadershipResponse(leader=leader, term=term)
 
@@ -239,7 +238,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     async def SetEligibility(
         self, request: pb.SetEligibilityRequest, context: Context
     ) -> pb.SetEligibilityResponse:
-        """Cordon a node, drain it, or make it ready again; see admin.proto."""
+        """Cordon, drain or uncordon a node; see admin.proto."""
         eligibility = _ELIGIBILITY.get(request.eligibility)
         if eligibility is None:
             raise InvalidRequest(
@@ -256,11 +255,11 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     @rpc_handler
     @on_leader()
     async def SetLabels(self, request: pb.SetLabelsRequest, context: Context) -> pb.SetLabelsResponse:
-        """Set and remove labels of a node; see admin.proto."""
+        """Set and remove node labels; see admin.proto."""
         labels, removed = tuple(sorted(request.set.items())), tuple(sorted(request.remove))
         await self._execute(SetLabels(request.node, labels, removed, current_principal().user), context)
         state = self._member.state
-        node = state.nodes.get(request.node)  # its record may have been deleted in the meantime
+        node = state.nodes.get(request.node)  # may have been deleted concurrently
         return pb.SetLabelsResponse(
             index=state.applied_index, labels={} if node is None else dict(node.all_labels)
         )
@@ -268,21 +267,21 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     @rpc_handler
     @on_leader()
     async def DeclareDead(self, request: pb.DeclareDeadRequest, context: Context) -> pb.DeclareDeadResponse:
-        """Start the tasks of an unreachable node elsewhere at once; see admin.proto."""
+        """Reassign an unreachable node's tasks immediately; see admin.proto."""
         await self._execute(DeclareDead(request.node, current_principal().user), context)
         return pb.DeclareDeadResponse(index=self._member.state.applied_index)
 
     @rpc_handler
     @on_leader()
     async def ForgetNode(self, request: pb.ForgetNodeRequest, context: Context) -> pb.ForgetNodeResponse:
-        """Delete the record of a worker that will not come back; see admin.proto."""
+        """Delete the record of a worker that is permanently gone; see admin.proto."""
         await self._execute(ForgetNode(request.node, current_principal().user, request.force), context)
         return pb.ForgetNodeResponse(index=self._member.state.applied_index)
 
     @rpc_handler
     @on_leader()
     async def SetSettings(self, request: pb.SetSettingsRequest, context: Context) -> pb.SetSettingsResponse:
-        """Change all named settings, or none of them if one is refused; see admin.proto."""
+        """Update settings atomically; see admin.proto."""
         if not request.changes:
             raise InvalidRequest(
                 "the request contains no settings", try_=f"the settings are: {', '.join(SETTING_RANGES)}"
@@ -320,7 +319,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     async def RecordBackup(
         self, request: pb.RecordBackupRequest, context: Context
     ) -> pb.RecordBackupResponse:
-        """Record in the events that the caller makes a backup."""
+        """Record a cluster event for the caller's backup."""
         return await self._record_backup(request, context)
 
     @on_leader(idempotent=True)
@@ -334,13 +333,13 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
 
     @rpc_handler
     async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
-        """Send a backup of the cluster; see admin.proto."""
+        """Stream a cluster backup; see admin.proto."""
         frame_size, now_s = AdaptiveFrameSize(), asyncio.get_running_loop().time
         async with aclosing(self._backup(request)) as chunks, aclosing(_with_heartbeats(chunks)) as stream:
             async for data in stream:
                 if not data:
                     yield pb.BackupResponse()
-                # The client limits the time for each message, so a slow link needs small ones.
+                # The client's timeout is per message, so slow links need small frames.
                 chunk = io.BytesIO(data)
                 while frame := chunk.read(frame_size.frame_bytes(now_s())):
                     yield pb.BackupResponse(data=frame)
@@ -348,10 +347,10 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
 
     async def _backup(self, request: pb.BackupRequest) -> AsyncGenerator[bytes, None]:
         try:
-            # Record it first. Otherwise a caller could end the call just before the last piece, and leave no event.
+            # Record the event first, or a caller could avoid it by cancelling just before the last chunk.
             await self._record_backup(pb.RecordBackupRequest(node=self._member.local.name), local_context())
         except RaftdError as error:
-            # A backup is needed most when the log cannot grow, for example because the disks are full.
+            # Continue anyway: backups matter most when the log cannot grow, for example on full disks.
             log.warning("failed to record the backup event for %r: %s", current_principal().user, error)
         archive = self._member.backups.create(
             allow_missing=request.allow_missing, without_results=request.without_results
@@ -362,7 +361,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
 
 
 async def _with_heartbeats(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-    """Yield the pieces, and an empty one after each ``HEARTBEAT_S`` without any."""
+    """Yield the chunks, inserting an empty one after every ``HEARTBEAT_S`` of inactivity."""
     while True:
         pending = asyncio.ensure_future(anext(chunks, None))
         try:
@@ -372,7 +371,7 @@ async def _with_heartbeats(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerato
                     yield b""
         finally:
             if not pending.done():
-                # The client is gone. The caller can close ``chunks`` only when no task waits for them.
+                # The client disconnected. ``chunks`` cannot be closed while a task is still awaiting it.
                 pending.cancel()
                 await asyncio.wait((pending,))
         chunk = pending.result()

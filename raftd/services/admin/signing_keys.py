@@ -1,7 +1,7 @@
-"""The signing keys of a member: it signs certificates with them, and replaces them as the log says.
+"""A member's keyring: it issues certificates and follows the key rotations in the log.
 
-Each member has the key in its join file, and a removed member keeps its file. ``raftd.services.admin.key_rotation`` replaces the
-key. The log never contains a key, and a member accepts only keys whose fingerprints are in the log.
+Every member's join file contains the signing key, and a removed member keeps its file; ``key_rotation`` replaces the
+key. The log holds only fingerprints, never keys, and a member accepts only keys that match them.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 def create_identity(config: NodeConfig, signer: Signer, subject: CertificateSubject) -> bytes:
-    """Return a new private key for a member, and its certificate, in one PEM text."""
+    """Generate a member's private key and certificate, as one PEM bundle."""
     key = create_key()
     return key + _issue(config, signer, public_key(key), subject)
 
@@ -47,17 +47,17 @@ def _issue(config: NodeConfig, signer: Signer, public: bytes, subject: Certifica
 
 
 class SigningKeys:
-    """The signing keys of this member.
+    """This member's signing keys.
 
-    The keys are in memory, and the join file keeps them for the next start. So the member goes on working if its file
-    is deleted, or if another file is copied over it.
+    The keys are held in memory and persisted to the join file for the next start. A running member is therefore
+    unaffected if the file is deleted or overwritten.
 
     Args:
-        joined: the contents of the join file when this member started.
+        join_info: the join file's contents at startup.
 
     Attributes:
-        used: the keys that this member uses now.
-        informed: the stores that are known to use these keys, too. A node never goes back to an earlier step.
+        active: the keys in use.
+        acked: the stores known to use the same keys. A node never reverts to an earlier rotation step.
     """
 
     def __init__(self, member: MemberContext, join_info: join_file.JoinFile) -> None:
@@ -70,14 +70,14 @@ class SigningKeys:
         member.applier.on_restored(self._on_applied)
 
     def sign_worker(self, public: bytes, invitation: str) -> bytes:
-        """Return a certificate for the worker that has this public key, and the invitation with this id."""
+        """Issue a worker certificate for a public key and an invitation id."""
         subject = CertificateSubject(
             derive_store_id(public), None, invitation, self._member.state.applied_index
         )
         return _issue(self._member.config, self.active, public, subject)
 
     async def renew_identity(self) -> None:
-        """Give this member a new certificate."""
+        """Renew this member's certificate."""
         self._member.local.tls.renew(create_identity(self._member.config, self.active, self._subject))
 
     def _on_applied(self, *_: object) -> None:
@@ -89,22 +89,22 @@ class SigningKeys:
                 log.warning("%s; try: %s", error.message, error.try_)
 
     def update(self, *received: Signer) -> None:
-        """Use the keys that the log names, if this member has them or has just received them.
+        """Switch to the keys that the log specifies, if they are available locally or in ``received``.
 
         Raises:
-            ConfigError: the join file cannot be read or written, or is not that of this member any more.
-            StorageFailed: the data directory cannot be written.
+            ConfigError: the join file is unreadable or unwritable, or no longer belongs to this member.
+            StorageFailed: the data directory is unwritable.
         """
         config, local = self._member.config, self._member.local
         keys = select_keys(self._member.state.keys.trusted, self.active, *received)
         if len(keys.keys) == 1 and tuple(keys.keys) == self._member.state.keys.trusted:
-            # An operator may have copied the new key into the join file, and left the old token there.
+            # An operator may have copied the new key into the join file without updating the token.
             local.tokens[key_id(keys.certificate)] = keys.token
         if keys == self.active:
             return
-        # Store the keys first: after its next start, this member must not be at an earlier step than it has reported.
+        # Persist first: a restart must not undo a step that this member has acknowledged.
         self._persist(keys)
-        write_trusted(RealFileSystem(), str(config.data_dir), keys.certificate)  # for the programs of tasks
+        write_trusted(RealFileSystem(), str(config.data_dir), keys.certificate)  # read by task processes
         local.tls.renew(create_identity(config, keys, self._subject), keys.certificate)
         for key in keys.keys.values():
             local.tokens.setdefault(key_id(key.certificate), key.token)
@@ -119,7 +119,7 @@ class SigningKeys:
                 f"cluster {content.cluster} ({content.cluster_id}), not to {ours.name} of {ours.cluster_id}",
                 try_=f"put the right file back. If it is lost: raftctl node replace {ours.name}",
             )
-        # The file gets the new token only when the new key signs, because then all members accept this token.
+        # Write the new token only once the new key signs; by then, all members accept it.
         token = self._member.local.tokens.get(key_id(pem_blocks(keys.certificate)[0]), keys.token)
         updated = replace(
             content,

@@ -1,4 +1,4 @@
-"""Attach: the leader's end of the stream to one executor. ``raftd.leader.attach.manager`` handles the messages."""
+"""The leader's side of an executor's Attach stream. ``raftd.leader.attach.manager`` handles the messages."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from raftd.wire.stream import respond
 async def serve_executor(
     member: ServingMember, requests: AsyncIterator[pb.AttachUp], context: Context
 ) -> None:
-    """Serve one stream until it ends; see docs/internals/attach.md.
+    """Serve one stream until it closes; see docs/internals/attach.md.
 
-    Both ends rely on every message. So a simulated cut of the network never drops single ones: it ends the stream.
+    The protocol assumes reliable delivery, so an injected partition breaks the stream instead of dropping messages.
     """
     peer = current_principal()
     partition_message = f"the network between {peer.node} and the leader is cut"
@@ -36,7 +36,7 @@ async def serve_executor(
                 and request.hello.role != "worker"
             ):
                 raise InvalidRequest(f"{peer.node} has the certificate of a worker, but claims another role")
-            if len(request.ended) > MAX_PER_MESSAGE:  # to convert 100,000 of them would block the leader
+            if len(request.ended) > MAX_PER_MESSAGE:  # decoding 100,000 results would stall the leader
                 raise InvalidRequest(f"{peer.node} reports more than {MAX_PER_MESSAGE} ends in one message")
             yield decode_up(request, peer.node, peer.store_id)
 

@@ -1,6 +1,6 @@
-"""The compact list of all attempts, for clients that show the history of a cluster.
+"""The ``ListAttempts`` RPC: a columnar export of all attempts, for clients that display cluster history.
 
-It is made from a frozen copy of the tasks, in small steps, so that the node can do other work in between.
+It iterates over a frozen view of the task table and yields to the event loop between chunks.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ _COLUMNS = (
     "task_ids", "numbers", "nodes", "slots", "started_at_ms", "ended_at_ms", "outcomes", "job_ids",
     "array_indexes", "names",
 )  # fmt: skip
-"""The columns of ``ListAttemptsResponse``, in the order of the values in a row."""
+"""The columns of ``ListAttemptsResponse``, in row order."""
 
 
 async def list_attempts(state: State) -> AsyncIterator[pb.ListAttemptsResponse]:
-    """Yield all attempts that have begun on a slot, in the order of their tasks."""
+    """Stream all started attempts in task order."""
     rows, next_index = _BatchBuilder(state.dates), state.applied_index + 1
     for chunk in state.tasks.freeze():
         for record in chunk.values():
@@ -38,31 +38,27 @@ async def list_attempts(state: State) -> AsyncIterator[pb.ListAttemptsResponse]:
 
 
 class _BatchBuilder:
-    """Collects the attempts for the next message.
-
-    Args:
-        dates: converts cluster time to dates.
-    """
+    """Accumulates rows for the next response. ``dates`` converts cluster time to wall-clock time."""
 
     def __init__(self, dates: Dates) -> None:
         self._dates = dates
         self._rows: list[tuple[int, ...]] = []
         self._strings: dict[str, int] = {}
-        """The positions of all texts in the list that the client collects."""
+        """Maps each string to its index in the string table, which the client builds incrementally."""
         self._sent_count = 0
 
     def __len__(self) -> int:
         return len(self._rows)
 
     def flush(self, next_index: int) -> pb.ListAttemptsResponse:
-        """Return the message, and begin the next one."""
+        """Return the accumulated rows as a response and start a new batch."""
         columns = dict(zip(_COLUMNS, zip(*self._rows, strict=True), strict=False))
         new_texts = list(self._strings)[self._sent_count :]
         self._rows, self._sent_count = [], len(self._strings)
         return pb.ListAttemptsResponse(**columns, new_texts=new_texts, next_index=next_index)
 
     def add(self, task: Task, attempt: Attempt) -> None:
-        """Add an attempt, unless it never began: it may still wait for its slot, or was withdrawn."""
+        """Add an attempt, unless it never started because it is still prefetched or was retracted."""
         started_ms, ended_ms = attempt.started_at_ms or attempt.occupied_at_ms, attempt.ended_at_ms
         if not started_ms:
             return
@@ -74,7 +70,7 @@ class _BatchBuilder:
                 attempt.number,
                 strings.setdefault(attempt.node, len(strings)),
                 attempt.slot,
-                # Compute the start from the end. So the duration is right even if the clocks of two leaders differ.
+                # Derive the start from the end, so that clock skew between leaders cannot distort the duration.
                 ended_at_ms - (ended_ms - started_ms) if ended_ms else date_ms(started_ms),
                 ended_at_ms,
                 attempt.outcome or 0,

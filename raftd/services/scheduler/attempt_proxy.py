@@ -1,4 +1,4 @@
-"""Passes calls about an attempt on to the node that runs it. Only members can do this."""
+"""Proxies per-attempt RPCs from a member to the node that runs the attempt."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from raftd.wire.proto_mapper import parse_id
 SERVICE = "/raftd.v1.Scheduler/"
 
 _FANOUT_S = 0.5
-"""How long ``EndInterpreters`` waits for other nodes. If it took much longer, the client would ask another member."""
+"""The per-node timeout for ``EndInterpreters``. If it were much longer, the client would fail over to another member."""
 
 
 class AttemptProxyMixin(LocalAttemptMixin, MemberService):
-    """The calls of the Scheduler service that concern one attempt, on a member."""
+    """The Scheduler service's per-attempt RPCs on a member."""
 
     def __init__(self, member: ServingMember) -> None:
         LocalAttemptMixin.__init__(self, member)
@@ -34,7 +34,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
 
     @rpc_handler
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
-        """Send a signal to the program of a running task."""
+        """Send a signal to a running task's process."""
         await ownership.check(self._member, request.task_id, context)
         if not was_forwarded(context):
             task_id = parse_id(request.task_id, "t")
@@ -56,7 +56,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     async def ConfirmOutput(
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:
-        """Record how much of its complete output a client has, or that it needs no more."""
+        """Acknowledge consumed output, or release the output if the client has stopped reading."""
         await ownership.check(self._member, request.task_id, context)
         if not was_forwarded(context) and (node := self._log_node(request)) != self._member.local.name:
             await self._proxy(node, "ConfirmOutput", request, context)
@@ -74,7 +74,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     async def EndInterpreters(
         self, request: pb.EndInterpretersRequest, context: Context
     ) -> pb.EndInterpretersResponse:
-        """Let the idle interpreters of a program exit, on all nodes that are up."""
+        """Shut down a program's idle interpreters on all live nodes."""
         member = self._member
         request.program = ownership.scope_id(request.program)
         has_more = [self._executor.end_interpreters(request.program)]
@@ -88,7 +88,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         return pb.EndInterpretersResponse(has_more=any(has_more), grace_ms=member.config.stop_grace_ms)
 
     async def _end_remote(self, node: MemberView, request: pb.EndInterpretersRequest) -> bool:
-        """Pass the request on, and return whether the node may still have such interpreters."""
+        """Forward the request, and return whether the node may still have such interpreters."""
         method, data = SERVICE + "EndInterpreters", request.SerializeToString()
         try:
             with sanitize_errors(node):
@@ -97,7 +97,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
                 )
                 return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(rpc, _FANOUT_S)).has_more
         except (RaftdError, RpcFailed):
-            return False  # the node is down, and its interpreters end with its lease
+            return False  # the node is down; its interpreters exit when its lease expires
         except TimeoutError:
             return True
 

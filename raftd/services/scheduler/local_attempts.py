@@ -1,7 +1,7 @@
-"""What members and workers answer about the attempts that they run themselves.
+"""RPCs for locally running attempts, shared by members and workers.
 
-A task calls ``DeclareWaiting`` while it waits for other tasks, so that another attempt can use its slot. ``Signal``
-sends a signal to the program of a task. With ``ConfirmOutput``, a client says how much of a complete output it has.
+A task calls ``DeclareWaiting`` while blocked on other tasks, so that another attempt can use its slot. ``Signal``
+signals a task's process. ``ConfirmOutput`` acknowledges the output that a client has consumed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ STREAMS = (("stdout", pb.LOG_STREAM_STDOUT), ("stderr", pb.LOG_STREAM_STDERR))
 async def serve_logs(
     output: OutputReader, node: str, attempt: int, request: pb.LogsRequest
 ) -> AsyncIterator[pb.LogsResponse]:
-    """Yield the output for a request. If the client wants the complete output, it counts as present meanwhile."""
+    """Stream the requested output. With ``consume``, the client is registered as a reader for the duration."""
     with output.reading() if request.consume else nullcontext():
         async for response in read_output(output, node, attempt, request.follow):
             yield response
@@ -38,14 +38,14 @@ async def serve_logs(
 async def read_output(
     output: OutputReader, node: str, attempt: int, follow: bool
 ) -> AsyncIterator[pb.LogsResponse]:
-    """Yield the output so far; with ``follow``, also new output until the attempt ends."""
+    """Stream the output so far and, with ``follow``, new output until the attempt finishes."""
     offsets = {name: 0 for name, _ in STREAMS}
-    # Without `follow`, stop at the current end of the output: a task may write faster than the client reads.
+    # Without `follow`, stop at the current end: a task may write faster than the client reads.
     ends = {name: math.inf if follow else output.end(name) for name, _ in STREAMS}
     while True:
         finished = output.ended
         has_more = False
-        # Send a piece of stdout, then a piece of stderr, and so on. So neither stream waits for the end of the other.
+        # Interleave stdout and stderr so that neither starves the other.
         for name, stream in STREAMS:
             offset = offsets[name]
             if offset >= ends[name]:
@@ -59,26 +59,26 @@ async def read_output(
             if data:
                 yield chunk(offset=start, data=data)
         if has_more:
-            continue  # more output may have been written while the last piece was sent
+            continue  # more output may have arrived while the last chunk was being sent
         if finished or not follow:
             return
         await output.changed()
 
 
 class LocalAttemptMixin:
-    """The calls of the Scheduler service that concern an attempt on this node."""
+    """The Scheduler service's RPCs for attempts on this node."""
 
     def __init__(self, node: ServingNode) -> None:
         self._executor = node.executor
 
     def _reject_if_restricted(self) -> None:
-        """Raise an error if the caller may use only its own tasks, and this node does not know their owners."""
+        """Hook for nodes that cannot check ownership: raise if the caller is restricted to its own tasks."""
 
     @rpc_handler
     async def DeclareWaiting(
         self, request: pb.DeclareWaitingRequest, context: Context
     ) -> AsyncIterator[pb.DeclareWaitingResponse]:
-        """Answer once, and keep the call open until the task ends it."""
+        """Acknowledge the declaration, then hold the RPC open until the task cancels it."""
         attempt = current_principal().attempt
         if attempt is None:
             raise InvalidRequest("only a task can make this call, with the token of its attempt")
@@ -88,7 +88,7 @@ class LocalAttemptMixin:
 
     @rpc_handler
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
-        """Send a signal to the program of a task that runs on this node."""
+        """Send a signal to a local task's process."""
         self._reject_if_restricted()
         self._executor.signal(parse_id(request.task_id, "t"), request.signal)
         return pb.SignalResponse()
@@ -97,7 +97,7 @@ class LocalAttemptMixin:
     async def ConfirmOutput(
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:
-        """Record how much of its complete output a client has, or that it needs no more."""
+        """Acknowledge consumed output, or release the output if the client has stopped reading."""
         self._reject_if_restricted()
         task_id = parse_id(request.task_id, "t")
         if request.release:

@@ -1,7 +1,7 @@
-"""Serves the calls ``Logs``, ``StoreLogs`` and ``HandOverLogs``.
+"""The task output RPCs.
 
-``Logs`` returns the output of an attempt: from this node's files, from the node that ran the attempt, or from a node
-that has a copy. ``StoreLogs`` stores such copies. ``HandOverLogs`` sends them away before this member is removed.
+``Logs`` streams an attempt's output from local files, from the node that ran it, or from a replica. ``StoreLogs``
+stores replicas, and ``HandOverLogs`` hands them off when this member is decommissioned.
 """
 
 from __future__ import annotations
@@ -46,20 +46,20 @@ from raftd.wire.proto_mapper import parse_id
 LOOKUP_TIMEOUT_S = 5.0
 
 FIRST_RESPONSE_S = 1.5
-"""How long to wait for a node that may have the output of an ended attempt, before the next node is asked."""
+"""How long to wait for the first chunk of a finished attempt's output before trying the next node."""
 
 MIN_BACKOFF_S = 0.005
 MAX_BACKOFF_S = 0.5
-"""How long to wait before looking again for the output of an attempt that has not begun. The pause doubles."""
+"""Backoff bounds when polling for the output of an attempt that has not started."""
 
 
 class LogsHandler(MemberService):
-    """Answers the calls for output on one member."""
+    """Serves the task output RPCs on a member."""
 
     _handoff: OutputHandoff | None = None
 
     async def hand_off(self, request: pb.HandOverLogsRequest) -> AsyncIterator[pb.HandOverLogsResponse]:
-        """Send this member's own output and its copies to the next voters."""
+        """Send this member's output and replicas to the voters of the next configuration."""
         member = self._member
         if not all(map(member.members.by_name, request.voters)):
             await member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
@@ -70,19 +70,16 @@ class LogsHandler(MemberService):
             yield response
 
     async def store(self, request: pb.StoreLogsRequest, sender: NodeId) -> pb.StoreLogsResponse:
-        """Store copies of the output of another node's attempts.
+        """Store replicas of the output that store ``sender`` has sent.
 
-        Leave out the output of attempts whose node is not known. Usually their records were deleted. But a node could
-        also send output for an attempt that does not exist yet, and clients would get it instead of the real output.
-
-        Args:
-            sender: the store id of the other node.
+        Attempts whose node is unknown are skipped. Usually they have been evicted, but a node could also forge output
+        for a future attempt, which clients would then receive instead of the real output.
 
         Raises:
-            Refused: an attempt ran on a third node, or the sender hands over output but is not being removed.
-            DiskFull, StorageError: the copies cannot be written.
-            InvalidRequest: the request contains no batch of output.
-            RaftdError: this node does not know an attempt, and could not update its state in time.
+            Refused: an attempt ran on a different node, or the sender of a handoff is not being decommissioned.
+            DiskFull, StorageError: the replicas cannot be written.
+            InvalidRequest: the batch is malformed.
+            RaftdError: an attempt is unknown, and the read barrier failed.
         """
         select = self._filter_handoff if request.is_handed_over else self._filter_by_sender
         attempts = await select(batch_attempts(request.batch), sender)
@@ -100,14 +97,14 @@ class LogsHandler(MemberService):
         return response
 
     async def _filter_handoff(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
-        """Return the attempts whose output this node takes from a member that is being removed."""
+        """Select the attempts whose output to accept from a member that is being decommissioned."""
         await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         member = self._member.state.member(sender)
         if member is None or not member.departing:
             raise Refused(
                 f"store {hex_id(sender)} hands over output, but is not a member that is being removed"
             )
-        # The end of the sender's own attempt may still be on its way to the log.
+        # The outcome of the sender's own attempts may not be committed yet.
         return {
             key
             for key in filter(self._is_missing, attempts)
@@ -123,7 +120,7 @@ class LogsHandler(MemberService):
         return False
 
     async def _filter_by_sender(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
-        """Return the attempts that the sender has run. Raises ``Refused`` if a third node has run one."""
+        """Select the attempts that the sender ran. Raises ``Refused`` if one ran on a different node."""
         if any(self._attempt(*key) is None for key in attempts):
             await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         for task_id, number in sorted(attempts):
@@ -138,22 +135,22 @@ class LogsHandler(MemberService):
         return attempts
 
     async def read(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
-        """Yield the output of one attempt. If a later attempt has replaced it, each piece is marked as superseded.
+        """Stream an attempt's output. Chunks are marked as superseded if the task has a later attempt.
 
-        With ``follow``, wait until the attempt begins.
+        With ``follow``, wait for the attempt to start.
 
         Raises:
             TaskNotFound: the task does not exist.
-            Refused: it belongs to another owner.
+            Refused: the task belongs to another owner.
             LogsGone: the attempt does not exist, or no node has its output.
-            PeerUnreachable: a node that may have the output cannot be reached.
-            RaftdError: this node does not know the attempt, and could not update its state in time.
+            PeerUnreachable: a node that may have the output is unreachable.
+            RaftdError: the attempt is unknown, and the read barrier failed.
         """
         task_id = parse_id(request.task_id, "t")
-        if request.consume:  # the task then waits for this reader
+        if request.consume:  # a consumer can block the task
             permissions.check(current_principal().role, "Scheduler/ConfirmOutput")
         await ownership.check(self._member, request.task_id, context)
-        # The output of a task can outlive the record that names its owner.
+        # Restricted callers cannot skip the lookup: output can outlive the task record that identifies its owner.
         if request.local_only and not ownership.is_restricted():
             output = self._open(task_id, request.attempt)
             async for response in serve_logs(output, self._member.local.name, request.attempt, request):
@@ -171,14 +168,14 @@ class LogsHandler(MemberService):
                     del response  # see ``raftd.rpc.stream_limits``
                 return
             except LogsGone:
-                # The scheduler has given the task to a node, which may not have begun it yet.
+                # The attempt is assigned, but its node may not have started it yet.
                 if not request.follow or attempt.outcome is not None:
                     raise
             await asyncio.sleep(backoff.next_delay())
             attempt = await self._require_attempt(task_id, attempt.number, context)
 
     def _open(self, task_id: int, number: int) -> OutputReader:
-        """Return the output of an attempt that this node has run, or this node's copy. Raises ``LogsGone``."""
+        """Open a local attempt's output, or the local replica. Raises ``LogsGone``."""
         with suppress(LogsGone):
             return self._member.executor.logs.open(task_id, number)
         return self._member.output_replicas.open(task_id, number)
@@ -186,7 +183,7 @@ class LogsHandler(MemberService):
     async def _read_chunks(
         self, task_id: int, attempt: Attempt, request: pb.LogsRequest, context: Context
     ) -> AsyncIterator[pb.LogsResponse]:
-        """Yield the output of an attempt, from this node or from the first other node that has it."""
+        """Stream an attempt's output from this node, or else from the first peer that has it."""
         if attempt.measured.silent:
             return
         try:
@@ -205,8 +202,7 @@ class LogsHandler(MemberService):
             local_only=True,
             consume=request.consume,
         )
-        # A running attempt may write nothing for a long time. Its output is only on the node that runs it, so wait for
-        # this node without a limit.
+        # No timeout for a running attempt: it may be quiet for a long time, and has no replica to fall back on.
         timeout_s = None if attempt.outcome is None else FIRST_RESPONSE_S
         unreachable = []
         for node in self._candidates(attempt):
@@ -225,8 +221,8 @@ class LogsHandler(MemberService):
                 continue
             except PeerUnreachable:
                 if sent:
-                    raise  # the client asks again, and continues where it stopped
-                if not self._member.members.is_removed(node.store_id):  # it is listed until its lease ends
+                    raise  # the client retries and resumes where it left off
+                if not self._member.members.is_removed(node.store_id):  # listed until its lease expires
                     unreachable.append(node.name)
                 elif attempt.outcome is None:
                     raise LogsGone(
@@ -236,9 +232,9 @@ class LogsHandler(MemberService):
         raise _not_found(task_id, attempt, unreachable)
 
     def _candidates(self, attempt: Attempt) -> list[MemberView]:
-        """Return the other nodes that may have the output of an attempt, in the order in which to ask them.
+        """Return the peers that may have an attempt's output, in order of preference.
 
-        Nodes that are up are first. Among them, the node that ran the attempt is first.
+        Live nodes come first, starting with the one that ran the attempt.
         """
         nodes = {node.name: node for node in self._member.members.all() if attempt.outcome is not None}
         origin = self._member.members.node(attempt.node)
@@ -255,15 +251,15 @@ class LogsHandler(MemberService):
     async def _read_remote(
         self, node: MemberView, query: pb.LogsRequest, context: Context, timeout_s: float | None
     ) -> AsyncGenerator[pb.LogsResponse, None]:
-        """Yield the output that another node has.
+        """Stream output from a peer.
 
         Args:
-            timeout_s: how long that node may take to begin its answer; None: no limit.
+            timeout_s: the timeout for the first response, or None.
 
         Raises:
-            LogsGone: it has no output of this attempt.
-            PeerUnreachable: it cannot be reached, or does not answer.
-            RpcFailed: its error, if it refuses the call for another reason.
+            LogsGone: the peer has no output for this attempt.
+            PeerUnreachable: the peer is unreachable or timed out.
+            RpcFailed: any other error from the peer.
         """
         stream = self._member.peer_client.stream(
             node.remote,
@@ -292,10 +288,7 @@ class LogsHandler(MemberService):
             raise
 
     async def _require_attempt(self, task_id: int, number: int, context: Context) -> Attempt:
-        """Return an attempt; if ``number`` is 0, the latest one.
-
-        If this node does not know the attempt, wait until its state is up to date, and look again.
-        """
+        """Look up an attempt (0 = the latest). On a miss, retry after a read barrier."""
         attempt = self._attempt(task_id, number)
         if attempt is None:
             await self._member.node.read_barrier(timeout=min(remaining_s(context), LOOKUP_TIMEOUT_S))
@@ -315,7 +308,7 @@ class LogsHandler(MemberService):
 
 
 def _parse_chunk(data: bytes, attempt: int) -> pb.LogsResponse:
-    """Return a piece of output that another node has sent. Raises ``DecodeError``."""
+    """Parse and validate an output chunk from a peer. Raises ``DecodeError``."""
     chunk = pb.LogsResponse.FromString(data)
     if chunk.stream not in (pb.LOG_STREAM_STDOUT, pb.LOG_STREAM_STDERR):
         raise DecodeError
@@ -324,11 +317,7 @@ def _parse_chunk(data: bytes, attempt: int) -> pb.LogsResponse:
 
 
 def _not_found(task_id: int, attempt: Attempt, unreachable: Sequence[str]) -> RaftdError:
-    """Return the error for output that was not found.
-
-    Args:
-        silent: the names of the nodes that did not answer.
-    """
+    """Build the error for missing output. ``unreachable`` names the nodes that did not respond."""
     task = task_name(task_id)
     output = f"the output of attempt {attempt.number} of {task}"
     if unreachable:

@@ -1,6 +1,6 @@
-"""Run: one stream that submits tasks and sends back their results.
+"""The ``Run`` RPC: a bidirectional stream that submits tasks and returns their results.
 
-The stream is served by any node. A follower forwards the submissions, and reads the results from its own state.
+Any member can serve it. A follower forwards the submissions and reads the results from its local state.
 """
 
 from __future__ import annotations
@@ -34,97 +34,91 @@ from raftd.wire.proto_mapper import parse_id
 from raftd.wire.stream import respond
 
 PROGRESS_S = 0.05
-"""How long to wait before telling the client that a task was accepted or has started. Most tasks end earlier. Then only
-their results are sent."""
+"""The delay before reporting that a task was accepted or started. Most tasks finish sooner, and then only their results are sent."""
 
 MAX_IN_FLIGHT = 4_000
 MAX_IN_FLIGHT_BYTES = 16 * 1024 * 1024
-"""With this many unanswered submissions of one stream, or this many bytes of them, further requests wait in
-the stream."""
+"""Per-stream limits on unacknowledged submissions. At either limit, the server stops reading (backpressure)."""
 
 COALESCE_BYTES = 4096
 MAX_COALESCED = 32
-"""Requests with a single task and up to ``COALESCE_BYTES`` are submitted together if they arrive at the same time, but
-at most ``MAX_COALESCED`` of them."""
+"""Concurrent single-task requests up to ``COALESCE_BYTES`` each are coalesced into batches of at most this many."""
 
 RESPONSE_BYTES = 1024 * 1024
-"""When a response has reached this size, further results go into the next one."""
+"""Soft limit on the response size; remaining results go into the next response."""
 
-_TASK_END_BYTES = 100  # the approximate size of the message about a task's end, without its result and reason
+_TASK_END_BYTES = 100  # approximate size of a TaskEnd, excluding its result and reason
 
 
 class RunStream:
-    """One stream: the tasks whose ends the client waits for, and the responses that must still be sent.
-
-    ``raftd.node.change_feed`` calls it when a task starts or ends.
-    """
+    """Per-stream state: the tasks that the client is waiting for, and the unsent responses."""
 
     def __init__(self, notifier: TaskNotifier, blobs: ClusterBlobs) -> None:
         self._notifier = notifier
         self._blobs = blobs
         self._in_flight = 0
-        """Unanswered requests plus their submissions (``MAX_IN_FLIGHT``)."""
+        """Unacknowledged requests plus their submissions; see ``MAX_IN_FLIGHT``."""
         self._in_flight_bytes = 0
         self._tasks: set[asyncio.Task[None]] = set()
-        self._pending: set[str] = set()  # the request ids of tasks that have not ended, as the log has them
+        self._pending: set[str] = set()  # owner-scoped request ids of unfinished tasks
         self._completed: list[Task] = []
         self._replies: list[pb.SubmitReply] = []
         self._responses: list[pb.SubmitResponse] = []
         self._missing: list[str] = []
         self._accepted: list[pb.SubmitReply] = []
-        """Replies that wait for a moment. If the task ends in this time, the client gets only the ended task."""
+        """Acceptances delayed by ``PROGRESS_S``. They are dropped if the task finishes first."""
         self._started: list[str] = []
         self._running: list[str] = []
         self._context = copy_context()
-        """Has the caller. ``started`` is called outside of its call."""
+        """Preserves the principal, because ``started`` is called from outside the RPC."""
         self._progress_timer: asyncio.TimerHandle | None = None
         self._has_output = asyncio.Event()
         self._write_lock = asyncio.Lock()
         self._released = asyncio.Event()
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done when the stream must end. It has the error if the stream has failed."""
+        """Resolves when the stream must close, with an exception if it failed."""
 
-    # --- raftd.node.change_feed.Waiter ------------------------------------------------------------------------------
+    # --- raftd.node.change_feed.TaskWaiter ----------------------------------------------------------------------
 
     def started(self, task: Task) -> None:
-        """See ``Waiter``."""
+        """See ``TaskWaiter``."""
         self._started.append(task.request_id)
         self._schedule_progress()
 
     def finished(self, task: Task) -> None:
-        """See ``Waiter``."""
+        """See ``TaskWaiter``."""
         self._pending.discard(task.request_id)
         self._completed.append(task)
         self._has_output.set()
 
     def interrupted(self) -> None:
-        """See ``Waiter``."""
+        """See ``TaskWaiter``."""
         self.fail(Unavailable("this node may have missed the end of a task", try_="open another stream"))
 
     def resume(self, task: Task) -> None:
-        """Wait for a task that was accepted earlier. If it has already ended, report its end at once."""
+        """Resume waiting for a previously accepted task, or report its result if it has already finished."""
         if task.state.terminal:
             self._notifier.remove((task.request_id,), self)
             self.finished(task)
         else:
             self.wait_for((task.request_id,))
 
-    # --- answers ------------------------------------------------------------------------------------------------
+    # --- replies ------------------------------------------------------------------------------------------------
 
     def wait_for(self, request_ids: Sequence[str]) -> None:
-        """Wait for the tasks of these requests, unless the stream has ended meanwhile."""
+        """Subscribe to the tasks with these request ids, unless the stream has closed."""
         if self.closed.done():
             return
         self._pending.update(request_ids)
         self._notifier.add(request_ids, self)
 
     def send_numbered(self, number: int, replies: Iterable[pb.SubmitReply]) -> None:
-        """Send the replies to the request with this number, which the client has chosen."""
+        """Queue the response to a request with a client-chosen correlation number."""
         self._responses.append(pb.SubmitResponse(number=number, replies=replies))
         self._has_output.set()
 
     def send_replies(self, replies: Sequence[pb.SubmitReply]) -> None:
-        """Send the replies to submissions: refusals now, acceptances with the next report of progress."""
+        """Queue submission replies: rejections immediately, acceptances with the next progress report."""
         rejected = [reply for reply in replies if reply.HasField("refusal")]
         if rejected:
             request_ids = [ownership.scope_id(reply.request_id) for reply in rejected]
@@ -137,9 +131,9 @@ class RunStream:
             self._schedule_progress()
 
     def report_missing(self, task_id: str, request_id: str) -> None:
-        """Tell the client that a task does not exist any more.
+        """Report that a task no longer exists.
 
-        If ``request_id`` is not empty, the client has just submitted this task again. Then refuse the submission.
+        A non-empty ``request_id`` means that the client has just resubmitted the task; that submission is rejected.
         """
         if request_id:
             error = TaskNotFound(f"{task_id} was accepted before, and its record has been deleted")
@@ -151,12 +145,12 @@ class RunStream:
             self._has_output.set()
 
     def fail(self, error: BaseException) -> None:
-        """End the stream with an error."""
+        """Abort the stream with an error."""
         if not self.closed.done():
             self.closed.set_exception(error)
 
     def close(self) -> None:
-        """Stop handling requests, and stop waiting for tasks. Idempotent."""
+        """Cancel in-flight requests and unsubscribe from all tasks. Idempotent."""
         for task in self._tasks:
             task.cancel()
         self._notifier.remove(self._pending, self)
@@ -165,7 +159,7 @@ class RunStream:
         if not self.closed.done():
             self.closed.set_result(None)
         elif not self.closed.cancelled():
-            self.closed.exception()  # retrieve the exception, so that asyncio does not log it
+            self.closed.exception()  # mark it as retrieved, so that asyncio does not log it
 
     def _is_pending(self, reply: pb.SubmitReply) -> bool:
         return ownership.scope_id(reply.request_id) in self._pending
@@ -177,7 +171,7 @@ class RunStream:
             )
 
     def _report_progress(self) -> None:
-        """Tell the client which of its unfinished tasks were accepted or have started."""
+        """Report which unfinished tasks were accepted or have started."""
         self._progress_timer = None
         self._replies += filter(self._is_pending, self._accepted)
         self._running += (strip_owner(id_) for id_ in self._started if id_ in self._pending)
@@ -189,18 +183,18 @@ class RunStream:
     # --- requests -----------------------------------------------------------------------------------------------
 
     def acquire(self, request: pb.RunRequest) -> None:
-        """Count a request that is being handled now. Earlier requests may still be in progress."""
+        """Count a request against the in-flight limits."""
         self._in_flight += 1 + len(request.submit.submissions)
         self._in_flight_bytes += request.ByteSize()
 
     def release(self, request: pb.RunRequest) -> None:
-        """Record that a request was handled."""
+        """Release a completed request's share of the in-flight limits."""
         self._in_flight -= 1 + len(request.submit.submissions)
         self._in_flight_bytes -= request.ByteSize()
         self._released.set()
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Start a coroutine. If it fails, the stream ends. If the stream ends, the coroutine is cancelled."""
+        """Run a coroutine for the stream's lifetime. An exception in it aborts the stream."""
         if self.closed.done():
             coroutine.close()
             return
@@ -209,7 +203,7 @@ class RunStream:
         task.add_done_callback(self._on_task_done)
 
     async def wait_for_capacity(self) -> None:
-        """Wait while this stream has enough to do, or while its client does not read the responses."""
+        """Block while the stream is at an in-flight limit or the client is not reading responses."""
         while self._in_flight >= MAX_IN_FLIGHT or self._in_flight_bytes >= MAX_IN_FLIGHT_BYTES:
             self._released.clear()
             await self._released.wait()
@@ -224,7 +218,7 @@ class RunStream:
     # --- responses ----------------------------------------------------------------------------------------------
 
     async def write(self, context: Context) -> None:
-        """Send responses until cancelled. Everything that happens during a write is in the next response."""
+        """Send responses until cancelled. Events that occur during a write are coalesced into the next response."""
         while True:
             await self._has_output.wait()
             self._has_output.clear()
@@ -249,7 +243,7 @@ class RunStream:
             count += 1
         tasks = self._completed[:count]
         del self._completed[:count]
-        # Add these results here, so that the client need not ask for each of them.
+        # Inline small blob results to save the client a round trip for each.
         results = await self._blobs.read(digests) if digests else {}
         response = pb.RunResponse(
             replies=self._replies,
@@ -264,22 +258,21 @@ class RunStream:
 
 
 Request: TypeAlias = tuple[RunStream, pb.RunRequest]
-"""A request, and the stream on which it has arrived."""
+"""A request and the stream that it arrived on."""
 
 
 class RunHandler:
-    """Serves the call ``Run``: a stream that submits tasks and returns their results."""
+    """Serves all ``Run`` streams on a member."""
 
     def __init__(self, member: ServingMember, submissions: SubmissionHandler) -> None:
         self._member = member
         self._submissions = submissions
         self._batches: dict[Principal, list[Request]] = {}
-        """For each caller, the small requests of its streams that have arrived in this turn of the event loop. They are
-        submitted together, which takes half as much time as one after the other."""
+        """Small requests received in this event loop iteration, by principal. Batching them halves their cost."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self, requests: AsyncIterator[pb.RunRequest], context: Context) -> None:
-        """Serve one stream until the client closes it, or until it fails."""
+        """Serve one stream until the client closes it or it fails."""
         await context.send_initial_metadata(())
         stream = RunStream(self._member.awaited, self._member.blobs)
         try:
@@ -290,8 +283,7 @@ class RunHandler:
             stream.close()
 
     async def _read(self, stream: RunStream, requests: AsyncIterator[pb.RunRequest], version: str) -> None:
-        # gRPC delivers at most one request of a stream in each turn of the event loop. So a client that sends thousands
-        # of them does not delay Raft's messages.
+        # gRPC delivers at most one request per stream and loop iteration, so a flood cannot starve Raft messages.
         async for request in requests:
             check_fields(request, version)
             self._dispatch(stream, request)
@@ -299,7 +291,7 @@ class RunHandler:
         stream.close()
 
     def _dispatch(self, stream: RunStream, request: pb.RunRequest) -> None:
-        """Begin to handle a request."""
+        """Handle a request on its own or, if it is small, add it to its principal's batch."""
         stream.acquire(request)
         if request.wait_for or not _is_single_task(request.submit) or request.ByteSize() > COALESCE_BYTES:
             stream.spawn(self._handle(stream, request))
@@ -314,7 +306,7 @@ class RunHandler:
             del self._batches[current_principal()]
 
     async def _handle(self, stream: RunStream, request: pb.RunRequest) -> None:
-        """Handle one request. If its stream ends, this is cancelled."""
+        """Handle one request. Cancelled if the stream closes."""
         try:
             if request.wait_for:
                 await self._resume_tasks(stream, dict.fromkeys(request.wait_for, ""))
@@ -325,9 +317,9 @@ class RunHandler:
             stream.release(request)
 
     async def _handle_batch(self, requests: list[Request]) -> None:
-        """Handle small requests of several streams. If one of the streams ends, the others still get their answers."""
+        """Handle a batch of small requests from several streams. Closing one stream does not affect the others."""
         if requests is self._batches.get(current_principal()):
-            del self._batches[current_principal()]  # requests that arrive from now on are submitted later
+            del self._batches[current_principal()]  # later requests start a new batch
         valid = []
         for stream, request in requests:
             try:
@@ -347,10 +339,10 @@ class RunHandler:
                 stream.release(request)
 
     async def _submit(self, requests: Sequence[Request]) -> None:
-        """Submit the tasks of these requests together, and answer each request."""
+        """Submit the requests as one batch and route the replies to their streams."""
         for stream, request in requests:
             if not request.number:
-                # Begin to wait before submitting: a task may end before this node has received the reply.
+                # Subscribe before submitting: a task may finish before this node receives the reply.
                 stream.wait_for([ownership.scope_id(item.request_id) for item in request.submit.submissions])
         replies = iter(await self._submit_merged(requests))
         for stream, request in requests:
@@ -359,13 +351,13 @@ class RunHandler:
                 stream.send_numbered(request.number, batch)
                 continue
             stream.send_replies(batch)
-            # The cluster already knew these tasks. They may have ended before this stream waited for them.
+            # Duplicates may have finished before this stream subscribed.
             known = {reply.accepted.task_id: reply.request_id for reply in batch if reply.accepted.duplicate}
             if known:
                 stream.spawn(self._resume_tasks(stream, known))
 
     async def _submit_merged(self, requests: Sequence[Request]) -> Sequence[pb.SubmitReply]:
-        """Return the replies to all submissions of these requests, in order."""
+        """Merge and submit the requests. Return one reply per submission, in order."""
         batch = pb.SubmitRequest()
         for _, request in requests:
             batch.MergeFrom(request.submit)
@@ -373,7 +365,7 @@ class RunHandler:
             return (await self._submissions.submit(batch, local_context(), len(requests))).replies
         except RaftdError as error:
             if isinstance(error, InvalidRequest) and len(requests) > 1:
-                # Submit each request alone, so that an invalid one does not refuse the tasks of other clients.
+                # Retry individually, so that one invalid request does not fail other clients' tasks.
                 results = await asyncio.gather(*(self._submit_merged([item]) for item in requests))
                 return [reply for replies in results for reply in replies]
             refusal = encode_rejection(to_rejection(error))
@@ -381,10 +373,10 @@ class RunHandler:
             return [pb.SubmitReply(request_id=item.request_id, refusal=refusal) for item in submissions]
 
     async def _resume_tasks(self, stream: RunStream, accepted: Mapping[str, str]) -> None:
-        """Wait for tasks that the cluster accepted earlier. Some of them may have ended already.
+        """Wait for previously accepted tasks, which may already have finished.
 
         Args:
-            accepted: the ids of the tasks, each with its request id or an empty text.
+            accepted: maps each task id to its request id, or to "".
         """
         numbers = {parse_id(task_id, "t"): request_id for task_id, request_id in accepted.items()}
 
@@ -393,7 +385,7 @@ class RunHandler:
             task = self._member.state.tasks.get(number)
             if task is None:
                 stream.report_missing(f"t{number}", request_id)
-            elif ownership.is_hidden(task.spec):  # this stream would replace the one on which the owner waits
+            elif ownership.is_hidden(task.spec):  # subscribing would displace the owner's stream
                 await ownership.check(self._member, f"t{number}", local_context())
             elif task.job_id is not None:
                 raise InvalidRequest(f"t{number} belongs to a job", try_="watch the job")
@@ -406,7 +398,7 @@ def _is_single_task(request: pb.SubmitRequest) -> bool:
 
 
 def _check_request(request: pb.RunRequest) -> None:
-    """Raise InvalidRequest if the stream cannot serve a request. This ends the stream."""
+    """Raise ``InvalidRequest``, which aborts the stream, for a request that ``Run`` does not support."""
     for submission in request.submit.submissions:
         if not submission.request_id:
             raise InvalidRequest(

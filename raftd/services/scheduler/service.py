@@ -1,8 +1,7 @@
-"""The Scheduler service: serves clients, and the stream of each executor.
+"""The Scheduler service: the client API and the executors' Attach streams.
 
-A follower forwards calls that change something to the leader. It answers reads of tasks and jobs itself: it asks the
-leader for the latest index, and waits until its own state has applied this index. Every node answers Watch and stale
-reads from its own state at once.
+Followers forward writes to the leader, but serve task and job reads locally after a read barrier (ReadIndex). Every
+member serves ``Watch`` and stale reads directly from its local state.
 """
 
 from __future__ import annotations
@@ -58,11 +57,11 @@ from raftd.wire.proto_mapper import parse_id
 DEFAULT_PAGE = 100
 MAX_PAGE = 1000
 PAGE_BYTES = 2 * 1024 * 1024
-"""When a page has reached this size, further tasks go into the next one, so that each page fits into a message."""
+"""Soft limit on the page size, which keeps each page within the gRPC message limit."""
 MAX_RECENT = 100
 WATCH_PAGE = 500
 MAX_IDS = 10_000
-"""The maximum number of tasks and jobs that one call may name."""
+"""The maximum number of task and job ids per RPC."""
 
 
 def _is_stale(request: pb.StatusRequest | pb.ExplainRequest) -> bool:
@@ -70,7 +69,7 @@ def _is_stale(request: pb.StatusRequest | pb.ExplainRequest) -> bool:
 
 
 class SchedulerService(AttemptProxyMixin, SchedulerServicer):
-    """Serves clients and executors on one member."""
+    """A member's implementation of the Scheduler service."""
 
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
@@ -84,30 +83,30 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
 
     @rpc_handler
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
-        """Accept a batch of submissions; see scheduler.proto."""
+        """Submit a batch of tasks or job arrays; see scheduler.proto."""
         return await self._submissions.submit(request, context)
 
     @rpc_handler
-    async def Run(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
+    async def Run(  # type: ignore[override]  # the stubs omit gRPC's reader/writer API
         self, request_iterator: AsyncIterator[pb.RunRequest], context: Context
     ) -> None:
-        """Accept tasks and send their results; see scheduler.proto."""
+        """Submit tasks and stream their results; see scheduler.proto."""
         await self._runs.serve(request_iterator, context)
 
     @rpc_handler
     async def SubmitGraph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
-        """Accept a graph of tasks."""
+        """Submit a task graph."""
         return await self._submissions.submit_graph(request, context)
 
     @rpc_handler
     async def Retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
-        """Submit ended tasks again, as new tasks."""
+        """Resubmit finished tasks as new tasks."""
         return await self._submissions.retry(request, context)
 
     @rpc_handler
     @on_leader()
     async def Purge(self, request: pb.PurgeRequest, context: Context) -> pb.PurgeResponse:
-        """Delete the records of ended tasks before their retention time is over."""
+        """Delete finished tasks before their retention period expires."""
         command = decode_purge(request, self._member.cluster_clock.now_ms())
         if not request.ids and ownership.is_restricted():
             raise errors.Refused(
@@ -129,7 +128,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         """Cancel tasks and jobs; see scheduler.proto."""
         by = current_principal().user
         batch = {name: commands.Cancel(*ids, by=by) for name, ids in _parse_ids(request.ids).items()}
-        # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
+        # Otherwise one entry could free a slot or resolve a dependency, starting a task that a later entry cancels.
         with self._member.leadership.pause_placement():
             replies = await self._propose_each(batch, context)
         return pb.CancelResponse(replies=[replies[name] for name in request.ids])
@@ -156,7 +155,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
     @rpc_handler
     @on_leader(idempotent=True)
     async def KeepAlive(self, request: pb.KeepAliveRequest, context: Context) -> pb.KeepAliveResponse:
-        """Record that a client still runs; see scheduler.proto."""
+        """Renew a client's lease; see scheduler.proto."""
         timeout_ms = self._member.leadership.renew_client(ownership.scope_id(request.client))
         return pb.KeepAliveResponse(timeout_ms=timeout_ms)
 
@@ -165,14 +164,13 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         batch: Mapping[str, commands.Cancel | commands.SetPriority | commands.SetPaused],
         context: Context,
     ) -> dict[str, pb.Affected]:
-        """Propose a command for each named task and job. Return the answers by name.
+        """Propose one command per task or job, and return the results by id.
 
-        Each job gets its own entry: it can have thousands of tasks, and a node does nothing else while it applies an
-        entry.
+        Each job uses a separate entry: it can have thousands of tasks, and applying an entry blocks the event loop.
 
         Raises:
-            OutcomeUnknown: only the first commands took effect. The error must not say that nothing has happened:
-                otherwise the next leader would get the whole call again.
+            OutcomeUnknown: only some commands took effect. An error that implied no effect would cause the whole RPC to
+                be retried on the next leader.
         """
         if ownership.is_restricted():
             await self._member.forwarder.read_barrier(context)
@@ -198,7 +196,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
 
     @rpc_handler
     async def WhoAmI(self, request: pb.WhoAmIRequest, context: Context) -> pb.WhoAmIResponse:
-        """Return the role of the caller, and the owner of the tasks that it submits."""
+        """Return the caller's role and the owner assigned to its submissions."""
         caller = current_principal()
         return pb.WhoAmIResponse(role=caller.role, owner=caller.owner if caller.has_name else caller.user)
 
@@ -214,7 +212,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
 
     @rpc_handler
     async def GetJob(self, request: pb.GetJobRequest, context: Context) -> pb.GetJobResponse:
-        """Return one job with its counts."""
+        """Return one job with its task counts."""
         job_id = parse_id(request.job_id, "j")
         await self._read_barrier(request.options, context)
         job = self._member.state.jobs.get(job_id)
@@ -234,14 +232,14 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         state = self._member.state
         spec = ownership.redact_spec(job_progress.sample_spec(state, job))
         message = encode_job(job_progress.with_retries(state, job), state.dates, spec)
-        if detailed:  # too large and too slow for a list of jobs
+        if detailed:  # too expensive for job lists
             message.args.extend(spec.args if job.kind else ())
             message.evicted_count = job_progress.evicted_count(state, job)
         return message
 
     @rpc_handler
     async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:
-        """Return a page of jobs, in the order of their ids."""
+        """Return a page of jobs in id order."""
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
         after = parse_id(request.page_token, "j") if request.page_token else 0
         await self._read_barrier(request.options, context)
@@ -261,7 +259,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
 
     @rpc_handler
     async def List(self, request: pb.ListRequest, context: Context) -> pb.ListResponse:
-        """Return a page of tasks, in the order of their ids. It may have fewer tasks than requested."""
+        """Return a page of tasks in id order. The page may be shorter than requested."""
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
         after = parse_id(request.page_token, "t") if request.page_token else 0
         job_id = parse_id(request.job_id, "j") if request.job_id else None
@@ -295,24 +293,22 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
     async def ListAttempts(
         self, request: pb.ListAttemptsRequest, context: Context
     ) -> AsyncIterator[pb.ListAttemptsResponse]:
-        """Yield all attempts that are kept, from this node's own state."""
+        """Stream all retained attempts from the local state."""
         async for response in list_attempts(self._member.state):
             yield response
 
     @rpc_handler
-    @on_leader(
-        idempotent=True, unless=_is_stale
-    )  # only the leader knows when each executor last sent something
+    @on_leader(idempotent=True, unless=_is_stale)  # only the leader tracks executor liveness
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
-        """Return the executing tasks, the free nodes, all nodes, and the counts of tasks."""
+        """Return the Executing and Free Nodes tables, all nodes, and the task counts."""
         if not request.options.stale:
             await self._member.node.read_barrier(timeout=remaining_s(context))
         return self._view.response(request.options.stale, min(request.recent_count, MAX_RECENT))
 
     @rpc_handler
-    @on_leader(idempotent=True, unless=_is_stale)  # only the leader knows which nodes are not connected to it
+    @on_leader(idempotent=True, unless=_is_stale)  # only the leader knows which executors are attached
     async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
-        """Return why a task is in its present state."""
+        """Explain a task's current state."""
         task_id = parse_id(request.task_id, "t")
         if not request.options.stale:
             await self._member.node.read_barrier(timeout=remaining_s(context))
@@ -320,7 +316,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
 
     @rpc_handler
     async def GetDemand(self, request: pb.GetDemandRequest, context: Context) -> pb.GetDemandResponse:
-        """Return which tasks wait for a slot. Submitters see all owners: a pool that is a task has their role."""
+        """Report the tasks waiting for a slot. Not filtered by owner, because a pool may itself run as a task."""
         await self._member.forwarder.read_barrier(context)
         offer, now_ms = OFFER.from_message(request), self._member.cluster_clock.now_ms()
         return DEMAND.to_message(demand(self._member.state, offer, now_ms))
@@ -330,7 +326,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
             await self._member.forwarder.read_barrier(context)
 
     def _task(self, task_id: int) -> Task:
-        """Return what the caller may see of a task. Raises TaskNotFound."""
+        """Look up a task and redact it for the caller. Raises ``TaskNotFound``."""
         state = self._member.state
         task = state.tasks.get(task_id)
         if task is not None:
@@ -347,7 +343,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
 
     @rpc_handler
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
-        """Yield changes in log order, from this node's own state, and report when another node becomes the leader."""
+        """Stream locally applied changes in log order, along with leader changes."""
         topics = _parse_topics(request)
         last_index = request.to_index
         if last_index > self._member.state.applied_index:
@@ -376,7 +372,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
                     if is_last:
                         return
                     if has_more or last_index:
-                        # A watch that starts at an old index has many pages. They must not delay other calls.
+                        # Catching up can take many pages; do not starve other RPCs.
                         await asyncio.sleep(0)
                     elif has_sent:
                         await self._fanout.pause()
@@ -405,34 +401,34 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
 
     @rpc_handler
     async def Logs(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
-        """Yield the captured output of one attempt."""
+        """Stream an attempt's captured output."""
         async for response in self._logs.read(request, context):
             yield response
             del response  # see ``raftd.rpc.stream_limits``
 
     @rpc_handler
     async def StoreLogs(self, request: pb.StoreLogsRequest, context: Context) -> pb.StoreLogsResponse:
-        """Store copies of the output of another node's attempts."""
+        """Store replicas of another node's task output."""
         return await self._logs.store(request, current_principal().store_id)
 
     @rpc_handler
     async def HandOverLogs(
         self, request: pb.HandOverLogsRequest, context: Context
     ) -> AsyncIterator[pb.HandOverLogsResponse]:
-        """Send all output that this member has to the next voters; see scheduler.proto."""
+        """Hand off all task output to the voters of the next configuration; see scheduler.proto."""
         async for response in self._logs.hand_off(request):
             yield response
 
     @rpc_handler
-    async def Attach(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
+    async def Attach(  # type: ignore[override]  # the stubs omit gRPC's reader/writer API
         self, request_iterator: AsyncIterator[pb.AttachUp], context: Context
     ) -> None:
-        """Serve the stream of one executor; see docs/internals/attach.md."""
+        """Serve an executor's stream; see docs/internals/attach.md."""
         await serve_executor(self._member, request_iterator, context)
 
 
 def _parse_search(request: pb.ListRequest) -> Search | None:
-    """Return the filters of a list that compare texts; None if there are none."""
+    """Return the request's text filters, if any."""
     longest = max(len(request.name_pattern), len(request.search))
     if longest > MAX_PATTERN_CHARS:
         raise InvalidRequest(
@@ -442,7 +438,7 @@ def _parse_search(request: pb.ListRequest) -> Search | None:
 
 
 def _parse_ids(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:
-    """Return (task id, job id) for each id in a request, such as ``t5`` or ``j2``. One of the two is None."""
+    """Map each id, such as ``t5`` or ``j2``, to (task id, None) or (None, job id)."""
     if not ids:
         raise InvalidRequest("the request names no task or job")
     if len(ids) > MAX_IDS:
@@ -466,7 +462,7 @@ def _affected(name: str, reply: Reply) -> pb.Affected:
 
 
 def _parse_topics(request: pb.WatchRequest) -> frozenset[Topic]:
-    """Return what a watcher has asked for."""
+    """Return the change feed topics that a watch subscribes to."""
     topics = {task_topic(parse_id(task_id, "t")) for task_id in request.task_ids}
     if request.job_id:
         job_id = parse_id(request.job_id, "j")

@@ -1,4 +1,4 @@
-"""Answers Status and Explain from the applied state, the Raft core and the attached executors."""
+"""Builds ``Status`` and ``Explain`` responses from the applied state, the Raft status and the executor sessions."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ from raftd.services.member_service import MemberService
 from raftd.services.ownership import is_hidden, redact, redact_spec
 
 LIST_BYTES = 1024 * 1024
-"""The maximum size of each list of tasks in a Status, so that the answer fits into a message."""
+"""The size limit for each task list in a ``Status`` response, which must fit into one gRPC message."""
 
 REMOVED = "removed"
-"""The role of a removed node until its lease has expired and its record is deleted."""
+"""The role shown for a removed node until its lease expires and its record is deleted."""
 
 
 class ClusterView(MemberService):
-    """Answers the calls ``Status`` and ``Explain`` on one node."""
+    """One member's view of the cluster."""
 
     def read_info(self, stale: bool) -> pb.ReadInfo:
-        """Return how fresh this node's answer is."""
+        """Describe the source and freshness of a read."""
         status = self._member.node.status()
         return pb.ReadInfo(
             stale=stale,
@@ -48,11 +48,11 @@ class ClusterView(MemberService):
         )
 
     def response(self, stale: bool, recent_count: int) -> pb.StatusResponse:
-        """Return the answer to the call ``Status``, from this node's applied state.
+        """Build a ``Status`` response from the applied state.
 
         Args:
-            stale: whether the answer may lack the latest changes.
-            recent_count: how many pending tasks, and how many ended ones, to include.
+            stale: whether this is a stale read.
+            recent_count: how many pending and how many finished tasks to include.
         """
         state, status = self._member.state, self._member.node.status()
         counts = queries.counts(state)
@@ -92,7 +92,7 @@ class ClusterView(MemberService):
         return encode_page(map(redact, tasks), LIST_BYTES, self._member.state.dates)[0]
 
     def explanation(self, task: Task, stale: bool) -> pb.ExplainResponse:
-        """Return why a task is in its present state. A leader also knows which executors it cannot reach."""
+        """Explain a task's current state. On the leader, this accounts for unreachable executors."""
         state, unreachable = self._member.state, frozenset[str]()
         plan = None
         if self._member.node.status().role is Role.LEADER:
@@ -110,10 +110,9 @@ class ClusterView(MemberService):
         return None if session is None else session.progress.get(attempt.token)
 
     def _reachable(self, status: Status) -> frozenset[int]:
-        """Return the stores that are certainly up. On a leader, these are all that have sent something recently.
+        """Return the stores known to be up: this node and, on the leader, all recently active peers.
 
-        On other nodes, it is only this node itself. ``recent_active`` of the Raft core cannot be used, because the core
-        resets it at each check of the quorum.
+        Raft's ``recent_active`` flag is unsuitable, because every CheckQuorum round resets it.
         """
         alive, config = {status.id}, self._member.config
         if status.role is Role.LEADER:
@@ -220,7 +219,7 @@ class ClusterView(MemberService):
             row.incarnation = node.incarnation
             row.slots = node.slots
             row.slots_free = node.slots_free
-            if row.role != REMOVED:  # another node may have its share of the machine by now
+            if row.role != REMOVED:  # another node may have taken over its resources
                 (row.memory_mib, gpus), free = total_capacity(node), free_capacity(self._member.state, node)
                 row.memory_free_mib = max(free.memory_mib, 0)
                 row.gpus, row.gpus_free = len(gpus), free.milli_gpus / WHOLE_GPU
@@ -233,7 +232,7 @@ class ClusterView(MemberService):
         return row
 
     def _lease_left_ms(self, node: Node) -> int | None:
-        """Return after which time the first task of a node starts elsewhere if the node stays silent."""
+        """Return the time until the first of a node's tasks is reassigned, unless its lease is renewed."""
         tasks = self._member.state.tasks
         ttls_ms = [
             self._member.leadership.leases.attempt_ttl_ms(tasks[task_id].attempts[-1])

@@ -1,4 +1,8 @@
-"""Accepts submissions of clients: single tasks, arrays, graphs, and retries of ended tasks."""
+"""The submission pipeline for tasks, job arrays, task graphs and retries.
+
+The receiving node assigns request ids and owners. The leader then validates the requests (``validation``), moves large
+payloads to the blob store, and proposes the commands in batches.
+"""
 
 from __future__ import annotations
 
@@ -59,43 +63,37 @@ from raftd.services.scheduler.validation import (
 )
 
 MAX_CONCURRENT_SUBMITS = 1_000
-"""How many calls of Submit a node handles at the same time. It refuses further ones at once.
+"""Submit RPCs beyond this limit are rejected immediately (load shedding).
 
-Otherwise, while clients send more than the cluster can accept, each call would wait longer than the one before it. Then
-clients give up and send the same request again, and the work for the first one was useless.
-
-A follower forwards the requests of several clients in one call. So with clients at all nodes, up to this many requests
-of each node can wait at the leader.
+Without it, latency would grow without bound under overload, until clients time out and resend, wasting the work already
+done. A follower forwards several clients' requests in one RPC, so the leader can have this many pending per node.
 """
 CHECKS_PER_YIELD = 32
-"""After checking this many submissions, let the event loop do other work.
-
-Calls with more submissions than this are handled one after the other. Together, they would delay Raft's messages.
-"""
+"""Yield to the event loop after validating this many submissions. Larger RPCs are also serialized; see ``_submit``."""
 
 IdentifiedMessage: TypeAlias = pb.Submission | pb.Graph | pb.RetryItem
-"""The messages with a request id and the time since the client created it."""
+"""The messages that carry a request id and its age."""
 
 
 class SubmissionHandler(MemberService):
-    """Checks submissions and proposes them."""
+    """Validates and proposes submissions."""
 
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
         self._checks_since_yield = 0
         self._in_flight = 0
         self._pending_ids: Counter[str] = Counter()
-        """The ids of the requests that are being proposed, and how many calls propose each."""
+        """The number of in-flight proposals per request id."""
         self._large_lock = asyncio.Lock()
         self._program_locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     async def submit(
         self, request: pb.SubmitRequest, context: Context, call_count: int = 1
     ) -> pb.SubmitResponse:
-        """Accept or refuse each submission of a batch separately. Raises Overloaded.
+        """Accept or reject each submission in a batch independently. Raises ``Overloaded``.
 
         Args:
-            call_count: the number of client requests in this batch. Each counts towards ``MAX_CONCURRENT_SUBMITS``.
+            call_count: how many client requests the batch merges. Each counts towards ``MAX_CONCURRENT_SUBMITS``.
         """
         if self._in_flight >= MAX_CONCURRENT_SUBMITS:
             raise Overloaded(
@@ -115,7 +113,7 @@ class SubmissionHandler(MemberService):
         return await self._submit(request, context)
 
     async def submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
-        """Accept a graph of tasks that wait for each other, or refuse it as a whole."""
+        """Accept or reject a task graph atomically."""
         graph = request.graph
         check_count(graph.tasks, "tasks")
         limit = self._member.state.settings.max_graph
@@ -141,9 +139,9 @@ class SubmissionHandler(MemberService):
         return pb.SubmitGraphResponse(reply=encode_submit_reply(graph.request_id, reply))
 
     async def retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
-        """Submit ended tasks again, as new tasks.
+        """Resubmit finished tasks as new tasks.
 
-        They keep their owner, also if an operator asks. Otherwise that owner's code would run with the operator's name.
+        They keep their owner even if an operator retries them; otherwise the owner's code would run as the operator.
         """
         check_count(request.items, "tasks")
         self._assign_ids(request.items)
@@ -166,12 +164,12 @@ class SubmissionHandler(MemberService):
         )
 
     def _assign_ids(self, requests: Iterable[IdentifiedMessage]) -> None:
-        """Create the request ids that are missing, and make all of them private to the caller.
+        """Assign missing request ids and scope all ids to the caller.
 
-        This must happen before the request is forwarded, so that both nodes use the same id.
+        This must precede forwarding, so that both nodes use the same id.
 
-        A client can send the age of its request id, so that the cluster can refuse an id that it may have forgotten. If
-        this node's event loop was blocked, the request may have waited here. So add this time to the age.
+        Event loop lag is added to a request's age, since the request may have been queued here that long. The cluster
+        uses the age to reject ids that may have expired.
         """
         lag_ms, has_name = round(self._member.node.lag_ms), current_principal().has_name
         for request in requests:
@@ -183,23 +181,20 @@ class SubmissionHandler(MemberService):
                 request.request_id = ownership.scope_id(request.request_id)
 
     def _created_ms(self, request: IdentifiedMessage, now_ms: int) -> int:
-        """Return the earliest cluster time at which the client can have created the request id.
-
-        Return 0 if the client has not sent the age of the id.
-        """
+        """Return a lower bound on the request id's creation time, in cluster time, or 0 if its age is unknown."""
         if not request.HasField("request_age_ms"):
             return 0
         return created_ms(request.request_age_ms, now_ms, self._member.state.settings)
 
     @on_leader()
     async def _submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
-        """Check and propose submissions. Each one has its own answer, at the same position.
+        """Validate and propose submissions, and return one reply for each, in order.
 
-        Large calls are handled one at a time. Each of them lets the event loop do other work regularly, but twenty of
-        them at once would still delay Raft's messages.
+        Large RPCs are serialized. Each yields to the event loop regularly, but twenty running concurrently would still
+        delay Raft messages.
 
-        The calls of one program are checked in the order of their arrival. Otherwise a small one would overtake a large
-        one, and its tasks would start earlier.
+        RPCs from one program are validated in FIFO order. Otherwise a small one could overtake a large one, and its
+        tasks would start first.
         """
         large_lock = self._large_lock if len(request.submissions) > CHECKS_PER_YIELD else nullcontext()
         program = current_principal().owner, request.submissions[0].program
@@ -214,11 +209,11 @@ class SubmissionHandler(MemberService):
     async def _decode(
         self, request: pb.SubmitRequest
     ) -> tuple[int, list[commands.Submit], list[pb.SubmitReply | None]]:
-        """Check the submissions of a request.
+        """Decode and validate a request's submissions.
 
         Returns:
-            The approximate size of the request in the log, in bytes; the commands for the accepted submissions; and for
-            each submission, the answer if it was refused, or None if it was accepted.
+            The estimated log size in bytes, the commands for the valid submissions, and each submission's rejection
+                (None if it is valid).
         """
         early_replies: list[pb.SubmitReply | None] = []
         submits: list[commands.Submit] = []
@@ -244,13 +239,13 @@ class SubmissionHandler(MemberService):
         return size, submits, early_replies
 
     async def _new_schedule(self, spec: TaskSpec) -> Schedule:
-        """Return a schedule that begins now. Raises InvalidRequest and Refused."""
-        await asyncio.sleep(0)  # the search for a date that does not exist takes many milliseconds
+        """Create a schedule that starts now. Raises ``InvalidRequest`` or ``Refused``."""
+        await asyncio.sleep(0)  # searching for an impossible date takes many milliseconds
         clock = self._member.cluster_clock
         invitation = ownership.invitation_for_schedule(self._member.state, clock.now_ms())
         date_ms = max(0, clock.date_ms())
         next_date_ms, principal = next(fire_times(spec.cron, spec.zone, date_ms)), current_principal()
-        # If its attempt has ended meanwhile, ``revalidate_principal`` refuses the caller before the proposal.
+        # If the calling attempt has since finished, ``revalidate_principal`` rejects it before the proposal.
         task = None if principal.attempt is None else self._member.state.tasks.get(principal.attempt.task_id)
         node = "" if task is None else task.attempts[-1].node
         return Schedule(date_ms, next_date_ms, invitation, submitted_by=principal.user, submitted_on=node)
@@ -279,13 +274,13 @@ class SubmissionHandler(MemberService):
     async def _propose(
         self, requests: Sequence[Request], rejected: Mapping[int, Rejection], size: int, timeout: float
     ) -> list[Reply]:
-        """Propose the requests that can be accepted, in order. Return the replies to all requests.
+        """Propose the acceptable requests in order, and return a reply for every request.
 
-        Those that would be refused anyway are not written to the log. Otherwise, a client that repeats a large request
-        would fill the disks of all nodes.
+        Requests that the state machine would reject never enter the log. Otherwise a client that keeps retrying a large
+        request would fill every node's disk.
 
         Args:
-            refused: the result of ``_check_state``.
+            rejected: the result of ``_check_state``.
         """
         if not rejected:
             return await self._propose_batches(requests, size, timeout)
@@ -296,9 +291,9 @@ class SubmissionHandler(MemberService):
         return [rejected.get(position) or next(replies) for position in range(len(requests))]
 
     async def _check_state(self, requests: Sequence[Request]) -> dict[int, Rejection]:
-        """Return ``_validate`` for all requests. Check similar submissions together, as long as all of them fit.
+        """Like ``_validate`` for all requests, with a fast path that accepts similar submissions in bulk.
 
-        Merged submissions name no files of other tasks, so ``validate_ownership`` has nothing to refuse in them.
+        Merged submissions reference no upstream files, so they can skip ``validate_ownership``.
         """
         suspects: list[int] = []
         start = 0
@@ -311,7 +306,7 @@ class SubmissionHandler(MemberService):
         return await self._validate(requests, suspects)
 
     async def _validate(self, requests: Sequence[Request], positions: Iterable[int]) -> dict[int, Rejection]:
-        """Return why the applied state refuses some of the requests at these positions, by position."""
+        """Validate the requests at ``positions`` against the applied state. Return the rejections by position."""
         rejected = {}
         for position in positions:
             request = requests[position]
@@ -320,15 +315,15 @@ class SubmissionHandler(MemberService):
             if rejection is None:
                 rejection = validate_request(self._member.state, request)
                 if request.request_id in self._pending_ids:
-                    # An earlier copy of the request waits to be proposed, so only the state machine knows the answer.
-                    # The check must run anyway: if a rule has a bug, it raises here, and not on all nodes.
+                    # A duplicate is in flight, so only the state machine can decide. Validation must still run, so that
+                    # a buggy rule raises here rather than on every node.
                     rejection = None
             if rejection is not None:
                 rejected[position] = rejection
         return rejected
 
     async def _propose_batches(self, requests: Sequence[Request], size: int, timeout: float) -> list[Reply]:
-        """Propose the requests in several parts, so that other proposals can come between them."""
+        """Propose the requests in batches, so that other proposals can interleave."""
         if not requests:
             return []
         request_ids = [request.request_id for request in requests]
@@ -338,8 +333,8 @@ class SubmissionHandler(MemberService):
             size = max(0, size - stored_bytes)
             replies: list[Sequence[Reply]] = []
             for group, read_count in _split_by_reads(self._member.state, requests):
-                revalidate_principal()  # a caller can make a call wait for minutes, behind its own large ones
-                # Reads count like new tasks, so that many calls with many reads do not share one entry.
+                revalidate_principal()  # a caller can stall an RPC for minutes behind its own large ones
+                # Charge for reads as for new tasks, so that many read-heavy RPCs do not share one entry.
                 bytes_per_request = size / len(requests) + 64 * min(read_count, MAX_TASKS) / len(group)
                 proposals = [
                     self._member.node.propose(
@@ -347,7 +342,7 @@ class SubmissionHandler(MemberService):
                     )
                     for batch in _split_batches(group)
                 ]
-                # A task for a single part would only cost time.
+                # Avoid the overhead of an asyncio task for a single batch.
                 replies += [await proposals[0]] if len(proposals) == 1 else await asyncio.gather(*proposals)
         finally:
             for request_id in request_ids:
@@ -356,14 +351,14 @@ class SubmissionHandler(MemberService):
         return split_replies(chain.from_iterable(replies))
 
     async def _store_payloads(self, requests: Sequence[Request]) -> tuple[Sequence[Request], int]:
-        """Store the payloads that are too large for the log, and replace them by references.
+        """Move payloads that are too large for the log to the blob store.
 
         Returns:
-            The requests, and how many bytes were stored.
+            The requests with blob references substituted, and the number of bytes stored.
 
         Raises:
             QueueFull: the disks are full.
-            RaftdError: they cannot be stored now.
+            RaftdError: the payloads cannot be stored right now.
         """
         payloads = {
             spec.payload: None
@@ -382,9 +377,9 @@ class SubmissionHandler(MemberService):
         return rewritten, sum(map(len, payloads))
 
     async def _check_array(self, spec: TaskSpec, array: ArraySpec) -> None:
-        """Check the arguments of those tasks of an array that get records now, and of the last one.
+        """Validate the arguments of the array tasks that are created immediately, and of the last one.
 
-        If another task of a large array has wrong arguments, only this task fails.
+        In a large array, any other task with invalid arguments fails individually.
         """
         if not any(has_placeholder(arg, array) for arg in spec.args):
             await self._check_spec(spec)
@@ -405,7 +400,7 @@ class SubmissionHandler(MemberService):
             check_file_names(spec.files, spec.outputs)
 
     async def _maybe_yield(self, count: int = 1) -> None:
-        """Yield to the event loop regularly, so that messages of peers do not wait for thousands of checks."""
+        """Yield to the event loop periodically, so that thousands of checks do not starve peer messages."""
         self._checks_since_yield += count
         if self._checks_since_yield >= CHECKS_PER_YIELD:
             self._checks_since_yield = 0
@@ -413,15 +408,15 @@ class SubmissionHandler(MemberService):
 
 
 def _split_batches(requests: Sequence[Request]) -> list[Sequence[Request]]:
-    """Return the requests in parts, each of which fits into one entry."""
+    """Split the requests into batches that each fit into one log entry."""
     starts = range(0, len(requests), MAX_CLIENT_COMMANDS)
     return [requests[start : start + MAX_CLIENT_COMMANDS] for start in starts]
 
 
 def _split_by_reads(state: State, requests: Sequence[Request]) -> Iterator[tuple[Sequence[Request], int]]:
-    """Yield the requests in groups that read about ``MAX_TASKS`` records at most, each with this number.
+    """Yield (group, read count) pairs, where each group reads at most roughly ``MAX_TASKS`` records.
 
-    The caller proposes a group when the one before it was applied, so the requests of others come between them.
+    The caller proposes each group after the previous one is applied, so other clients' requests can interleave.
     """
     start = total = 0
     for position, request in enumerate(requests):
@@ -434,7 +429,7 @@ def _split_by_reads(state: State, requests: Sequence[Request]) -> Iterator[tuple
 
 
 def _estimate_reads(state: State, request: Request) -> int:
-    """Return about how many records of earlier tasks the rule for a request reads. A few bytes can name thousands."""
+    """Estimate how many task records applying a request reads. A few bytes can reference thousands."""
     count, specs = 0, request_specs(request)
     if isinstance(request, commands.Submit):
         if request.array is not None:
@@ -454,7 +449,7 @@ def _estimate_reads(state: State, request: Request) -> int:
 def _with_stored_payloads(
     request: Request, stored: Mapping[bytes, BlobRef], holders: tuple[str, ...]
 ) -> Request:
-    """Replace the payloads that are stored as blobs by references."""
+    """Replace stored payloads with their blob references."""
 
     def rewrite(spec: TaskSpec) -> TaskSpec:
         ref = stored.get(spec.payload)

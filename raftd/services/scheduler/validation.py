@@ -1,4 +1,8 @@
-"""Submission validation."""
+"""Submission checks that run before a proposal, and the hints and warnings added to replies.
+
+Everything here is synchronous and read-only; ``submissions`` handles locking, yielding and I/O. The state machine's own
+checks are in ``raftd.scheduler.rules``. ``check_x`` raises, whereas ``validate_x`` returns a rejection or None.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +30,13 @@ from raftd.tasks.files import check_files
 
 MAX_SUBMISSIONS = 10_000
 MAX_TASKS = 20_000
-"""The maximum number of tasks in one call, including those of arrays. A node does nothing else while it applies them.
-"""
+"""The maximum number of tasks per RPC, including array tasks. Applying them blocks the event loop."""
 
 Request: TypeAlias = commands.Submit | commands.SubmitGraph | commands.Retry
 
 
 def check_count(items: Sized, noun: str) -> None:
-    """Refuse a request without items, or with too many."""
+    """Reject a request with no items or too many."""
     count = len(items)
     if not count:
         raise InvalidRequest("the request is empty")
@@ -42,14 +45,15 @@ def check_count(items: Sized, noun: str) -> None:
 
 
 def check_task_count(count: int) -> None:
+    """Reject a request that creates more than ``MAX_TASKS`` tasks."""
     if count > MAX_TASKS:
         raise InvalidRequest(f"{count} tasks in one call; the limit is {MAX_TASKS}", try_="submit in parts")
 
 
 def count_tasks(state: State, submissions: Sequence[pb.Submission]) -> int:
-    """Return how many records of tasks the submissions create at once. Those of a large array are created later.
+    """Count the task records that the submissions create immediately. Large arrays are expanded lazily.
 
-    An array of invalid size counts as one task. It is refused later, with its own error.
+    An array of invalid size counts as one task; it is rejected later with a more specific error.
     """
     limit = state.settings.max_array
     arrays = [max(1, min(task_count(item), limit)) for item in submissions if item.HasField("array")]
@@ -63,10 +67,10 @@ def is_within_limits(state: State, spec: TaskSpec, array: ArraySpec) -> bool:
 
 
 def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_chars: int) -> int:
-    """Refuse an array whose values cause too much work. Return the size of the patterns that its tasks look up.
+    """Return the expanded size of an array's input patterns. Raise if matching them would be too expensive.
 
     Args:
-        searched_chars: the sum of the results for the earlier submissions of the same call.
+        searched_chars: the running total for earlier submissions in the same RPC.
     """
     count = min(array.size, state.settings.max_array)
     patterns = [text for text in spec.inputs if has_placeholder(text, array)]
@@ -77,22 +81,24 @@ def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_char
 
 
 def check_arguments(member: ServingMember, kind: str, args: tuple[str, ...], env: Collection[str]) -> None:
+    """Validate a task's arguments against its kind, if that kind is installed locally."""
     try:
         member.registry.check(kind, args, env)
     except UnknownKind:
-        # Accept the kind, because other nodes may offer it. But if it cannot be loaded on this node, and no node
-        # has ever offered it, raise this error: it says why the kind cannot be loaded.
+        # Other nodes may offer the kind. But if it failed to load here and no node has ever offered it, propagate the
+        # error, which explains the load failure.
         if kind in member.registry.broken and kind not in member.state.kinds:
             raise
 
 
-@lru_cache(maxsize=1)  # similar submissions have the same files
+@lru_cache(maxsize=1)  # consecutive submissions often share their files
 def check_file_names(files: tuple[tuple[str, str], ...], outputs: tuple[str, ...]) -> None:
+    """Validate a task's input file names and output patterns."""
     check_files(dict(files), outputs)
 
 
 def check_python(state: State, version: str) -> None:
-    """Raise `InvalidArguments` if the nodes that run functions have only other versions of Python."""
+    """Raise ``InvalidArguments`` if the nodes that run Python tasks have only other Python versions."""
     if available := version and python_mismatch(
         state, version, lambda node: "python" in node.kinds and node.slots > 0
     ):
@@ -103,7 +109,7 @@ def check_python(state: State, version: str) -> None:
 
 
 def validate_ownership(state: State, request: Request) -> Rejection | None:
-    """Refuse a request that would retry the task of another owner, or take its files."""
+    """Reject a request that retries another owner's task or reads its files."""
     if isinstance(request, commands.Retry):
         return ownership.validate(state, job_name(request.job_id) or task_name(request.task_id))
     sources = input_sources([text for spec in request_specs(request) for text in spec.inputs])
@@ -112,7 +118,7 @@ def validate_ownership(state: State, request: Request) -> Rejection | None:
 
 
 def add_eviction_warning(state: State, reply: Reply) -> Reply:
-    """Add a note to the reply if the accepted job has more tasks than the cluster keeps."""
+    """Add a warning to the reply if the accepted job exceeds the retention limit."""
     if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
         return reply
     total, kept = job.total + len(job.reused), state.settings.tasks_kept
@@ -126,10 +132,9 @@ def add_eviction_warning(state: State, reply: Reply) -> Reply:
 
 
 def add_kind_hint(member: ServingMember, reply: Reply, kinds: Iterable[str]) -> Reply:
-    """Add advice to the refusal of an unknown task kind.
+    """Add a hint to the rejection of an unknown task kind.
 
-    For example, the kind may exist, but no node was started with ``--allow`` for it. The state machine does not
-    know this, but this node's registry does.
+    The local registry knows more than the state machine: for example, that the kind exists but requires ``--allow``.
     """
     if not isinstance(reply, Rejection) or reply.code != UnknownKind.code:
         return reply
@@ -139,7 +144,7 @@ def add_kind_hint(member: ServingMember, reply: Reply, kinds: Iterable[str]) -> 
 
 
 def request_specs(request: Request) -> Sequence[TaskSpec]:
-    """Return the specs in a request."""
+    """Return the task specs in a request."""
     if isinstance(request, commands.Submit):
         return (request.spec,)
     return [task.spec for task in request.tasks] if isinstance(request, commands.SubmitGraph) else ()

@@ -1,6 +1,6 @@
-"""The messages for clients that watch changes. Many of them must not slow down the node.
+"""Efficient fan-out of changes to ``Watch`` streams.
 
-So each change is encoded once for all of them. And the more clients get messages, the more changes each message has.
+Each change is encoded once for all watchers, and batches grow with the number of active watchers.
 """
 
 from __future__ import annotations
@@ -16,33 +16,30 @@ from raftd.scheduler.state.replies import TaskChanged
 from raftd.services import ownership
 
 WATCH_BYTES = 1024 * 1024
-"""When a message has reached this size, the other changes go into the next one. One log entry can change very many
-tasks, for example if it cancels an array."""
+"""Soft limit on the response size. One log entry can change very many tasks, for example by cancelling an array."""
 
 PAUSE_S = 0.002
 MAX_PAUSE_S = 0.25
-"""After a message, a watch pauses for ``PAUSE_S`` for each watch that pauses now, but at most for this long. So a node
-sends about 500 messages a second, whether 2 clients watch or 100."""
+"""After each response, a watcher sleeps ``PAUSE_S`` per sleeping watcher, up to this limit. A node thus sends about 500 responses per second, whether it has 2 watchers or 100."""
 
 _MAX_CACHE_BYTES = 16 * 1024 * 1024
-_CHANGE_BYTES = 1024  # about what the change itself needs
+_CHANGE_BYTES = 1024  # approximate size of the change object itself
 
 
 class WatchFanout:
-    """What the open watches of one node share."""
+    """The encoding cache and rate limiter shared by a node's watchers."""
 
     def __init__(self) -> None:
         self._cache: dict[tuple[int, bool], tuple[Change, bytes]] = {}
-        """By the ``id`` of a change, and whether the data of its task are hidden. The change itself is kept, too, so
-        that no other object can get its ``id``."""
+        """Keyed by ``(id(change), is_hidden)``. Entries keep the change alive so that its ``id`` is not reused."""
         self._cache_bytes = 0
         self._paused_count = 0
 
     def responses(self, page: Page, topics: frozenset[Topic], dates: Dates) -> Iterator[pb.WatchResponse]:
-        """Yield what the caller watches and may see of a page, as messages of limited size.
+        """Filter and redact a page for the caller, and yield it as size-limited responses.
 
-        The changes of one entry may be spread over several messages. Then ``next_index`` is the index of that entry, so
-        a client that reconnects gets all changes of the entry again.
+        If an entry's changes span several responses, ``next_index`` stays at that entry, so a reconnecting client
+        receives the whole entry again.
         """
         changes, is_restricted = page.changes, ownership.is_restricted()
         if ALL_CHANGES not in topics:
@@ -60,20 +57,20 @@ class WatchFanout:
             yield _response(data, page.next_index, gap)
 
     async def pause(self) -> None:
-        """Let changes gather for the next message of a watch that has sent all earlier ones."""
+        """Let changes accumulate before a caught-up watcher's next response."""
         self._paused_count += 1
         try:
             await asyncio.sleep(min(self._paused_count * PAUSE_S, MAX_PAUSE_S))
         finally:
             self._paused_count -= 1
-            if not self._paused_count:  # usually all watches have sent these changes
+            if not self._paused_count:  # all watchers have usually sent the cached changes by now
                 self._cache, self._cache_bytes = {}, 0
 
     def _encode(self, change: Change, is_hidden: bool, dates: Dates) -> tuple[Change, bytes]:
         if self._cache_bytes > _MAX_CACHE_BYTES:
             self._cache, self._cache_bytes = {}, 0
         visible = change
-        if is_hidden and isinstance(change, TaskChanged):  # without its message, which can quote the output
+        if is_hidden and isinstance(change, TaskChanged):  # drop the message, which can quote output
             visible = TaskChanged(
                 change.index, change.time_ms, change.change, ownership.redact(change.task), change.node
             )
@@ -84,7 +81,7 @@ class WatchFanout:
 
 
 def _response(data: bytearray, next_index: int, gap: bool) -> pb.WatchResponse:
-    """Return the changes of several encoded messages as one. In protobuf, joined encodings are a valid encoding."""
+    """Merge serialized responses into one. Concatenated protobuf encodings parse as a merged message."""
     response = pb.WatchResponse(next_index=next_index, gap=gap)
     response.MergeFromString(bytes(data))
     return response

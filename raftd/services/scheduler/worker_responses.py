@@ -1,4 +1,4 @@
-"""Checks the answers of a worker before a member passes them on to a client, which trusts what members send."""
+"""Sanitizes untrusted worker responses before a member relays them to a client, which trusts the member."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from raftd.transport.channels import hex_id
 from raftd.transport.peer_client import RpcFailed
 
 MAX_TIME_MS = 10**14
-"""A date in the year 5138. Clients cannot convert much later ones."""
+"""A timestamp in the year 5138. Much larger values overflow clients' date conversions."""
 
 MAX_CUTS = 256
 
 
 @contextmanager
 def sanitize_errors(node: MemberView, *, about_attempt: bool = True) -> Iterator[None]:
-    """Let a worker that sends nonsense count as unreachable.
+    """Convert a worker's malformed responses and unexpected errors to ``PeerUnreachable``.
 
-    Otherwise it could tell the client, for example, that its token is wrong or that another node leads.
+    Otherwise a worker could, for example, tell the client that its token is invalid or redirect it to a false leader.
     """
     try:
         yield
@@ -40,7 +40,7 @@ def sanitize_errors(node: MemberView, *, about_attempt: bool = True) -> Iterator
 
 
 def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) -> pb.NodeInfoResponse:
-    """Return the identity of a worker from the state, and from its answer only what it alone can know."""
+    """Take a worker's identity from the replicated state, trusting its response only for node-local facts."""
     cuts = [cut for cut in info.cuts[:MAX_CUTS] if node.name in (cut.from_node, cut.to_node)]
     return pb.NodeInfoResponse(
         name=node.name,
