@@ -175,38 +175,37 @@ class SchedulerServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Submit(self, request, context):
-        """Submits tasks or arrays. Each submission gets its own reply, in the same order: one can be refused, others
-        accepted.
+        """Submits tasks or job arrays. Each submission is accepted or rejected independently; replies are in request order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Run(self, request_iterator, context):
-        """Submits tasks and sends their results. For many short tasks this costs much less than Submit and Watch. The stream
-        ends when the client closes its side. If it breaks, open another one to any node, submit the unanswered tasks
-        again, and name the others in `wait_for`.
+        """Submits tasks and streams their results, which is much cheaper than Submit and Watch for many short tasks. The
+        client ends the stream by closing its side. If the stream breaks, reconnect to any node, resubmit the
+        unacknowledged tasks, and list the others in `wait_for`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SubmitGraph(self, request, context):
-        """Submits tasks that depend on each other, as one job. Either all are accepted or none.
+        """Atomically submits a task graph (DAG) as one job.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Retry(self, request, context):
-        """Submits copies of ended tasks, as new tasks.
+        """Resubmits finished tasks as new tasks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Purge(self, request, context):
-        """Deletes the records of ended tasks before their retention time is over.
+        """Deletes finished tasks before their retention period expires.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -219,28 +218,28 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetPriority(self, request, context):
-        """Changes the priority of tasks and jobs that have not ended.
+        """Changes the priority of unfinished tasks and jobs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetPaused(self, request, context):
-        """Pauses or resumes tasks, jobs and schedules. A paused task gets no new attempt; a running attempt goes on.
+        """Pauses or resumes tasks, jobs and schedules. A paused task starts no new attempt; a running attempt continues.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepAlive(self, request, context):
-        """Reports that a client still runs: see Submission.client.
+        """Renews a client's lease; see Submission.client.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WhoAmI(self, request, context):
-        """Says who the caller is. Works without a leader.
+        """Returns the caller's identity. Works without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -271,8 +270,7 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListAttempts(self, request, context):
-        """Sends all attempts of all tasks that are kept, in a compact form. Every node answers from its own state, which may
-        lack the latest changes: continue with Watch.
+        """Streams the attempts of all retained tasks in columnar form. This is a stale read; use Watch to catch up.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -285,80 +283,80 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Explains why a task waits, and which nodes could run it. Only the leader knows which nodes it cannot reach.
+        """Explains why a task is pending and which nodes could run it. Only the leader knows which nodes are unreachable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetDemand(self, request, context):
-        """Says which tasks wait for a slot, and how many more workers of one sort they would fill.
+        """Reports which tasks are waiting for a slot, and how many more workers of a given type they would fill.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Sends the changes of tasks and nodes, in the order of the log.
+        """Streams task and node changes in log order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Logs(self, request, context):
-        """Sends the captured output of one attempt.
+        """Streams an attempt's captured output.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ConfirmOutput(self, request, context):
-        """Says how much of its complete output a client has received: see LogsRequest.consume.
+        """Acknowledges received output; see LogsRequest.consume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Signal(self, request, context):
-        """Sends a signal to the program of a task that runs. Fails with `not_running` if it does not run.
+        """Sends a signal to a task's process. Fails with `not_running` unless the task is running.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EndInterpreters(self, request, context):
-        """Let the idle interpreters of a program exit, on all nodes that are up. Repeat the call to wait for their end.
+        """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StoreLogs(self, request, context):
-        """Stores copies of output on this node. Only nodes make this call.
+        """Stores replicas of task output on this node. Nodes only.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOverLogs(self, request, context):
-        """Lets this member, which is about to be removed, send all output that it has to other members. Only members make
-        this call. The last answer has the result; the others only show progress.
+        """Makes a member that is being decommissioned hand off all its task output to other members. Members only. The last
+        response carries the result; earlier ones report progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeclareWaiting(self, request, context):
-        """Says that the calling attempt waits for other tasks. Until the call ends, the node can run another attempt in its
-        place. The attempt makes this call to its own node, with its token. The node answers once, when it has accepted the
-        call.
+        """Declares that the calling attempt is blocked on other tasks. While the RPC is open, the node may run another
+        attempt in its place. The attempt calls its local node with its own token, and receives one response as an
+        acknowledgement.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Attach(self, request_iterator, context):
-        """The stream between an executor and the leader: see docs/internals/attach.md. Only nodes make this call.
+        """The stream between an executor and the leader; see docs/internals/attach.md. Nodes only.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
