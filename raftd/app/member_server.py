@@ -268,10 +268,10 @@ class MemberServer:
         self.member.node.loop.storage_full(full)
 
     async def _register_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        await self._blob_service.enter(ref, holders, task_id)
+        await self._blob_service.record_holders(ref, holders, task_id)
 
     async def _drop_replicas(self, digests: Sequence[str]) -> None:
-        await self._blob_service.drop(digests)
+        await self._blob_service.drop_replicas(digests)
 
     def _on_peer_exited(self, store_id: NodeId) -> None:
         self._raft_events.on_peer_exited(store_id)

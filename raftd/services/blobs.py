@@ -200,7 +200,7 @@ class BlobsService(MemberService, BlobsServicer):
             except BlobNotFound:
                 raise Unavailable(f"{name} does not have blob {digest[:12]}") from None
 
-    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+    async def record_holders(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.cluster.RecordHolders``."""
         request = pb.RecordBlobRequest(blob=encode_ref(ref), holders=holders, task_id=task_id)
         await self._record(request, local_context())
@@ -444,7 +444,7 @@ class BlobsService(MemberService, BlobsServicer):
         await self._execute(DropCopies(name, tuple(map(check_digest, request.digests))), context)
         return pb.DropCopiesResponse()
 
-    async def drop(self, digests: Sequence[str]) -> None:
+    async def drop_replicas(self, digests: Sequence[str]) -> None:
         """See ``raftd.blobs.cluster.DropReplicas``."""
         # Avoid ``on_leader``: during a ``Hold``, it would forward the requesting node's principal instead of ours.
         if (leader := self._member.forwarder.leader()) is None:

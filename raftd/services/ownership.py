@@ -42,7 +42,7 @@ _PUBLIC_FIELDS = {
     ),
     Measured: ("usage",),
 }  # fmt: skip
-"""The fields visible to other owners. Arguments can contain digests and reasons can quote output, so both are hidden."""
+"""Fields visible to other owners. Arguments can contain digests and reasons can quote output, so both are hidden."""
 
 
 def is_restricted() -> bool:

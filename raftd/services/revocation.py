@@ -52,7 +52,8 @@ class MemberVerifier(CredentialVerifier):
             self._require_task(principal.attempt)
             if principal.owner in self._member.state.withdrawn_owners:
                 raise Unauthenticated(
-                    f"{principal.user} may not call the cluster: the invitation of its owner {principal.owner} was withdrawn",
+                    f"{principal.user} may not call the cluster: "
+                    f"the invitation of its owner {principal.owner} was withdrawn",
                     try_=f"an operator can allow it again: raftctl cluster invite {principal.owner} --role submitter",
                 )
         elif principal.role is AccessRole.WORKER:

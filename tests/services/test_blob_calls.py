@@ -146,8 +146,8 @@ def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> Blob
             local_blobs(store),
             peers,
             log,
-            service.enter,
-            service.drop,
+            service.record_holders,
+            service.drop_replicas,
             TransferTimeouts(60, 60, 60, 60),
         )
         parts.append((member.blobs, peers))

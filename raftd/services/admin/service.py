@@ -44,7 +44,8 @@ from raftd.transport.member_client import NODE_INFO
 log = logging.getLogger(__name__)
 
 HEARTBEAT_S = 5.0
-"""Interval between empty keepalive messages in a backup stream. Producing the next chunk can require fetching and verifying gigabytes, during which the client would otherwise time out."""
+"""Interval between empty keepalive messages in a backup stream. Producing the next chunk can require fetching and
+verifying gigabytes, during which the client would otherwise time out."""
 
 _ELIGIBILITY = {eligibility.name.lower(): eligibility for eligibility in Eligibility}
 

@@ -22,7 +22,7 @@ from raftd.wire.proto_mapper import parse_id
 SERVICE = "/raftd.v1.Scheduler/"
 
 _FANOUT_S = 0.5
-"""The per-node timeout for ``EndInterpreters``. If it were much longer, the client would fail over to another member."""
+"""Per-node timeout for ``EndInterpreters``. If it were much longer, the client would fail over to another member."""
 
 
 class AttemptProxyMixin(LocalAttemptMixin, MemberService):

@@ -34,7 +34,8 @@ from raftd.wire.proto_mapper import parse_id
 from raftd.wire.stream import respond
 
 PROGRESS_S = 0.05
-"""The delay before reporting that a task was accepted or started. Most tasks finish sooner, and then only their results are sent."""
+"""The delay before reporting that a task was accepted or started. Most tasks finish sooner, and then only their results
+are sent."""
 
 MAX_IN_FLIGHT = 4_000
 MAX_IN_FLIGHT_BYTES = 16 * 1024 * 1024

@@ -174,7 +174,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         """
         if ownership.is_restricted():
             await self._member.forwarder.read_barrier(context)
-        denied = {name: error for name in batch if (error := ownership.validate(self._member.state, name))}
+        denied = {name: denial for name in batch if (denial := ownership.validate(self._member.state, name))}
         jobs = [[name] for name in batch if name not in denied and name.startswith("j")]
         tasks = [name for name in batch if name not in denied and not name.startswith("j")]
         results: dict[str, pb.Affected] = {}
@@ -190,7 +190,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
                     raise
                 raise OutcomeUnknown(f"only {', '.join(results)} changed: {error.message}") from None
             results.update((name, _affected(name, reply)) for name, reply in zip(names, replies, strict=True))
-        return results | {name: _affected(name, error) for name, error in denied.items()}
+        return results | {name: _affected(name, denial) for name, denial in denied.items()}
 
     # --- reads --------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,8 @@ WATCH_BYTES = 1024 * 1024
 
 PAUSE_S = 0.002
 MAX_PAUSE_S = 0.25
-"""After each response, a watcher sleeps ``PAUSE_S`` per sleeping watcher, up to this limit. A node thus sends about 500 responses per second, whether it has 2 watchers or 100."""
+"""After each response, a watcher sleeps ``PAUSE_S`` per sleeping watcher, up to this limit. A node thus sends about 500
+responses per second, whether it has 2 watchers or 100."""
 
 _MAX_CACHE_BYTES = 16 * 1024 * 1024
 _CHANGE_BYTES = 1024  # approximate size of the change object itself
