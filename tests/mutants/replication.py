@@ -171,8 +171,8 @@ MUTANTS = (
         (
             Edit(
                 STATE,
-                'the message grants."""\n        self.held.append(message)',
-                'the message grants."""\n        self.messages.append(message)',
+                'it grants, are durable."""\n        self.held.append(message)',
+                'it grants, are durable."""\n        self.messages.append(message)',
             ),
             blind("role"),
         ),
