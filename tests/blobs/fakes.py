@@ -129,7 +129,7 @@ class FakeNetwork:
     def blobs(
         self, name: str, directory: FakeDirectory, *, is_worker: bool = False, **limits: float
     ) -> ClusterBlobs:
-        """Return the blobs of the cluster as this node sees them. The further arguments are those of ``TransferTimeouts``."""
+        """Return this node's ``ClusterBlobs``. Keyword arguments go to ``TransferTimeouts``."""
         patient = TransferTimeouts(**{"hedge_s": 60, "stall_s": 60, "timeout_s": 60, "renew_s": 60, **limits})
         drop = None if is_worker else partial(directory.drop, name)
         return ClusterBlobs(
@@ -280,12 +280,12 @@ class FakeSmallBlobs(ClusterBlobs):
         self.blobs: dict[str, bytes] = {}
         self.refusal: RaftdError | None = None
 
-    async def store(self, many: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
+    async def store(self, contents: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
         await asyncio.sleep(0)
         if self.refusal is not None:
             raise self.refusal
         refs = []
-        for blob in many:
+        for blob in contents:
             refs.append(compute_ref(blob))
             self.blobs[refs[-1].digest] = blob
         return refs, ("n1", "n2")
