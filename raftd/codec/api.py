@@ -18,7 +18,7 @@ from raftd.scheduler.reads import job_progress
 from raftd.scheduler.reads.demand import Demand, Offer
 from raftd.scheduler.reads.explain import Explanation
 from raftd.scheduler.rules.request_ids import (
-    compared,
+    normalize_spec,
     graph_digest,
     request_digest,
     retry_digest,
@@ -194,7 +194,7 @@ def _decode_common(data: bytes) -> tuple[TaskSpec, TaskSpec, ArraySpec | None, t
     spec = _decode_spec(submission)
     check_max_running(submission.array.max_running)
     array = _ARRAY.from_message(submission.array) if submission.HasField("array") else None
-    return spec, compared(spec), array, _decode_dependencies(submission.after)
+    return spec, normalize_spec(spec), array, _decode_dependencies(submission.after)
 
 
 def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:

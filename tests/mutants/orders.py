@@ -24,14 +24,14 @@ DEPENDENCIES_AND_QUEUE = (
     Mutant(
         "ignore a failed dependency",
         "a task is cancelled if its dependency does not succeed",
-        (Edit(DEPENDENCIES, "if not _is_met(condition, ended):", "if False:"),),
+        (Edit(DEPENDENCIES, "if not _is_met(condition, upstream):", "if False:"),),
         checks=WHERE,
         tests=DEPENDENCY_TESTS,
     ),
     Mutant(
         "cancel only direct dependents",
         "a failure cancels the whole chain of dependents",
-        (Edit(DEPENDENCIES, "for ended in ctx.finished:", "for ended in tuple(ctx.finished):"),),
+        (Edit(DEPENDENCIES, "for upstream in ctx.finished:", "for upstream in tuple(ctx.finished):"),),
         checks=WHERE,
         tests=DEPENDENCY_TESTS,
     ),
@@ -54,7 +54,7 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 DEPENDENCIES,
-                "elif not _is_met(one.condition, target):",
+                "elif not _is_met(dep.condition, target):",
                 "elif not _succeeded(target):",
             ),
         ),
@@ -93,8 +93,8 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 ATTEMPTS,
-                "    if task.after:\n        return _refuse_for_now",
-                "    if False:\n        return _refuse_for_now",
+                "    if task.after:\n        return _retryable",
+                "    if False:\n        return _retryable",
             ),
         ),
         checks=(TESTS,),
@@ -106,8 +106,8 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 "raftd/scheduler/rules/request_ids.py",
-                '_digest("submit", compared(spec), array, tuple(after))',
-                '_digest("submit", compared(spec), array)',
+                '_digest("submit", normalize_spec(spec), array, tuple(after))',
+                '_digest("submit", normalize_spec(spec), array)',
             ),
         ),
         checks=WHERE,
@@ -155,8 +155,8 @@ RESERVATIONS = (
         (
             Edit(
                 ATTEMPTS,
-                "if not isinstance(made, Accepted) or made.duplicate:",
-                "if not isinstance(made, Accepted):",
+                "if not isinstance(reply, Accepted) or reply.duplicate:",
+                "if not isinstance(reply, Accepted):",
             ),
         ),
         checks=WHERE,
@@ -297,7 +297,7 @@ OPERATIONS = (
         (
             Edit(
                 REGISTRATION,
-                "eligibility=_first_eligibility(state) if old is None else old.eligibility,",
+                "eligibility=_initial_eligibility(state) if old is None else old.eligibility,",
                 "eligibility=Eligibility.READY,",
             ),
         ),
@@ -338,9 +338,9 @@ OPERATIONS = (
         (
             Edit(
                 "raftd/scheduler/rules/settings.py",
-                "            return refusal\n        values[name]",
+                "            return rejection\n        values[name]",
                 "            state.change_settings(replace(old, **values))\n"
-                "            return refusal\n        values[name]",
+                "            return rejection\n        values[name]",
             ),
         ),
         checks=WHERE,
@@ -352,7 +352,7 @@ NEEDS = (
     Mutant(
         "start a task beyond its limit",
         "applying Occupy checks the named limits, whatever the leader has planned",
-        (Edit(ATTEMPTS, "limits[name].running) >= most:", "limits[name].running) > most:"),),
+        (Edit(ATTEMPTS, "limits[name].running) >= limit:", "limits[name].running) > limit:"),),
         checks=(TESTS,),
         tests=("tests/scheduler/test_needs.py",),
     ),

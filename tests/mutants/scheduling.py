@@ -43,7 +43,7 @@ MUTANTS = (
         (
             Edit(
                 ATTEMPTS,
-                "        if slots.is_occupied(slot) and not (command.reserve and len(wanted) == 1):\n",
+                "        if slots.is_occupied(slot) and not (command.reserve and len(requested) == 1):\n",
                 "        if False:\n",
             ),
         ),
@@ -89,8 +89,8 @@ MUTANTS = (
         (
             Edit(
                 REGISTRATION,
-                "    ended = _end_attempts(ctx, node, reason, command.heard_ms, kept)\n",
-                "    ended = 0\n",
+                "    ended_count = _end_attempts(ctx, node, reason, command.heard_ms, kept)\n",
+                "    ended_count = 0\n",
             ),
         ),
         checks=WHERE,
@@ -102,8 +102,8 @@ MUTANTS = (
         (
             Edit(
                 REQUESTS,
-                "known = ctx.state.requests.get(command.request_id)",
-                "known = None",
+                "record = ctx.state.requests.get(command.request_id)",
+                "record = None",
             ),
         ),
         checks=WHERE,
@@ -128,7 +128,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/scheduler/rules/retention.py",
-                "        if _must_be_held(state, oldest):\n",
+                "        if _must_retain(state, oldest):\n",
                 "        if False:\n",
             ),
         ),
@@ -138,7 +138,7 @@ MUTANTS = (
     Mutant(
         "accept another request with a known id",
         "two different requests with the same id are distinguished",
-        (Edit(REQUESTS, "        if known.digest != command.digest:\n", "        if False:\n"),),
+        (Edit(REQUESTS, "        if record.digest != command.digest:\n", "        if False:\n"),),
         checks=WHERE,
         tests=SUBMISSION_TESTS,
     ),
@@ -237,7 +237,7 @@ MUTANTS = (
         "share files only with the same object",
         "no result of a rule depends on whether equal records are one object",
         (
-            Edit(RETURNED, "key = spec, filled, ", "key = id(spec), spec, filled, "),
+            Edit(RETURNED, "key = spec, expanded, ", "key = id(spec), spec, expanded, "),
             Edit(RETURNED, "self._add(*key)", "self._add(*key[1:])"),
         ),
         checks=(TESTS,),

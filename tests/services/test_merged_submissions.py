@@ -110,7 +110,7 @@ async def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
         if kind == "bug":
             raise ZeroDivisionError
 
-    monkeypatch.setattr("raftd.scheduler.rules.submission.refuse_kind", with_a_bug)
+    monkeypatch.setattr("raftd.scheduler.rules.submission.validate_kind", with_a_bug)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         submissions, has_arrived = SubmissionHandler(leader.serving), asyncio.Event()

@@ -24,7 +24,7 @@ from raftd.scheduler.state.indexes import TaskClass, node_load
 from raftd.scheduler.state.model import Needs, Node, Placement, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 
-Place = tuple[str, int, int, tuple[int, ...]]
+SlotTarget = tuple[str, int, int, tuple[int, ...]]
 """Node name, incarnation, slot and extra slots, in the order of the fields of Occupy."""
 
 _NO_NEEDS = Needs()
@@ -45,7 +45,7 @@ class Hold:
     is_partial: bool = False
 
 
-class _Failures:
+class _NegativeCache:
     """Classes for which a plan has looked at all nodes without success.
 
     A class that differs only in its owner, program or limits, or by more memory would fail, too. So a plan does not
@@ -53,30 +53,30 @@ class _Failures:
     """
 
     def __init__(self) -> None:
-        self._least_mib: dict[tuple[TaskClass, int], int] = {}
+        self._min_mib: dict[tuple[TaskClass, int], int] = {}
         self._last: TaskClass | None = None
 
-    def __contains__(self, wanted: TaskClass) -> bool:
-        if wanted is self._last:  # a plan asks again for each task that it reserves
+    def __contains__(self, task_class: TaskClass) -> bool:
+        if task_class is self._last:  # a plan asks again for each task that it reserves
             return True
-        if not self._least_mib:
+        if not self._min_mib:
             return False
-        shape, memory_mib = _shape(wanted)
-        return self._least_mib.get(shape, memory_mib + 1) <= memory_mib
+        shape, memory_mib = _shape(task_class)
+        return self._min_mib.get(shape, memory_mib + 1) <= memory_mib
 
-    def add(self, wanted: TaskClass) -> None:
-        shape, memory_mib = _shape(wanted)
-        self._least_mib[shape] = memory_mib
-        self._last = wanted
+    def add(self, task_class: TaskClass) -> None:
+        shape, memory_mib = _shape(task_class)
+        self._min_mib[shape] = memory_mib
+        self._last = task_class
 
 
-def _shape(wanted: TaskClass) -> tuple[tuple[TaskClass, int], int]:
+def _shape(task_class: TaskClass) -> tuple[tuple[TaskClass, int], int]:
     """Return what decides which nodes have room for a class: all but its memory, and its memory."""
-    needs = wanted.needs or _NO_NEEDS
-    return (replace(wanted, needs=None, owner="", program=""), needs.milli_gpus), needs.memory_mib
+    needs = task_class.needs or _NO_NEEDS
+    return (replace(task_class, needs=None, owner="", program=""), needs.milli_gpus), needs.memory_mib
 
 
-class _Candidates:
+class _CandidateQueue:
     """The nodes that could run tasks of one class, the preferred node first.
 
     The order depends on the loads of the nodes, including commands that are proposed but not applied. For most nodes
@@ -91,11 +91,11 @@ class _Candidates:
     __slots__ = ("_class", "_heap", "_nodes_left", "_ranking", "_seen", "_untouched", "_upcoming")
 
     def __init__(
-        self, ranking: Ranking, wanted: TaskClass, untouched: Iterator[tuple[int, str]], most_nodes: float
+        self, ranking: Ranking, task_class: TaskClass, untouched: Iterator[tuple[int, str]], max_nodes: float
     ) -> None:
-        self._nodes_left = most_nodes
+        self._nodes_left = max_nodes
         self._ranking = ranking
-        self._class = wanted
+        self._class = task_class
         self._untouched = untouched
         self._upcoming = next(untouched, None)
         self._heap: list[tuple[int, str]] = []
@@ -108,7 +108,7 @@ class _Candidates:
             self._offer(ranking.touched[self._seen])
             self._seen += 1
         while True:
-            while heap and not self._holds(*heap[0]):
+            while heap and not self._is_current(*heap[0]):
                 heappop(heap)
             upcoming = self._upcoming if self._nodes_left > 0 else None
             if upcoming is None or (heap and heap[0][0] <= upcoming[0]):
@@ -119,13 +119,13 @@ class _Candidates:
 
     def _offer(self, name: str) -> bool:
         """Add a node to the heap if it has room. Return whether it has."""
-        if has_room := self._ranking.has_room(name, self._class):
+        if fits := self._ranking.can_place(name, self._class):
             heappush(self._heap, (self._ranking.rank(name), name))
-        return has_room
+        return fits
 
-    def _holds(self, rank: int, name: str) -> bool:
+    def _is_current(self, rank: int, name: str) -> bool:
         """Return whether the node ``name`` still has this rank, and room for the task."""
-        return self._ranking.has_room(name, self._class) and self._ranking.rank(name) == rank
+        return self._ranking.can_place(name, self._class) and self._ranking.rank(name) == rank
 
 
 class Ranking:
@@ -148,7 +148,7 @@ class Ranking:
     def __init__(
         self,
         state: State,
-        taken: Mapping[str, set[int]],
+        in_flight: Mapping[str, set[int]],
         excluded: AbstractSet[str],
         placing: Iterable[tuple[Task, str]],
         now_ms: int,
@@ -156,215 +156,223 @@ class Ranking:
         self._state = state
         self._now_ms = now_ms
         self.excluded = excluded
-        self._taken = taken
-        self._mine: dict[str, set[int]] = {}
+        self._in_flight = in_flight
+        self._planned: dict[str, set[int]] = {}
         self._sign = -1 if state.settings.placement is Placement.BINPACK else 1
-        self._candidates: dict[object, _Candidates] = {}
-        self.touched: list[str] = list(taken)
-        self.held: dict[str, Hold] = {}
-        self.looks = 0
-        self._kept_slots: dict[str, int] = {}
-        self._rooms: dict[str, FreeCapacity] = {}
-        self._more_limited: Counter[str] = Counter()
-        self._without_room, self._without_hold = _Failures(), _Failures()
+        self._candidates: dict[object, _CandidateQueue] = {}
+        self.touched: list[str] = list(in_flight)
+        self.holds: dict[str, Hold] = {}
+        self.probes = 0
+        self._held_slots: dict[str, int] = {}
+        self._capacities: dict[str, FreeCapacity] = {}
+        self._planned_limits: Counter[str] = Counter()
+        self._unplaceable, self._unholdable = _NegativeCache(), _NegativeCache()
         for task, name in placing:
             if task.spec.needs is not None and name in state.nodes:
-                self._use(name, task.spec.needs)
+                self._allocate(name, task.spec.needs)
 
     def take(
-        self, wanted: TaskClass, avoided: AbstractSet[str] = frozenset(), most_nodes: float = math.inf
-    ) -> Place | None:
+        self, task_class: TaskClass, avoided: AbstractSet[str] = frozenset(), max_nodes: float = math.inf
+    ) -> SlotTarget | None:
         """Take the slots for a task of this class, or return None if there is no room.
 
         Args:
             avoided: names of nodes that get the task only if no other node has room.
-            most_nodes: this plan begins to fill at most this many nodes with tasks of the class.
+            max_nodes: this plan begins to fill at most this many nodes with tasks of the class.
         """
-        name = self._best(wanted, most_nodes)
+        name = self._best(task_class, max_nodes)
         if name is None:
             return None
         if name in avoided:
-            others = {node.name for node in self._known(wanted) if self.has_room(node.name, wanted)} - avoided
+            others = {
+                node.name for node in self._nodes_for(task_class) if self.can_place(node.name, task_class)
+            } - avoided
             name = min(others, key=lambda other: (self.rank(other), other), default=name)
-        slots = self._free_slots(name)[: wanted.slots]
-        self._mine.setdefault(name, set()).update(slots)
+        slots = self._free_slots(name)[: task_class.slots]
+        self._planned.setdefault(name, set()).update(slots)
         self.touched.append(name)
-        if wanted.needs is not None:
-            self._use(name, wanted.needs)
+        if task_class.needs is not None:
+            self._allocate(name, task_class.needs)
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
 
-    def hold(self, wanted: TaskClass, task_id: int) -> Hold | None:
+    def hold(self, task_class: TaskClass, task_id: int) -> Hold | None:
         """Keep what this task needs free until the end of the plan, on the node that lacks the least.
 
         Without this, a large task could wait for ever, because each slot or byte that becomes free would go to a small
         one. Later tasks get only what the node has beyond the needs of this task. So the node frees more of what
         it needs with each task that ends there, until it can start.
 
-        So that few resources are idle, a plan does this for only one task of each sort (``sort_of``), and not for a
+        So that few resources are idle, a plan does this for only one task of each sort (``bottleneck``), and not for a
         task that no node could ever run. It does not do it if the task needs what a waiting task has
         (``Node.waiting``): that one ends only after its children, which may need what is kept.
 
         Returns:
             What is kept; None if nothing is.
         """
-        needs = wanted.needs or _NO_NEEDS
-        is_at_limit = self.is_at_limit(wanted)
+        needs = task_class.needs or _NO_NEEDS
+        is_at_limit = self.is_at_limit(task_class)
         if is_at_limit and len(needs.limits) == 1:
             return None  # it gets the next turn of its limit anyway
-        sort = "limits" if is_at_limit else sort_of(wanted)
-        if sort in self.held or wanted in self._without_hold or self._waiting_tasks_fill_a_limit(needs):
+        resource = "limits" if is_at_limit else bottleneck(task_class)
+        if resource in self.holds or task_class in self._unholdable or self._waiters_exhaust_limit(needs):
             return None
         fitting = [
             node.name
-            for node in self._known(wanted)
-            if self._fits(node, wanted)
+            for node in self._nodes_for(task_class)
+            if self._fits(node, task_class)
             and free_capacity(self._state, node, node.waiting).pick(needs) is not None
         ]
         if not fitting:
-            self._without_hold.add(wanted)
+            self._unholdable.add(task_class)
             return None
         if is_at_limit:
-            held = Hold(task_id, wanted)
-            self._use("", Needs(limits=needs.limits))
+            hold = Hold(task_id, task_class)
+            self._allocate("", Needs(limits=needs.limits))
         else:
-            name = max(sorted(fitting), key=lambda name: self._free_shares(name, wanted))
-            held = Hold(task_id, wanted, name, all(self._free_shares(name, wanted)))
-            self._kept_slots[name] = self._kept_slots.get(name, 0) + wanted.slots
-            self._use(name, needs)
-        self.held[sort] = held
-        return held
+            name = max(sorted(fitting), key=lambda name: self._free_shares(name, task_class))
+            hold = Hold(task_id, task_class, name, all(self._free_shares(name, task_class)))
+            self._held_slots[name] = self._held_slots.get(name, 0) + task_class.slots
+            self._allocate(name, needs)
+        self.holds[resource] = hold
+        return hold
 
-    def is_at_limit(self, wanted: TaskClass) -> bool:
+    def is_at_limit(self, task_class: TaskClass) -> bool:
         """Return whether a named limit forbids another task of this class."""
-        return wanted.needs is not None and bool(self._reached_limits(wanted.needs))
+        return task_class.needs is not None and bool(self._reached_limits(task_class.needs))
 
     def _reached_limits(self, needs: Needs) -> list[str]:
-        limits, more = self._state.indexes.limits, self._more_limited
-        return [name for name, most in needs.limits if len(limits[name].running) + more[name] >= most]
+        limits, planned = self._state.indexes.limits, self._planned_limits
+        return [name for name, limit in needs.limits if len(limits[name].running) + planned[name] >= limit]
 
-    def lack(self, wanted: TaskClass) -> str:
+    def blocker(self, task_class: TaskClass) -> str:
         """Return what a task without room waits for: the name of a limit, or else its sort."""
-        return min(self._reached_limits(wanted.needs or _NO_NEEDS), default=sort_of(wanted))
+        return min(self._reached_limits(task_class.needs or _NO_NEEDS), default=bottleneck(task_class))
 
-    def has_spare_slot(self, wanted: TaskClass) -> bool:
+    def has_spare_slot(self, task_class: TaskClass) -> bool:
         """Return whether there is room for a task of this kind that needs nothing but one slot."""
-        return self._best(replace(wanted, require=(), slots=1, needs=None), math.inf) is not None
+        return self._best(replace(task_class, require=(), slots=1, needs=None), math.inf) is not None
 
-    def could_run(self, wanted: TaskClass) -> bool:
+    def could_run(self, task_class: TaskClass) -> bool:
         """Return whether a node could run a task of this class if it ran nothing else."""
-        return wanted not in self._without_hold and any(
-            self._fits(one, wanted) for one in self._known(wanted)
+        return task_class not in self._unholdable and any(
+            self._fits(node, task_class) for node in self._nodes_for(task_class)
         )
 
     def spare_slots(self, name: str) -> int:
         """Return how many free slots of a node are not kept for a task. It is negative if such a task lacks slots."""
-        return len(self._free_slots(name)) - self._kept_slots.get(name, 0)
+        return len(self._free_slots(name)) - self._held_slots.get(name, 0)
 
     def is_touched(self, name: str) -> bool:
         """Return whether something is being placed on this node."""
-        return name in self._taken or name in self._mine
+        return name in self._in_flight or name in self._planned
 
     def rank(self, name: str) -> int:
         """Return the rank of a node, as if all proposed commands were applied. Nodes with lower ranks are preferred."""
         slots = self._state.nodes[name].slots
         return self._sign * node_load(slots - len(self._free_slots(name)), slots)
 
-    def has_room(self, name: str, wanted: TaskClass) -> bool:
+    def can_place(self, name: str, task_class: TaskClass) -> bool:
         """Return whether a task of this class can be placed on the node now."""
         node = self._state.nodes.get(name)
         return (
             node is not None
-            and self.spare_slots(name) >= wanted.slots
-            and self.lacks_only_slots(node, wanted)
+            and self.spare_slots(name) >= task_class.slots
+            and self.fits_except_slots(node, task_class)
         )
 
-    def lacks_only_slots(self, node: Node, wanted: TaskClass) -> bool:
+    def fits_except_slots(self, node: Node, task_class: TaskClass) -> bool:
         """Return whether a task of this class could be placed on the node now if it had enough free slots."""
-        needs = wanted.needs
-        return self._fits(node, wanted) and (needs is None or self._room(node.name).pick(needs) is not None)
+        needs = task_class.needs
+        return self._fits(node, task_class) and (
+            needs is None or self._capacity(node.name).pick(needs) is not None
+        )
 
-    def _room(self, name: str) -> FreeCapacity:
-        if name not in self._rooms:
-            self._rooms[name] = free_capacity(self._state, self._state.nodes[name])
-        return self._rooms[name]
+    def _capacity(self, name: str) -> FreeCapacity:
+        if name not in self._capacities:
+            self._capacities[name] = free_capacity(self._state, self._state.nodes[name])
+        return self._capacities[name]
 
-    def _use(self, name: str, needs: Needs) -> None:
+    def _allocate(self, name: str, needs: Needs) -> None:
         if needs.memory_mib or needs.milli_gpus:
-            self._room(name).take(needs)
+            self._capacity(name).take(needs)
         for limit, _ in needs.limits:
-            self._more_limited[limit] += 1
+            self._planned_limits[limit] += 1
 
-    def _free_shares(self, name: str, wanted: TaskClass) -> tuple[float, float]:
+    def _free_shares(self, name: str, task_class: TaskClass) -> tuple[float, float]:
         """Return which share of the memory and GPUs of a task is free on a node, and which share of its slots.
 
         Later tasks cannot lower these shares on the node that is held. So the next plan chooses it again, or a better
         one.
         """
-        needs, room, shares = wanted.needs or _NO_NEEDS, self._room(name), [1.0]
+        needs, capacity, shares = task_class.needs or _NO_NEEDS, self._capacity(name), [1.0]
         if needs.memory_mib:
-            shares.append(max(room.memory_mib, 0) / needs.memory_mib)
+            shares.append(max(capacity.memory_mib, 0) / needs.memory_mib)
         if needs.milli_gpus:
-            shares.append(room.free_share(room.best_gpus(needs), needs) / needs.milli_gpus)
-        return min(shares), min(max(self.spare_slots(name), 0) / wanted.slots, 1.0)
+            shares.append(capacity.free_share(capacity.best_gpus(needs), needs) / needs.milli_gpus)
+        return min(shares), min(max(self.spare_slots(name), 0) / task_class.slots, 1.0)
 
-    def _waiting_tasks_fill_a_limit(self, needs: Needs) -> bool:
+    def _waiters_exhaust_limit(self, needs: Needs) -> bool:
         state = self._state
         return any(
-            len(filter_waiting(state, state.indexes.limits[name].running)) >= most
-            for name, most in needs.limits
+            len(filter_waiting(state, state.indexes.limits[name].running)) >= limit
+            for name, limit in needs.limits
         )
 
-    def _best(self, wanted: TaskClass, most_nodes: float) -> str | None:
-        if wanted in self._without_room or self.is_at_limit(wanted):
+    def _best(self, task_class: TaskClass, max_nodes: float) -> str | None:
+        if task_class in self._unplaceable or self.is_at_limit(task_class):
             return None
-        shape = _shape(wanted)
+        shape = _shape(task_class)
         candidates = self._candidates.get(shape)
         if candidates is None:
-            candidates = self._candidates[shape] = _Candidates(
-                self, wanted, self._untouched(wanted), most_nodes
+            candidates = self._candidates[shape] = _CandidateQueue(
+                self, task_class, self._untouched(task_class), max_nodes
             )
         name = candidates.best()
         if name is None:
-            self._without_room.add(wanted)
+            self._unplaceable.add(task_class)
         return name
 
-    def _untouched(self, wanted: TaskClass) -> Iterator[tuple[int, str]]:
-        if wanted.require:
-            names = (node.name for node in self._known(wanted) if self.has_room(node.name, wanted))
+    def _untouched(self, task_class: TaskClass) -> Iterator[tuple[int, str]]:
+        if task_class.require:
+            names = (
+                node.name for node in self._nodes_for(task_class) if self.can_place(node.name, task_class)
+            )
             return iter(sorted((self.rank(name), name) for name in names))
-        groups = [ranked for kinds, ranked in self._state.indexes.free.items() if wanted.kind in kinds]
+        groups = [ranked for kinds, ranked in self._state.indexes.free.items() if task_class.kind in kinds]
         if self._sign > 0:
             return merge(*groups)
         return ((-load, name) for load, name in merge(*map(reversed, groups), reverse=True))
 
-    def _known(self, wanted: TaskClass) -> Iterable[Node]:
+    def _nodes_for(self, task_class: TaskClass) -> Iterable[Node]:
         """Return all nodes that could ever run a task of this class, and possibly some others."""
         nodes, labelled = self._state.nodes, self._state.indexes.labelled
-        if not wanted.require:
+        if not task_class.require:
             return nodes.values()
-        return [nodes[name] for name in min((labelled.get(label, {}) for label in wanted.require), key=len)]
+        return [
+            nodes[name] for name in min((labelled.get(label, {}) for label in task_class.require), key=len)
+        ]
 
-    def _fits(self, node: Node, wanted: TaskClass) -> bool:
-        self.looks += 1
-        return node.name not in self.excluded and can_run(node, wanted, self._now_ms)
+    def _fits(self, node: Node, task_class: TaskClass) -> bool:
+        self.probes += 1
+        return node.name not in self.excluded and can_run(node, task_class, self._now_ms)
 
     def _free_slots(self, name: str) -> list[int]:
-        taken = self._taken.get(name, ())
-        mine = self._mine.get(name, ())
+        in_flight = self._in_flight.get(name, ())
+        planned = self._planned.get(name, ())
         node = self._state.nodes[name]
         free = [
             slot
             for slot, task_id in enumerate(node.executing)
-            if task_id is None and slot not in taken and slot not in mine
+            if task_id is None and slot not in in_flight and slot not in planned
         ]
         # While a task waits for others, another task can run in its place, on an added slot. When the first task
         # continues, the added slot must stay empty, because the node would otherwise run too many tasks.
-        return free[: max(0, node.slots_free - len({*taken, *mine}))] if node.added_slots else free
+        return free[: max(0, node.slots_free - len({*in_flight, *planned}))] if node.added_slots else free
 
 
-def sort_of(wanted: TaskClass | TaskSpec) -> str:
+def bottleneck(task_class: TaskClass | TaskSpec) -> str:
     """Return what is hardest to get for a task, apart from its limits."""
-    needs = wanted.needs or _NO_NEEDS
+    needs = task_class.needs or _NO_NEEDS
     if needs.milli_gpus or needs.memory_mib:
         return "GPUs" if needs.milli_gpus else "memory"
-    return "slots" if wanted.slots > 1 else "one slot"
+    return "slots" if task_class.slots > 1 else "one slot"

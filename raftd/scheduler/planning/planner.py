@@ -21,7 +21,7 @@ from itertools import islice, takewhile
 
 from raftd.scheduler.planning.fair_share import (
     MAX_PROBES,
-    Blocked,
+    BlockedTasks,
     FairShareQueue,
     PlannerState,
     queues_to_plan,
@@ -61,10 +61,10 @@ MAX_PLACEMENTS = 128
 """One plan places at most this many tasks, and none while twice as many placements are not applied yet."""
 
 MIN_NODES = 4
-"""A plan spreads short tasks over at least this many nodes (``_most_nodes``)."""
+"""A plan spreads short tasks over at least this many nodes (``_max_nodes``)."""
 
-_LOOKS_FOR_A_PLACEMENT = 8  # about this many are needed, and so are not wasted
-_LOOKS_FOR_A_CLASS = 2  # a class in a plan takes about as long as this many looks at a node
+_PROBES_PER_PLACEMENT = 8  # about this many are needed, and so are not wasted
+_PROBES_PER_CLASS = 2  # a class in a plan takes about as long as this many looks at a node
 
 RUN_TIMEOUT_GRACE_MS = 10_000
 """The executor enforces run timeouts. If an attempt still runs this long after its timeout, the leader stops it."""
@@ -92,12 +92,12 @@ class InFlight:
     tasks: set[int] = field(default_factory=set)
     nodes: dict[int, str] = field(default_factory=dict)
     slots: dict[str, set[int]] = field(default_factory=dict)
-    reserved: dict[tuple[str, int], list[int]] = field(default_factory=dict)
+    prefetched: dict[tuple[str, int], list[int]] = field(default_factory=dict)
     stopping: set[int] = field(default_factory=set)
     expiring: set[int] = field(default_factory=set)
     firing: set[int] = field(default_factory=set)
     lost: set[tuple[str, int]] = field(default_factory=set)
-    forgetting: set[str] = field(default_factory=set)
+    deleting: set[str] = field(default_factory=set)
     format: int = 0
 
     def stop_budget(self, max_commands: int = MAX_COMMANDS) -> int:
@@ -110,13 +110,13 @@ class InFlight:
             match command:
                 case Occupy(reserve=True):
                     self.tasks.add(command.task_id)
-                    self.reserved.setdefault((command.node, command.slot), []).append(command.task_id)
+                    self.prefetched.setdefault((command.node, command.slot), []).append(command.task_id)
                 case Occupy():
                     self.tasks.add(command.task_id)
                     self.nodes[command.task_id] = command.node
-                    self._take(command)
+                    self._claim_slots(command)
                 case OccupyNew():
-                    self._take(command)
+                    self._claim_slots(command)
                 case MarkStopping() | Cancel(task_id=int()):
                     self.stopping.add(command.task_id or 0)
                 case Expire():
@@ -126,7 +126,7 @@ class InFlight:
                 case NodeLost():
                     self.lost.add((command.name, command.incarnation))
                 case ForgetNode():
-                    self.forgetting.add(command.name)
+                    self.deleting.add(command.name)
                 case UseFormat():
                     self.format = command.format
                 case _:
@@ -138,17 +138,17 @@ class InFlight:
             match command:
                 case Occupy(reserve=True):
                     self.tasks.discard(command.task_id)
-                    waiting = self.reserved.get((command.node, command.slot), [])
-                    if command.task_id in waiting:
-                        waiting.remove(command.task_id)
-                    if not waiting:
-                        self.reserved.pop((command.node, command.slot), None)
+                    queued = self.prefetched.get((command.node, command.slot), [])
+                    if command.task_id in queued:
+                        queued.remove(command.task_id)
+                    if not queued:
+                        self.prefetched.pop((command.node, command.slot), None)
                 case Occupy():
                     self.tasks.discard(command.task_id)
                     self.nodes.pop(command.task_id, None)
-                    self._give_back(command)
+                    self._release_slots(command)
                 case OccupyNew():
-                    self._give_back(command)
+                    self._release_slots(command)
                 case MarkStopping() | Cancel(task_id=int()):
                     self.stopping.discard(command.task_id or 0)
                 case Expire():
@@ -158,16 +158,16 @@ class InFlight:
                 case NodeLost():
                     self.lost.discard((command.name, command.incarnation))
                 case ForgetNode():
-                    self.forgetting.discard(command.name)
+                    self.deleting.discard(command.name)
                 case UseFormat():
                     self.format = 0
                 case _:
                     pass
 
-    def _take(self, command: Occupy | OccupyNew) -> None:
+    def _claim_slots(self, command: Occupy | OccupyNew) -> None:
         self.slots.setdefault(command.node, set()).update((command.slot, *command.extra_slots))
 
-    def _give_back(self, command: Occupy | OccupyNew) -> None:
+    def _release_slots(self, command: Occupy | OccupyNew) -> None:
         slots = self.slots.get(command.node)
         if slots is not None:
             slots.difference_update((command.slot, *command.extra_slots))
@@ -186,7 +186,7 @@ class PlanningView:
 
     state: State
     in_flight: InFlight
-    reservable: Prefetcher | None = None
+    prefetcher: Prefetcher | None = None
     last: PlannerState = field(default_factory=PlannerState)
 
 
@@ -222,35 +222,35 @@ def plan(
     commands: list[Command] = []
     if observations.format > max(view.state.format, view.in_flight.format):
         commands.append(UseFormat(observations.format))
-    commands += _losses(view, observations)
-    room = view.in_flight.stop_budget(max_commands)
-    commands += _forgotten(view, now_ms, room - len(commands))
-    commands += _timeouts(view, now_ms, room - len(commands))
-    commands += _drains(view, now_ms, room - len(commands))
-    commands += _departures(view, observations, room - len(commands))
+    commands += _plan_node_losses(view, observations)
+    budget = view.in_flight.stop_budget(max_commands)
+    commands += _plan_node_deletions(view, now_ms, budget - len(commands))
+    commands += _plan_timeouts(view, now_ms, budget - len(commands))
+    commands += _plan_drains(view, now_ms, budget - len(commands))
+    commands += _plan_client_timeouts(view, observations, budget - len(commands))
     view.last.wasted_probes = 0
     indexes = view.state.indexes
     if not (indexes.queue or indexes.delayed) or len(view.in_flight.tasks) >= 2 * MAX_PLACEMENTS:
         return tuple(commands)
     lost = {command.name for command in commands if isinstance(command, NodeLost)}
     expiring = {command.task_id for command in commands if isinstance(command, Expire)}
-    left = min(max_commands - len(commands), MAX_PLACEMENTS)
-    ranking = _ranking(view, lost | observations.disconnected, now_ms)
-    commands += _placements(view, ranking, now_ms, left, expiring)
+    limit = min(max_commands - len(commands), MAX_PLACEMENTS)
+    ranking = _rank_nodes(view, lost | observations.disconnected, now_ms)
+    commands += _plan_placements(view, ranking, now_ms, limit, expiring)
     return tuple(commands)
 
 
 def current_holds(view: PlanningView, observations: Observations, now_ms: int) -> list[Hold]:
     """Return what a plan would now keep free for tasks that cannot start yet."""
-    ranking = _ranking(view, observations.disconnected, now_ms)
-    _try_placements(view, ranking, now_ms, MAX_COMMANDS)
-    return list(ranking.held.values())
+    ranking = _rank_nodes(view, observations.disconnected, now_ms)
+    _dry_run(view, ranking, now_ms, MAX_COMMANDS)
+    return list(ranking.holds.values())
 
 
-def _try_placements(view: PlanningView, ranking: Ranking, now_ms: int, limit: int) -> list[Occupy]:
+def _dry_run(view: PlanningView, ranking: Ranking, now_ms: int, limit: int) -> list[Occupy]:
     """Return the tasks that a plan would start now. Change nothing but ``ranking``."""
     trial = PlanningView(view.state, view.in_flight, None, copy(view.last))
-    return _placements(trial, ranking, now_ms, limit, frozenset())
+    return _plan_placements(trial, ranking, now_ms, limit, frozenset())
 
 
 def next_wakeup_ms(state: State, now_ms: int) -> int | None:
@@ -265,11 +265,11 @@ def next_wakeup_ms(state: State, now_ms: int) -> int | None:
         (key_order(key) + RUN_TIMEOUT_GRACE_MS for key in indexes.run_deadlines),
         (deadline_ms for deadline_ms, _ in indexes.unready),
     )
-    firsts_ms = [next((one for one in times if one > now_ms), MAX_TIME_MS) for times in ascending_ms]
-    return min([one for one in firsts_ms if one < MAX_TIME_MS], default=None)
+    next_ms = [next((at_ms for at_ms in times if at_ms > now_ms), MAX_TIME_MS) for times in ascending_ms]
+    return min([at_ms for at_ms in next_ms if at_ms < MAX_TIME_MS], default=None)
 
 
-def _losses(view: PlanningView, observations: Observations) -> list[Command]:
+def _plan_node_losses(view: PlanningView, observations: Observations) -> list[Command]:
     commands: list[Command] = []
     state = view.state
     for (name, incarnation), leased in observations.expired.items():
@@ -285,13 +285,13 @@ def _losses(view: PlanningView, observations: Observations) -> list[Command]:
     return commands
 
 
-def _forgotten(view: PlanningView, now_ms: int, limit: int) -> Sequence[Command]:
+def _plan_node_deletions(view: PlanningView, now_ms: int, limit: int) -> Sequence[Command]:
     """Return commands that delete the records of temporary workers that were lost long ago."""
     due = takewhile(lambda key: key[0] <= now_ms, view.state.indexes.evictable)
-    return [ForgetNode(name) for _, name in due if name not in view.in_flight.forgetting][: max(limit, 0)]
+    return [ForgetNode(name) for _, name in due if name not in view.in_flight.deleting][: max(limit, 0)]
 
 
-def _timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
+def _plan_timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
     commands: list[Command] = []
     for key in view.state.indexes.run_deadlines:
         if len(commands) >= limit or key_order(key) + RUN_TIMEOUT_GRACE_MS > now_ms:
@@ -310,7 +310,7 @@ def _timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
     return commands
 
 
-def _drains(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
+def _plan_drains(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
     """Return commands that stop attempts on cordoned and draining nodes.
 
     Reserved attempts stop at once, running attempts at the drain deadline."""
@@ -318,15 +318,15 @@ def _drains(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
     commands: list[Command] = []
     for deadline_ms, name in state.indexes.unready:
         node = state.nodes[name]
-        asked = [(task_id, StopReason.WITHDRAWN) for waiting in node.reserved for task_id in waiting]
+        stops = [(task_id, StopReason.WITHDRAWN) for queued in node.reserved for task_id in queued]
         if deadline_ms <= now_ms:
-            asked += [(task_id, StopReason.DRAINED) for task_id in node.occupants]
-        for task_id, reason in asked:
+            stops += [(task_id, StopReason.DRAINED) for task_id in node.occupants]
+        for task_id, reason in stops:
             attempt = state.tasks[task_id].attempts[-1]
-            weaker = attempt.stopping is None or (
+            escalates = attempt.stopping is None or (
                 attempt.stopping is StopReason.WITHDRAWN and reason is StopReason.DRAINED
             )
-            if not weaker or task_id in view.in_flight.stopping:
+            if not escalates or task_id in view.in_flight.stopping:
                 continue
             if len(commands) >= limit:
                 return commands
@@ -334,7 +334,7 @@ def _drains(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
     return commands
 
 
-def _departures(view: PlanningView, observations: Observations, limit: int) -> Sequence[Command]:
+def _plan_client_timeouts(view: PlanningView, observations: Observations, limit: int) -> Sequence[Command]:
     """Return commands that cancel the tasks of clients that have been silent for too long."""
     state = view.state
     tasks = [
@@ -355,122 +355,124 @@ def _is_being_cancelled(task: Task) -> bool:
     return task.current is not None and task.current.stopping is StopReason.CANCELLED
 
 
-def _ranking(view: PlanningView, unusable: AbstractSet[str], now_ms: int) -> Ranking:
+def _rank_nodes(view: PlanningView, unusable: AbstractSet[str], now_ms: int) -> Ranking:
     in_flight = view.in_flight
     excluded = {name for name, _ in in_flight.lost} | unusable
-    placing = [(task, in_flight.nodes[task.id]) for task in _pending(view.state, in_flight.nodes)]
+    placing = [(task, in_flight.nodes[task.id]) for task in _pending_tasks(view.state, in_flight.nodes)]
     return Ranking(view.state, in_flight.slots, excluded, placing, now_ms)
 
 
-def _pending(state: State, task_ids: Iterable[int]) -> Iterator[Task]:
+def _pending_tasks(state: State, task_ids: Iterable[int]) -> Iterator[Task]:
     """Yield those of these tasks that are still pending."""
     return (task for task in map(state.tasks.get, task_ids) if task and task.state is TaskState.PENDING)
 
 
-def _placements(
+def _plan_placements(
     view: PlanningView, ranking: Ranking, now_ms: int, limit: int, expiring: AbstractSet[int]
 ) -> list[Occupy]:
-    state, in_flight, reservable, last = view.state, view.in_flight, view.reservable, view.last
-    if reservable is not None:
-        reservable.begin_plan(state, in_flight.reserved, in_flight.stopping, ranking.excluded, now_ms)
+    state, in_flight, prefetcher, last = view.state, view.in_flight, view.prefetcher, view.last
+    if prefetcher is not None:
+        prefetcher.begin_plan(state, in_flight.prefetched, in_flight.stopping, ranking.excluded, now_ms)
     commands: list[Occupy] = []
     due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
     if limit <= 0:
         return commands
     queues = queues_to_plan(state, last)
-    queues.update({wanted: merge(queues.get(wanted, ()), keys) for wanted, keys in due.items()})
+    queues.update({task_class: merge(queues.get(task_class, ()), keys) for task_class, keys in due.items()})
     skipped = in_flight.tasks | in_flight.expiring | expiring
-    turns = FairShareQueue(state, queues, skipped, _pending(state, in_flight.nodes), last)
-    reserving: set[TaskClass] = set()
-    without_room: list[TaskClass] = []
-    blocked = Blocked(state, ranking)
-    wasted, looks = dict.fromkeys(turns.slots.used, 0), 0
-    for task, wanted in turns:
-        if wasted[wanted.owner] > MAX_PROBES:
+    queue = FairShareQueue(state, queues, skipped, _pending_tasks(state, in_flight.nodes), last)
+    prefetching: set[TaskClass] = set()
+    unplaced: list[TaskClass] = []
+    blocked = BlockedTasks(state, ranking)
+    wasted, probes = dict.fromkeys(queue.slots.used, 0), 0
+    for task, task_class in queue:
+        if wasted[task_class.owner] > MAX_PROBES:
             continue
-        narrowed = last.missing.restrict(state, wanted, now_ms)
-        command = None if wanted in reserving else _place(view, ranking, task, narrowed)
-        if command is None and reservable is not None and reservable.accepts(task):
-            reserving.add(wanted)
-            if reservation := reservable.take(narrowed):
-                command = Occupy(task.id, *reservation, reserve=True)
+        restricted = last.missing.restrict(state, task_class, now_ms)
+        command = None if task_class in prefetching else _place(view, ranking, task, restricted)
+        if command is None and prefetcher is not None and prefetcher.accepts(task):
+            prefetching.add(task_class)
+            if target := prefetcher.take(restricted):
+                command = Occupy(task.id, *target, reserve=True)
         elif command is None:
-            if turns.largest_owners:
-                blocked.add(task, wanted)
-            _make_way(ranking, reservable, task, narrowed, has_most=wanted.owner in turns.largest_owners)
-        before, looks = looks, ranking.looks + (0 if reservable is None else reservable.looks)
-        wasted[wanted.owner] += looks - before - (0 if command is None else _LOOKS_FOR_A_PLACEMENT)
+            if queue.top_owners:
+                blocked.add(task, task_class)
+            _prevent_starvation(
+                ranking, prefetcher, task, restricted, top_owner=task_class.owner in queue.top_owners
+            )
+        before, probes = probes, ranking.probes + (0 if prefetcher is None else prefetcher.probes)
+        wasted[task_class.owner] += probes - before - (0 if command is None else _PROBES_PER_PLACEMENT)
         if command is None:
-            without_room.append(wanted)
+            unplaced.append(task_class)
         else:
             commands.append(command)
-            turns.placed(wanted)
+            queue.record_placement(task_class)
             if len(commands) == limit:
                 break
-    last.slot_turns, last.gpu_turns = turns.slots.last_turns, turns.gpus.last_turns
-    last.left_out = frozenset(
-        [one for one in (*last.left_out, *without_room) if wasted.get(one.owner, 0) > MAX_PROBES]
+    last.slot_turns, last.gpu_turns = queue.slots.last_turns, queue.gpus.last_turns
+    last.deferred = frozenset(
+        [item for item in (*last.deferred, *unplaced) if wasted.get(item.owner, 0) > MAX_PROBES]
     )
-    last.number += not last.left_out
-    last.wasted_probes = _LOOKS_FOR_A_CLASS * len(queues) + sum(wasted.values())
-    if turns.largest_owners:
-        started = _pending(state, [*in_flight.nodes, *[command.task_id for command in commands]])
-        last.holders = blocked.holders(_pending(state, last.holders), {task.id: task for task in started})
+    last.number += not last.deferred
+    last.wasted_probes = _PROBES_PER_CLASS * len(queues) + sum(wasted.values())
+    if queue.top_owners:
+        started = _pending_tasks(state, [*in_flight.nodes, *[command.task_id for command in commands]])
+        last.pinned = blocked.pinned(_pending_tasks(state, last.pinned), {task.id: task for task in started})
     else:
-        last.holders = [one.task_id for one in ranking.held.values() if one.is_partial]
+        last.pinned = [item.task_id for item in ranking.holds.values() if item.is_partial]
     return commands
 
 
-def _place(view: PlanningView, ranking: Ranking, task: Task, wanted: TaskClass) -> Occupy | None:
+def _place(view: PlanningView, ranking: Ranking, task: Task, task_class: TaskClass) -> Occupy | None:
     """Return the command that starts a task, or None if there is no room for it."""
     # If a node has given the task back, it probably does so again. For example, its version cannot read the task.
     returned_by = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED}
-    place = ranking.take(wanted, returned_by, _most_nodes(view, task, wanted))
-    if place is None:
+    target = ranking.take(task_class, returned_by, _max_nodes(view, task, task_class))
+    if target is None:
         return None
-    if view.reservable is not None and wanted.slots == 1:
-        view.reservable.placed(place[0], place[2], wanted)
-    return Occupy(task.id, *place)
+    if view.prefetcher is not None and task_class.slots == 1:
+        view.prefetcher.record_placement(target[0], target[2], task_class)
+    return Occupy(task.id, *target)
 
 
-def _most_nodes(view: PlanningView, task: Task, wanted: TaskClass) -> float:
+def _max_nodes(view: PlanningView, task: Task, task_class: TaskClass) -> float:
     """Return over how many nodes one plan spreads the tasks of a class.
 
     A message to a node costs the leader more than a short task does. So if the queue has short tasks for many plans,
     each node gets its share of them in one plan, instead of one task in each plan.
     """
     indexes = view.state.indexes
-    count = len(indexes.queue.get(classify(task.spec) if wanted.avoided else wanted, ()))
-    if count <= MAX_PLACEMENTS or view.reservable is None or not view.reservable.accepts(task):
+    count = len(indexes.queue.get(classify(task.spec) if task_class.avoided else task_class, ()))
+    if count <= MAX_PLACEMENTS or view.prefetcher is None or not view.prefetcher.accepts(task):
         return math.inf
     return max(MIN_NODES, sum(map(len, indexes.free.values())) * MAX_PLACEMENTS / count)
 
 
-def _make_way(
-    ranking: Ranking, reservable: Prefetcher | None, task: Task, wanted: TaskClass, *, has_most: bool
+def _prevent_starvation(
+    ranking: Ranking, prefetcher: Prefetcher | None, task: Task, task_class: TaskClass, *, top_owner: bool
 ) -> None:
     """Make sure that later tasks do not keep this one waiting for ever. It has no room now, and is not reserved.
 
     Args:
-        has_most: other owners wait, but none of them occupies more slots than the owner of this task.
+        top_owner: other owners wait, but none of them occupies more slots than the owner of this task.
     """
-    held = ranking.hold(wanted, task.id) if wanted.slots > 1 or wanted.needs is not None else None
-    if reservable is None:
+    hold = ranking.hold(task_class, task.id) if task_class.slots > 1 or task_class.needs is not None else None
+    if prefetcher is None:
         return
     # A slot never becomes free as long as further tasks are reserved on it.
-    if held is not None and held.node:
-        if ranking.spare_slots(held.node) < 0:
-            reservable.close([held.node])
-        if held.is_partial:
+    if hold is not None and hold.node:
+        if ranking.spare_slots(hold.node) < 0:
+            prefetcher.close([hold.node])
+        if hold.is_partial:
             return
-    elif wanted.slots > 1 or ranking.is_at_limit(wanted):
+    elif task_class.slots > 1 or ranking.is_at_limit(task_class):
         return
     # The task waits for the first slot that becomes free on any suitable node.
-    names = [node.name for node in reservable.open_nodes() if ranking.lacks_only_slots(node, wanted)]
-    if names and has_most:
-        reservable.close_for(wanted.owner)  # the other owners would get their slots back anyway
+    names = [node.name for node in prefetcher.open_nodes() if ranking.fits_except_slots(node, task_class)]
+    if names and top_owner:
+        prefetcher.close_for(task_class.owner)  # the other owners would get their slots back anyway
     else:
-        reservable.close(names)
+        prefetcher.close(names)
 
 
 def due_tasks(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int]]:
@@ -485,8 +487,8 @@ def due_tasks(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int
             break
         task = state.tasks[key_task_id(key)]
         keys.setdefault(classify(task.spec), []).append(state.indexes.queue_key(task))
-    for found in keys.values():
-        found.sort()
+    for queue in keys.values():
+        queue.sort()
     return keys
 
 
@@ -515,18 +517,18 @@ def place_new_tasks(
     ]
     if not submits:
         return ()
-    ranking = _ranking(view, observations.disconnected, now_ms)
-    if state.indexes.queue and _try_placements(view, ranking, now_ms, 1):
+    ranking = _rank_nodes(view, observations.disconnected, now_ms)
+    if state.indexes.queue and _dry_run(view, ranking, now_ms, 1):
         return ()
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
-        array, wanted = command.array, view.last.missing.restrict(state, classify(command.spec), now_ms)
+        array, task_class = command.array, view.last.missing.restrict(state, classify(command.spec), now_ms)
         count = len(command.requests)
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.max_array)
         for offset in range(min(count, MAX_COMMANDS - len(commands))):
-            place = ranking.take(wanted) if ranking.looks <= MAX_PROBES else None
-            if place is None:
+            target = ranking.take(task_class) if ranking.probes <= MAX_PROBES else None
+            if target is None:
                 break
-            commands.append(OccupyNew(position, offset, *place))
+            commands.append(OccupyNew(position, offset, *target))
     return tuple(commands)

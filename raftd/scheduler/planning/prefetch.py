@@ -43,10 +43,10 @@ OVERDUE_MS = 500
 LATE_MS = 30
 """If a task runs for longer than this, the tasks that are reserved on its slot move to idle slots."""
 
-WORTHWHILE_US = 10_000
+MIN_RETRACT_WAIT_US = 10_000
 """If a reserved task is expected to wait for less than this, it keeps its slot: moving it would take just as long."""
 
-HANDOVER_US = 300
+TASK_SWITCH_US = 300
 """The time between two tasks on one slot, which is added to each run time."""
 
 _MEASURED = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
@@ -54,7 +54,7 @@ _MEASURED = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.TIM
 Kinds = tuple[str, ...]
 """The task kinds that a node offers."""
 
-Place = tuple[int, str, int]
+SlotEntry = tuple[int, str, int]
 """The expected wait in microseconds, the node name and the slot."""
 
 
@@ -62,7 +62,7 @@ class RunTimeEstimator:
     """The recent run times of tasks of each kind, as this leader has observed them."""
 
     def __init__(self) -> None:
-        self._us: dict[str, int] = {}
+        self._estimates_us: dict[str, int] = {}
 
     def observe(self, task: Task) -> None:
         """Update the run time of the task's kind after its latest attempt has ended."""
@@ -70,19 +70,19 @@ class RunTimeEstimator:
         if attempt.outcome not in _MEASURED or not 0 < attempt.started_at_ms <= attempt.ended_at_ms:
             return
         run_us = 1_000 * (attempt.ended_at_ms - attempt.started_at_ms)
-        known_us = self._us.get(task.spec.kind, run_us)
+        estimate_us = self._estimates_us.get(task.spec.kind, run_us)
         # Increase the estimate quickly and reduce it slowly. If it is too low, a task is reserved on a slot that stays
         # occupied for long. The time that this task then waits is more than several good reservations save.
-        weight = 2 if run_us > known_us else 8
-        self._us[task.spec.kind] = known_us + (run_us - known_us) // weight
+        weight = 2 if run_us > estimate_us else 8
+        self._estimates_us[task.spec.kind] = estimate_us + (run_us - estimate_us) // weight
 
     def estimate_us(self, kind: str) -> int | None:
         """Return how many microseconds a task of this kind occupies its slot.
 
         None if this is unknown, or too long to reserve another task on the slot (``MAX_WAIT_US``).
         """
-        run_us = self._us.get(kind)
-        return None if run_us is None or run_us > MAX_WAIT_US else run_us + HANDOVER_US
+        run_us = self._estimates_us.get(kind)
+        return None if run_us is None or run_us > MAX_WAIT_US else run_us + TASK_SWITCH_US
 
 
 class Prefetcher:
@@ -101,28 +101,28 @@ class Prefetcher:
 
     def __init__(self, names: Iterable[str] = ()) -> None:
         self.run_times = RunTimeEstimator()
-        self._touched = dict.fromkeys(names)
-        self._lengths: dict[tuple[str, int], int] = {}
-        self._places: dict[str, tuple[Kinds, list[Place]]] = {}
-        self._ranked: dict[Kinds, OrderedKeys[Place]] = {}
+        self._dirty = dict.fromkeys(names)
+        self._depths: dict[tuple[str, int], int] = {}
+        self._entries: dict[str, tuple[Kinds, list[SlotEntry]]] = {}
+        self._ranked: dict[Kinds, OrderedKeys[SlotEntry]] = {}
         # These collections are valid for the current plan only.
-        self.looks = 0
+        self.probes = 0
         self._excluded: AbstractSet[str] = frozenset()
         self._closed: set[str] = set()
-        self._closed_owners: set[str] = set()
+        self._closed_for: set[str] = set()
 
     def mark_dirty(self, name: str) -> None:
         """Examine this node again in the next plan."""
-        self._touched[name] = None
+        self._dirty[name] = None
 
     def observe(self, effects: Iterable[Effect]) -> None:
         """Record the run times of ended tasks, and which nodes have changed and must be examined in the next plan."""
         for effect in effects:
             match effect:
                 case Assigned() | SlotFreed() | StopRequested() | WaitingChanged():
-                    self._touched[effect.node] = None
+                    self._dirty[effect.node] = None
                 case NodeChanged():
-                    self._touched[effect.node.name] = None
+                    self._dirty[effect.node.name] = None
                 case TaskChanged() if effect.task.attempts:
                     if effect.task.attempts[-1].outcome is not None:
                         self.run_times.observe(effect.task)
@@ -132,7 +132,7 @@ class Prefetcher:
     def begin_plan(
         self,
         state: State,
-        coming: Mapping[tuple[str, int], list[int]],
+        in_flight: Mapping[tuple[str, int], list[int]],
         stopping: AbstractSet[int],
         excluded: AbstractSet[str],
         now_ms: int,
@@ -145,11 +145,11 @@ class Prefetcher:
             excluded: names of nodes on which nothing may be placed.
         """
         self._state, self._now_ms = state, now_ms
-        self._excluded, self.looks = excluded, 0
+        self._excluded, self.probes = excluded, 0
         self._closed.clear()
-        self._closed_owners.clear()
-        touched, self._touched = self._touched, {}
-        for name in touched:
+        self._closed_for.clear()
+        dirty, self._dirty = self._dirty, {}
+        for name in dirty:
             self._drop(name)
             node = state.nodes.get(name)
             if node is None or not node.is_ready:
@@ -158,27 +158,27 @@ class Prefetcher:
                 # While a task of this node waited for other tasks, one more task was started here. Now the first one
                 # continues, so too many tasks run on this node. One must end before another one can start.
                 continue
-            places: list[Place] = []
+            entries: list[SlotEntry] = []
             for slot, running_id in enumerate(node.executing):
                 if running_id is None or running_id in stopping or running_id in node.waiting:
                     continue
-                more = coming.get((name, slot), ())
-                wait_us = self._expected_wait_us(state, node, slot, more)
-                length = len(prefetched_on(node, slot)) + len(more)
-                if wait_us is not None and length < state.settings.reserve_depth:
-                    self._lengths[name, slot] = length
-                    places.append((wait_us, name, slot))
-            if places:
-                self._add(node, places)
+                proposed = in_flight.get((name, slot), ())
+                wait_us = self._expected_wait_us(state, node, slot, proposed)
+                depth = len(prefetched_on(node, slot)) + len(proposed)
+                if wait_us is not None and depth < state.settings.reserve_depth:
+                    self._depths[name, slot] = depth
+                    entries.append((wait_us, name, slot))
+            if entries:
+                self._add(node, entries)
 
-    def _expected_wait_us(self, state: State, node: Node, slot: int, more: Iterable[int]) -> int | None:
+    def _expected_wait_us(self, state: State, node: Node, slot: int, proposed: Iterable[int]) -> int | None:
         """Return how long a further task would wait on this slot; None if no task should be reserved there."""
         running = state.tasks[node.executing[slot] or 0]
         attempt = running.attempts[-1]
         if attempt.stopping is not None or attempt.extra_slots:
             return None
         wait_us = 0
-        for task_id in (running.id, *prefetched_on(node, slot), *more):
+        for task_id in (running.id, *prefetched_on(node, slot), *proposed):
             task = state.tasks.get(task_id)
             run_us = None if task is None else self.run_times.estimate_us(task.spec.kind)
             if run_us is None:
@@ -187,104 +187,108 @@ class Prefetcher:
         return wait_us if wait_us <= MAX_WAIT_US // 2 else None
 
     def _drop(self, name: str) -> None:
-        kinds, places = self._places.pop(name, ((), []))
+        kinds, entries = self._entries.pop(name, ((), []))
         # ``_ranked`` has no entry for these kinds if no node that offers them has a reservable slot.
         ranked = self._ranked.get(kinds)
         if ranked is None:
             return
-        for place in places:
-            ranked.remove(place)
-            del self._lengths[name, place[2]]
+        for entry in entries:
+            ranked.remove(entry)
+            del self._depths[name, entry[2]]
         if not ranked:
             del self._ranked[kinds]
 
     def open_nodes(self) -> list[Node]:
         """Return the nodes on which the rest of this plan may reserve tasks."""
-        if len(self._closed) == len(self._places):
+        if len(self._closed) == len(self._entries):
             return []
-        return [self._state.nodes[name] for name in self._places if name not in self._closed]
+        return [self._state.nodes[name] for name in self._entries if name not in self._closed]
 
     def close(self, names: Iterable[str]) -> None:
         """Do not reserve any more tasks on these nodes until the next plan, so that their slots become free."""
-        self._closed.update([name for name in names if name in self._places])
+        self._closed.update([name for name in names if name in self._entries])
 
     def close_for(self, owner: str) -> None:
         """Do not reserve any more tasks of this owner until the next plan."""
-        self._closed_owners.add(owner)
+        self._closed_for.add(owner)
 
     def accepts(self, task: Task) -> bool:
         """Return whether a task may be reserved. The others, for example long ones, have to wait for a free slot."""
-        return self.run_times.estimate_us(task.spec.kind) is not None and _may_reserve(task)
+        return self.run_times.estimate_us(task.spec.kind) is not None and _may_prefetch(task)
 
-    def placed(self, name: str, slot: int, wanted: TaskClass) -> None:
+    def record_placement(self, name: str, slot: int, task_class: TaskClass) -> None:
         """Allow reservations on a slot on which this plan has just placed a task."""
         state = self._state
-        run_us = self.run_times.estimate_us(wanted.kind)
+        run_us = self.run_times.estimate_us(task_class.kind)
         if run_us is not None and state.settings.reserve_depth:
             self._add(state.nodes[name], [(run_us, name, slot)])
-            self._lengths[name, slot] = 0
-            self._touched[name] = None
+            self._depths[name, slot] = 0
+            self._dirty[name] = None
 
-    def take(self, wanted: TaskClass) -> tuple[str, int, int] | None:
+    def take(self, task_class: TaskClass) -> tuple[str, int, int] | None:
         """Choose a slot on which another task still runs, for a task that this object ``accepts``.
 
         Returns:
             Node name, incarnation and slot; None if the task gets no reservation now.
         """
-        run_us = self.run_times.estimate_us(wanted.kind)
-        if run_us is None or len(self._closed) == len(self._places) or wanted.owner in self._closed_owners:
+        run_us = self.run_times.estimate_us(task_class.kind)
+        if run_us is None or len(self._closed) == len(self._entries) or task_class.owner in self._closed_for:
             return None
-        firsts = [(place, kinds) for kinds in self._offering(wanted) if (place := self._first(kinds, wanted))]
-        if not firsts:
+        heads = [
+            (entry, kinds)
+            for kinds in self._groups(task_class)
+            if (entry := self._best_slot(kinds, task_class))
+        ]
+        if not heads:
             return None
-        place, kinds = min(firsts)
-        wait_us, name, slot = place
+        entry, kinds = min(heads)
+        wait_us, name, slot = entry
         node = self._state.nodes[name]
-        self._places[name][1].remove(place)
-        self._ranked[kinds].remove(place)
-        length = self._lengths.pop((name, slot)) + 1
-        if wait_us + run_us <= MAX_WAIT_US and length < self._state.settings.reserve_depth:
+        self._entries[name][1].remove(entry)
+        self._ranked[kinds].remove(entry)
+        depth = self._depths.pop((name, slot)) + 1
+        if wait_us + run_us <= MAX_WAIT_US and depth < self._state.settings.reserve_depth:
             self._add(node, [(wait_us + run_us, name, slot)])
-            self._lengths[name, slot] = length
+            self._depths[name, slot] = depth
         # The leader may drop this reservation without proposing it. Then the slot is still reservable, but no change of
         # the state shows that. So examine the node again in the next plan.
-        self._touched[name] = None
+        self._dirty[name] = None
         return name, node.incarnation, slot
 
-    def _add(self, node: Node, places: list[Place]) -> None:
-        self._places.setdefault(node.name, (node.kinds, []))[1].extend(places)
+    def _add(self, node: Node, entries: list[SlotEntry]) -> None:
+        self._entries.setdefault(node.name, (node.kinds, []))[1].extend(entries)
         ranked = self._ranked.setdefault(node.kinds, OrderedKeys())
-        for place in places:
-            ranked.add(place)
+        for entry in entries:
+            ranked.add(entry)
 
-    def _offering(self, wanted: TaskClass) -> list[Kinds]:
-        return [kinds for kinds in self._ranked if wanted.kind in kinds]
+    def _groups(self, task_class: TaskClass) -> list[Kinds]:
+        return [kinds for kinds in self._ranked if task_class.kind in kinds]
 
-    def _first(self, kinds: Kinds, wanted: TaskClass) -> Place | None:
-        state, found, overdue = self._state, None, []
-        for place in self._ranked[kinds]:
-            _, name, slot = place
+    def _best_slot(self, kinds: Kinds, task_class: TaskClass) -> SlotEntry | None:
+        state, best, overdue = self._state, None, []
+        for entry in self._ranked[kinds]:
+            _, name, slot = entry
             node = state.nodes[name]
-            self.looks += 1
-            if _overdue(state, node, slot, self._now_ms):
-                overdue.append(place)
+            self.probes += 1
+            if _is_overdue(state, node, slot, self._now_ms):
+                overdue.append(entry)
             elif (
                 name not in self._excluded
                 and name not in self._closed
-                and can_run(node, wanted, self._now_ms)
+                and can_run(node, task_class, self._now_ms)
             ):
-                found = place
+                best = entry
                 break
         # A slot stays overdue until its node changes, and then ``begin_plan`` examines it again. If the leader is late,
         # all slots seem overdue: it must not look at them again for each task.
-        for place in overdue:
-            self._ranked[kinds].remove(place)
-            self._places[place[1]][1].remove(place)
-            del self._lengths[place[1:]]
-        return found
+        for entry in overdue:
+            self._ranked[kinds].remove(entry)
+            self._entries[entry[1]][1].remove(entry)
+            del self._depths[entry[1:]]
+        return best
 
 
-def _may_reserve(task: Task) -> bool:
+def _may_prefetch(task: Task) -> bool:
     """Return whether a task may be reserved, which means that it waits on a node for one busy slot.
 
     A task that needs more than a slot cannot wait for just that. A task that may have started before is not reserved
@@ -299,7 +303,7 @@ def _may_reserve(task: Task) -> bool:
     )
 
 
-def _overdue(state: State, node: Node, slot: int, now_ms: int) -> bool:
+def _is_overdue(state: State, node: Node, slot: int, now_ms: int) -> bool:
     running_id = node.executing[slot]
     return (
         running_id is not None and now_ms - state.tasks[running_id].attempts[-1].occupied_at_ms > OVERDUE_MS
@@ -330,41 +334,41 @@ def plan_retractions(
         node = state.nodes[name]
         if node.eligibility is not Eligibility.READY:
             continue
-        for slot, waiting in enumerate(node.reserved):
-            if not waiting:
+        for slot, queued in enumerate(node.reserved):
+            if not queued:
                 continue
             running = state.tasks[node.executing[slot] or 0]
-            hopeless = running.attempts[-1].stopping is not None or _overdue(state, node, slot, now_ms)
-            if not hopeless and not state.indexes.free:
+            stalled = running.attempts[-1].stopping is not None or _is_overdue(state, node, slot, now_ms)
+            if not stalled and not state.indexes.free:
                 continue  # no other slot is idle
             # A task that has run for long will probably need as long again.
-            ran_ms = now_ms - running.attempts[-1].occupied_at_ms
-            waits_us = 1_000 * ran_ms if ran_ms > LATE_MS else 0
-            for ahead, task_id in zip((running.id, *waiting), waiting, strict=False):
-                waits_us += run_times.estimate_us(state.tasks[ahead].spec.kind) or MAX_WAIT_US
+            elapsed_ms = now_ms - running.attempts[-1].occupied_at_ms
+            wait_us = 1_000 * elapsed_ms if elapsed_ms > LATE_MS else 0
+            for ahead, task_id in zip((running.id, *queued), queued, strict=False):
+                wait_us += run_times.estimate_us(state.tasks[ahead].spec.kind) or MAX_WAIT_US
                 task = state.tasks[task_id]
                 attempt = task.attempts[-1]
                 if attempt.stopping is not None or task_id in stopping:
                     continue
-                wanted = classify(task.spec)
-                if not hopeless:
-                    if waits_us <= WORTHWHILE_US or wanted in state.indexes.queue:
+                task_class = classify(task.spec)
+                if not stalled:
+                    if wait_us <= MIN_RETRACT_WAIT_US or task_class in state.indexes.queue:
                         continue
-                    if wanted not in idle:
-                        idle[wanted] = _idle_slots(
-                            state, missing.restrict(state, wanted, now_ms), excluded, now_ms
+                    if task_class not in idle:
+                        idle[task_class] = _idle_slots(
+                            state, missing.restrict(state, task_class, now_ms), excluded, now_ms
                         )
-                    if not idle[wanted]:
+                    if not idle[task_class]:
                         continue
-                    idle[wanted] -= 1
+                    idle[task_class] -= 1
                 yield MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN)
 
 
-def _idle_slots(state: State, wanted: TaskClass, excluded: AbstractSet[str], now_ms: int) -> int:
+def _idle_slots(state: State, task_class: TaskClass, excluded: AbstractSet[str], now_ms: int) -> int:
     return sum(
         state.nodes[name].slots_free
         for kinds, ranked in state.indexes.free.items()
-        if wanted.kind in kinds
+        if task_class.kind in kinds
         for _, name in ranked
-        if name not in excluded and can_run(state.nodes[name], wanted, now_ms)
+        if name not in excluded and can_run(state.nodes[name], task_class, now_ms)
     )

@@ -12,18 +12,18 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.creation import ResolvedTask
 from raftd.scheduler.rules.dependencies import resolve_task
-from raftd.scheduler.rules.limits import array_bytes, refuse_inputs, refuse_named_limits, with_owner
+from raftd.scheduler.rules.limits import array_bytes, task_label, validate_named_limits, validate_queue_bytes
 from raftd.scheduler.rules.reuse import array_tasks
-from raftd.scheduler.rules.upstream_files import ReturnedFiles, with_sources
+from raftd.scheduler.rules.upstream_files import UpstreamFiles, with_sources
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.model import ArraySpec, Condition, Dependency, Needs, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, job_not_found
 
-_SAME_TASKS = "give both arrays the same values in the same order, or use --after"
+_MATCH_HINT = "give both arrays the same values in the same order, or use --after"
 
 
-def pair_up(
+def resolve_pairwise(
     state: State, spec: TaskSpec, array: ArraySpec, after: Sequence[Dependency]
 ) -> list[ResolvedTask] | Rejection:
     """Return the tasks of a new array with their dependencies, or why it is refused."""
@@ -34,44 +34,44 @@ def pair_up(
             "submit both arrays in parts",
         )
     columns: dict[Dependency, list[int]] = {}
-    for one in after:
-        if one.condition is Condition.EACH and one.job:
-            partners = _partners(state, one.target, array, spec.owner)
+    for dep in after:
+        if dep.condition is Condition.EACH and dep.job:
+            partners = _find_partners(state, dep.target, array, spec.owner)
             if isinstance(partners, Rejection):
                 return partners
-            columns[Dependency(one.target, True)] = partners
-    common = [one for one in after if one.condition is not Condition.EACH or not one.job]
-    spec = with_at_once(spec, state.next_job_id, array.max_running)
+            columns[Dependency(dep.target, True)] = partners
+    common = [dep for dep in after if dep.condition is not Condition.EACH or not dep.job]
+    spec = with_job_limit(spec, state.next_job_id, array.max_running)
     tasks: list[ResolvedTask] = []
-    returned: dict[tuple[bool, int], ReturnedFiles] = {}
+    file_cache: dict[tuple[bool, int], UpstreamFiles] = {}
     for position, index in enumerate(array.indexes):
-        own = {job: column[position] for job, column in columns.items()}
-        task = with_sources(spec, own), index, array.values_at(index)
-        resolution = resolve_task(state, [*common, *map(Dependency, own.values())], *task, returned)
+        partner_ids = {job: column[position] for job, column in columns.items()}
+        task = with_sources(spec, partner_ids), index, array.values_at(index)
+        resolution = resolve_task(state, [*common, *map(Dependency, partner_ids.values())], *task, file_cache)
         if isinstance(resolution, Rejection):
             return resolution
         tasks.append((task, resolution))
     specs = list(
         dict.fromkeys([task[0] for task, _ in tasks])
     )  # they differ if their inputs name their partners
-    refusal = refuse_inputs(state, specs, array_bytes(array, spec, state.settings))
-    return refusal or refuse_named_limits(state, specs) or tasks
+    rejection = validate_queue_bytes(state, specs, array_bytes(array, spec, state.settings))
+    return rejection or validate_named_limits(state, specs) or tasks
 
 
-def with_at_once(spec: TaskSpec, job_id: int, most: int) -> TaskSpec:
+def with_job_limit(spec: TaskSpec, job_id: int, max_running: int) -> TaskSpec:
     """Return a spec with a named limit in place of the ``max_running`` of a job; 0 means no limit.
 
     ``max_running`` gives turns in the order of the ids, also to a task that still waits for its partner. And it does
     not hold for tasks outside of the job.
     """
-    if not most:
+    if not max_running:
         return spec
     needs = spec.needs or Needs()
-    limits = dict(needs.limits) | {f"{stored_strings.MAX_RUNNING_LIMIT_PREFIX}{job_id}": most}
+    limits = dict(needs.limits) | {f"{stored_strings.MAX_RUNNING_LIMIT_PREFIX}{job_id}": max_running}
     return replace(spec, needs=replace(needs, limits=tuple(sorted(limits.items()))))
 
 
-def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[int] | Rejection:
+def _find_partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[int] | Rejection:
     """Return the id of the partner in a job for each task of an array, or why there are none."""
     job = state.jobs.get(job_id)
     if job is None:
@@ -80,16 +80,16 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
         return Rejection(
             "invalid_request", f"--after-each needs an array, and j{job_id} is a graph", "--after instead"
         )
-    theirs, ours = job.total + len(job.reused), array.size + len(array.reused)
-    if theirs != ours or job.id in state.arrays:
-        rule = "the same length" if theirs != ours else f"at most {state.settings.max_array} tasks"
-        message = f"--after-each needs {rule}: j{job_id} has {theirs} tasks, this one {ours}"
-        return Rejection("invalid_request", message, _SAME_TASKS)
-    task_ids = {one.index: one.task_id for one in array_tasks(state, job)}
-    found = []
+    upstream_size, size = job.total + len(job.reused), array.size + len(array.reused)
+    if upstream_size != size or job.id in state.arrays:
+        rule = "the same length" if upstream_size != size else f"at most {state.settings.max_array} tasks"
+        message = f"--after-each needs {rule}: j{job_id} has {upstream_size} tasks, this one {size}"
+        return Rejection("invalid_request", message, _MATCH_HINT)
+    task_ids = {task.index: task.task_id for task in array_tasks(state, job)}
+    partner_ids = []
     for index in array.indexes:
         if index not in task_ids and None not in task_ids:
-            return Rejection("invalid_request", f"j{job_id} has no task with the index {index}", _SAME_TASKS)
+            return Rejection("invalid_request", f"j{job_id} has no task with the index {index}", _MATCH_HINT)
         partner = state.effective_task(task_ids.get(index, 0))
         if partner is None:
             message = (
@@ -98,22 +98,22 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
             return Rejection("task_not_found", message, f"--after j{job_id}")
         # Comparing the values would tell whether a guess at those of another owner is right.
         if array.parameters and partner.spec.owner != owner:
-            message = f"--after-each cannot compare your values with those of {with_owner(state, partner.id)}"
+            message = f"--after-each cannot compare your values with those of {task_label(state, partner.id)}"
             return Rejection(
                 "refused", message, f"--array with the indexes of j{job_id}, or --after j{job_id}"
             )
-        if difference := _difference(partner, array, index):
+        if mismatch := _describe_mismatch(partner, array, index):
             return Rejection(
-                "invalid_request", f"the tasks do not match those of j{job_id}: {difference}", _SAME_TASKS
+                "invalid_request", f"the tasks do not match those of j{job_id}: {mismatch}", _MATCH_HINT
             )
-        found.append(partner.id)
-    return found
+        partner_ids.append(partner.id)
+    return partner_ids
 
 
-def _difference(partner: Task, array: ArraySpec, index: int) -> str:
+def _describe_mismatch(partner: Task, array: ArraySpec, index: int) -> str:
     """Return how the task of an array with this index differs from its partner; empty if they match."""
-    theirs = {value.name: value.text for value in partner.values}
+    upstream = {value.name: value.text for value in partner.values}
     for value in array.values_at(index):
-        if (text := theirs.get(value.name, value.text)) != value.text:
+        if (text := upstream.get(value.name, value.text)) != value.text:
             return f"at index {index}, {{{value.name}}} is {value.text[:80]!r} here and {text[:80]!r} in t{partner.id}"
     return ""

@@ -49,22 +49,22 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
     state, ref = ctx.state, command.ref
     if not is_valid_ref(ref):
         return Rejection("invalid_request", f"{ref.digest[:80]!r} is not a valid reference to a blob")
-    known = state.blob(ref.digest)
-    if known is not None and known.ref != ref:
+    old = state.blob(ref.digest)
+    if old is not None and old.ref != ref:
         return Rejection(
             "invalid_request",
-            f"blob {ref.digest[:12]} is recorded with {known.ref.size_bytes} bytes, not {ref.size_bytes}",
+            f"blob {ref.digest[:12]} is recorded with {old.ref.size_bytes} bytes, not {ref.size_bytes}",
         )
     if (task := state.tasks.get(command.task_id)) is not None and task.current is not None:
         state.add_stored(task, ref.digest)
-    if known is None and (command.is_copy or not command.holders):
-        return Recorded(ref.digest, ()) if command.is_copy or command.task_id else _unknown(ref.digest)
+    if old is None and (command.is_copy or not command.holders):
+        return Recorded(ref.digest, ()) if command.is_copy or command.task_id else _not_found(ref.digest)
     if not (command.holders or command.task_id) and is_lost(state, ref.digest):
-        return _lost(ref.digest)
-    if known is not None and command.is_copy:
+        return _lost_error(ref.digest)
+    if old is not None and command.is_copy:
         # A repair is not a use. Otherwise each replacement of a member would start the retention time again.
-        holders = _lasting(state, {*known.holders, *command.holders})
-        state.put_blob(replace(known, holders=holders))
+        holders = _durable_holders(state, {*old.holders, *command.holders})
+        state.put_blob(replace(old, holders=holders))
         return Recorded(ref.digest, holders)
     return Recorded(ref.digest, record_holders(state, ref, command.holders))
 
@@ -80,24 +80,24 @@ def record_holders(
     Returns:
         The names of all nodes that have the blob, sorted.
     """
-    known = state.blob(ref.digest)
-    ref = known.ref if known else ref
-    kept = _lasting(state, {*(known.holders if known else ()), *holders})
-    is_payload = is_payload and (known is None or known.is_payload)
+    old = state.blob(ref.digest)
+    ref = old.ref if old else ref
+    merged = _durable_holders(state, {*(old.holders if old else ()), *holders})
+    is_payload = is_payload and (old is None or old.is_payload)
     state.put_blob(
-        BlobRecord(ref, kept, state.cluster_time_ms, is_payload, known.last_removed if known else "")
+        BlobRecord(ref, merged, state.cluster_time_ms, is_payload, old.last_removed if old else "")
     )
-    return kept
+    return merged
 
 
-def _lasting(state: State, names: set[str]) -> tuple[str, ...]:
+def _durable_holders(state: State, names: set[str]) -> tuple[str, ...]:
     """Return those of these nodes that can be holders, sorted."""
     members = {member.name for member in state.members}
     others = filter(None, map(state.nodes.get, names - members))
-    lasting = {
+    workers = {
         node.name for node in others if not node.temporary and node.store_id not in state.removed_stores
     }
-    return tuple(sorted(lasting | (names & members)))
+    return tuple(sorted(workers | (names & members)))
 
 
 def drop_copies(ctx: ApplyContext, command: DropCopies) -> Reply:
@@ -105,12 +105,12 @@ def drop_copies(ctx: ApplyContext, command: DropCopies) -> Reply:
     count = 0
     for digest in command.digests:
         if (record := find_blob(ctx.state, digest)) is not None and command.name in record.holders:
-            ctx.state.put_blob(_without(record, command.name))
+            ctx.state.put_blob(_without_holder(record, command.name))
             count += 1
     return Affected(count, None)
 
 
-def _without(record: BlobRecord, name: str) -> BlobRecord:
+def _without_holder(record: BlobRecord, name: str) -> BlobRecord:
     return replace(record, holders=tuple([holder for holder in record.holders if holder != name]))
 
 
@@ -167,17 +167,17 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
         return Rejection("invalid_request", f"the name of a blob has 1 to {MAX_NAME_CHARS} characters")
     record = find_blob(state, command.digest)
     if record is None:
-        return _unknown(command.digest)
+        return _not_found(command.digest)
     if not record.holders:
-        return _lost(command.digest)
-    known = state.blob_names.get(name)
-    if known is not None and known.digest != command.digest:
+        return _lost_error(command.digest)
+    old = state.blob_names.get(name)
+    if old is not None and old.digest != command.digest:
         return Rejection(
             "name_taken",
-            f"the name {name!r} refers to blob {known.digest[:12]}, and can never refer to other bytes",
+            f"the name {name!r} refers to blob {old.digest[:12]}, and can never refer to other bytes",
             "choose another name, for example with a version",
         )
-    if known is None and len(state.blob_names) >= MAX_NAMES:
+    if old is None and len(state.blob_names) >= MAX_NAMES:
         return Rejection(
             "invalid_request", f"there are {MAX_NAMES} names of blobs already, which is the limit"
         )
@@ -187,26 +187,26 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
 
 def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
     """Remove a name. Its blob is deleted when nothing else refers to it."""
-    known = ctx.state.blob_names.get(command.name)
-    if known is None or known.removed:
+    old = ctx.state.blob_names.get(command.name)
+    if old is None or old.removed:
         return Rejection("blob_not_found", f"no blob has the name {command.name[:MAX_NAME_CHARS]!r}")
-    ctx.state.put_blob_name(replace(known, removed=True))
+    ctx.state.put_blob_name(replace(old, removed=True))
     return Affected(1, None)
 
 
-def refuse_files(state: State, files: Sequence[tuple[str, str]]) -> Rejection | None:
+def validate_files(state: State, files: Sequence[tuple[str, str]]) -> Rejection | None:
     """Return why a task cannot read these files, or None."""
     if len(files) > MAX_FILES:
         return Rejection("invalid_request", f"the task has {len(files)} files, the limit is {MAX_FILES}")
     for name, digest in files:
         if (record := find_blob(state, digest)) is None or not record.holders:
-            return (_lost if record else _unknown)(
+            return (_lost_error if record else _not_found)(
                 digest, f" for the input file {without_index(name)[:MAX_NAME_CHARS]!r}"
             )
     return None
 
 
-def _unknown(digest: str, purpose: str = "") -> Rejection:
+def _not_found(digest: str, purpose: str = "") -> Rejection:
     return Rejection(
         "blob_not_found",
         f"there is no blob {digest[:12]!r}{purpose}",
@@ -214,7 +214,7 @@ def _unknown(digest: str, purpose: str = "") -> Rejection:
     )
 
 
-def _lost(digest: str, purpose: str = "") -> Rejection:
+def _lost_error(digest: str, purpose: str = "") -> Rejection:
     return Rejection(
         "blob_not_found", f"blob {digest[:12]}{purpose} is lost: no member has a copy", LOST_BLOB_HINT
     )
@@ -224,4 +224,4 @@ def remove_holder(state: State, name: str) -> None:
     """Record that a node no longer has any blob. Otherwise, a new node with the same name would seem to have them."""
     groups = state.indexes.blobs_by_holders
     for key in [key for holders, keys in groups.items() if name in holders for key in keys]:
-        state.put_blob(replace(_without(state.blobs[key], name), last_removed=name))
+        state.put_blob(replace(_without_holder(state.blobs[key], name), last_removed=name))

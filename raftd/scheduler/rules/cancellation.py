@@ -60,11 +60,11 @@ def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
     return Affected(int(_cancel(ctx, task, reason)), state)
 
 
-def revivable_tasks(state: State, named: Task | Job) -> Iterator[Task]:
+def revivable_tasks(state: State, target: Task | Job) -> Iterator[Task]:
     """Yield those of the named tasks that a retry of their failed dependency would requeue."""
-    task_ids = named.task_ids if isinstance(named, Job) else range(named.id, named.id + 1)
-    found = state.tasks.summaries(task_ids) if state.indexes.revivable else ()
-    for task_id in [one.id for one in found if one.state in (TaskState.FAILED, TaskState.CANCELLED)]:
+    task_ids = target.task_ids if isinstance(target, Job) else range(target.id, target.id + 1)
+    summaries = state.tasks.summaries(task_ids) if state.indexes.revivable else ()
+    for task_id in [row.id for row in summaries if row.state in (TaskState.FAILED, TaskState.CANCELLED)]:
         task = state.effective_task(task_id)
         if task is not None and task.revivable:
             yield task
@@ -95,7 +95,7 @@ def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
             f"t{task.id} still waits for its slot, so its run timeout has not begun",
             retryable=True,
         )
-    _mark(ctx, task, command.reason, stored_strings.STOP_REASONS[command.reason])
+    _request_stop(ctx, task, command.reason, stored_strings.STOP_REASONS[command.reason])
     return Marked(task.id)
 
 
@@ -104,8 +104,8 @@ def expire(ctx: ApplyContext, command: Expire) -> Reply:
     task = ctx.state.tasks.get(command.task_id)
     if task is None:
         return task_not_found(command.task_id)
-    waits = task.state is TaskState.PENDING and not task.after
-    deadline_ms = queue_deadline_ms(task) if waits else None
+    is_queued = task.state is TaskState.PENDING and not task.after
+    deadline_ms = queue_deadline_ms(task) if is_queued else None
     if deadline_ms is None or deadline_ms > ctx.now_ms:
         return Rejection("rejected", f"the queue timeout of task t{task.id} has not passed", retryable=True)
     reason = stored_strings.QUEUE_TIMEOUT.format(timeout_ms=task.spec.queue_timeout_ms)
@@ -138,9 +138,9 @@ def _stop_retries(ctx: ApplyContext, job: Job, reason: str, *, standalone_only: 
     return sum([_cancel(ctx, ctx.state.tasks[task_id], reason) for task_id in task_ids])
 
 
-def withdraw(ctx: ApplyContext, task: Task, reason: str) -> None:
+def retract(ctx: ApplyContext, task: Task, reason: str) -> None:
     """Ask the node of a reserved task to give it back. The node may have started it already."""
-    _mark(ctx, task, StopReason.WITHDRAWN, reason)
+    _request_stop(ctx, task, StopReason.WITHDRAWN, reason)
 
 
 def _cancel(ctx: ApplyContext, task: Task, reason: str) -> bool:
@@ -149,7 +149,7 @@ def _cancel(ctx: ApplyContext, task: Task, reason: str) -> bool:
         finish_pending(ctx, task, TaskState.CANCELLED, reason)
         return True
     # A reserved attempt is asked to stop as well, because its executor may have started it.
-    return task.current is not None and _mark(ctx, task, StopReason.CANCELLED, reason)
+    return task.current is not None and _request_stop(ctx, task, StopReason.CANCELLED, reason)
 
 
 def enforce_max_failures(ctx: ApplyContext, job: Job) -> None:
@@ -177,17 +177,17 @@ def finish_pending(
     """End a pending task or a schedule, which have no current attempt. For ``revivable``, see ``Task``."""
     if revivable and len(ctx.state.indexes.revivable) + len(task.after) > MAX_REVIVABLE:
         revivable, reason = False, stored_strings.NOT_REVIVABLE.format(reason=reason)
-    ended = replace(task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index)
+    finished = replace(task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index)
     if state is TaskState.CANCELLED:
-        ended = replace(ended, revivable=revivable, keeps_files=revivable)
+        finished = replace(finished, revivable=revivable, keeps_files=revivable)
     else:
-        ended = replace(ended, after=(), keeps_files=True)
-    ctx.state.replace_task(task, ended)
-    ctx.task_changed(CHANGE_BY_STATE[state], ended, message=reason)
+        finished = replace(finished, after=(), keeps_files=True)
+    ctx.state.replace_task(task, finished)
+    ctx.task_changed(CHANGE_BY_STATE[state], finished, message=reason)
     ctx.count_in_job(task.job_id, TaskState.PENDING, state)
 
 
-def _mark(ctx: ApplyContext, task: Task, stopping: StopReason, reason: str) -> bool:
+def _request_stop(ctx: ApplyContext, task: Task, stopping: StopReason, reason: str) -> bool:
     """Ask the current attempt to stop; return False if an earlier request has the same or a higher precedence."""
     attempt = task.attempts[-1]
     if attempt.stopping is not None and _PRECEDENCE[attempt.stopping] >= _PRECEDENCE[stopping]:

@@ -14,7 +14,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import finish_pending, stop_job
-from raftd.scheduler.rules.dependencies import Resolution, resolve_dependencies, turn_in_job
+from raftd.scheduler.rules.dependencies import Resolution, job_throttle, resolve_dependencies
 from raftd.scheduler.state.model import (
     MAX_TIME_MS,
     ArraySpec,
@@ -88,7 +88,7 @@ def add_task(
     return task
 
 
-def add_copies(ctx: ApplyContext, task: Task, copies: Iterable[tuple[TaskSpec, str]]) -> None:
+def add_clones(ctx: ApplyContext, task: Task, copies: Iterable[tuple[TaskSpec, str]]) -> None:
     """Create copies of a new task, with the next ids and these specs and request ids (``State.add_similar``)."""
     tasks = [
         replace(task, id=task_id, spec=spec, request_id=request_id)
@@ -100,7 +100,7 @@ def add_copies(ctx: ApplyContext, task: Task, copies: Iterable[tuple[TaskSpec, s
 def _add_similar(ctx: ApplyContext, tasks: Sequence[Task]) -> None:
     ctx.state.add_similar(tasks)
     ctx.created_count += len(tasks)
-    ctx.effects += [TaskChanged(ctx.index, ctx.now_ms, TaskChange.SUBMITTED, one, by=ctx.by) for one in tasks]
+    ctx.effects += [TaskChanged(ctx.index, ctx.now_ms, TaskChange.SUBMITTED, new, by=ctx.by) for new in tasks]
 
 
 def add_job(
@@ -177,14 +177,14 @@ def add_array(
         max_running,
         large,
     )
-    at_once = min(max_running or count, count)
+    limit = min(max_running or count, count)
     added: list[Task] = []
-    for positions, needed in (
-        (range(at_once), after),
-        (range(at_once, count), (*after, turn_in_job(job_id))),
+    for positions, deps in (
+        (range(limit), after),
+        (range(limit, count), (*after, job_throttle(job_id))),
     ):
         if positions:
-            added += _add_part(ctx, request_id, spec, state.jobs[job_id], array, positions, needed)
+            added += _add_range(ctx, request_id, spec, state.jobs[job_id], array, positions, deps)
     state.next_task_id = first_task_id + array.size
     if large is not None:
         state.add_large_array(LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count)))
@@ -201,18 +201,20 @@ def add_resolved(
 ) -> None:
     """Create tasks with the next ids. Those without a job keep their indexes, because their programs may read them."""
     state = ctx.state
-    at_once = 0 if job_id is None else state.jobs[job_id].max_running
+    limit = 0 if job_id is None else state.jobs[job_id].max_running
     for position, ((spec, index, values), resolution) in enumerate(tasks):
-        turn = (turn_in_job(job_id),) if job_id is not None and 0 < at_once <= position else ()
-        after = ctx.intern((*resolution.unmet, *turn))
+        throttle = (job_throttle(job_id),) if job_id is not None and 0 < limit <= position else ()
+        after = ctx.intern((*resolution.unmet, *throttle))
         task = add_task(ctx, spec, request_id, state.next_task_id, job_id, index, after, values)
         state.next_task_id += 1
         if resolution.cancel_reason:
             finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
-    ctx.finished += {(type(one), one.id): one for _, resolution in tasks for one in resolution.ended}.values()
+    ctx.finished += {
+        (type(dep), dep.id): dep for _, resolution in tasks for dep in resolution.finished
+    }.values()
 
 
-def _add_part(
+def _add_range(
     ctx: ApplyContext,
     request_id: str,
     spec: TaskSpec,
@@ -236,7 +238,7 @@ def _add_part(
     return [first, *copies]
 
 
-def create_next(ctx: ApplyContext, job: Job) -> Job:
+def materialize_next(ctx: ApplyContext, job: Job) -> Job:
     """Create the next tasks of a large array, as many as have ended since the last time. Return the job."""
     state = ctx.state
     job = state.jobs[job.id]  # it may have been stopped since the caller has read it
@@ -246,15 +248,15 @@ def create_next(ctx: ApplyContext, job: Job) -> Job:
     large = state.arrays[job.id]
     # A dependency without a record has ended well: otherwise, the first tasks would have been cancelled, and the job
     # would be stopping. But if they still wait for it, its tasks are being retried, and they will be cancelled.
-    known = [one for one in large.after if one.target in (state.jobs if one.job else state.tasks)]
-    if any(state.indexes.find_dependents(one.target, one.job) for one in {*large.after} - {*known}):
+    existing = [dep for dep in large.after if dep.target in (state.jobs if dep.job else state.tasks)]
+    if any(state.indexes.find_dependents(dep.target, dep.job) for dep in {*large.after} - {*existing}):
         return job
-    resolution = resolve_dependencies(state, known)
+    resolution = resolve_dependencies(state, existing)
     assert not isinstance(resolution, Rejection)  # it refuses only dependencies without a record
     if resolution.cancel_reason:
         stop_job(ctx, job, resolution.cancel_reason)
         return state.jobs[job.id]
-    after = ctx.intern((*resolution.unmet, *((turn_in_job(job.id),) if job.max_running else ())))
+    after = ctx.intern((*resolution.unmet, *((job_throttle(job.id),) if job.max_running else ())))
     start = job.total - job.uncreated
     for position in range(start, start + count):
         index = large.array.index_at(position)

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import count_failed_retry, finish_pending, stop_job
-from raftd.scheduler.rules.upstream_files import ReturnedFiles, input_sources, refuse_source
+from raftd.scheduler.rules.upstream_files import UpstreamFiles, input_sources, validate_source
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.indexes import dependency_key, key_task_id
 from raftd.scheduler.state.model import Condition, Dependency, Job, Task, TaskSpec, TaskState, Value
@@ -30,7 +30,7 @@ from raftd.scheduler.state.replies import JobChange, Rejection, TaskChange
 MAX_EDGES = 100_000
 """The maximum number of dependencies of one submission: the sum over all of its tasks."""
 
-_MAX_UNMET = 8
+_UNMET_PER_TASK = 8
 """The maximum number of unmet dependencies of all pending tasks is ``Settings.max_queue`` multiplied by this."""
 
 
@@ -39,7 +39,7 @@ class Resolution:
     """The dependencies of a new task, compared with the current state.
 
     Attributes:
-        unmet: dependencies that have not ended or can never be met, and those in ``ended``.
+        unmet: dependencies that have not ended or can never be met, and those in ``finished``.
         cancel_reason: why the task can never run, because a dependency has ended in the wrong way; or empty.
         ended: tasks and jobs that have succeeded, and whose files the task still has to get. After the new task was
             created, add them to ``ApplyContext.finished``, as if they had just ended.
@@ -47,7 +47,7 @@ class Resolution:
 
     unmet: tuple[Dependency, ...] = ()
     cancel_reason: str = ""
-    ended: tuple[Task | Job, ...] = ()
+    finished: tuple[Task | Job, ...] = ()
 
 
 _NO_DEPENDENCIES = Resolution()
@@ -55,24 +55,24 @@ _NO_DEPENDENCIES = Resolution()
 
 def merge_duplicates(after: Sequence[Dependency]) -> tuple[Dependency, ...]:
     """Merge dependencies on the same task or job. If one of them requires a certain end, the merged one does, too."""
-    found: dict[tuple[bool, int], Dependency] = {}
-    for one in after:
-        known = found.get((one.job, one.target))
-        if known is None or known.condition is Condition.ANY:
-            found[one.job, one.target] = one
-    return tuple(found.values())
+    merged: dict[tuple[bool, int], Dependency] = {}
+    for dep in after:
+        previous = merged.get((dep.job, dep.target))
+        if previous is None or previous.condition is Condition.ANY:
+            merged[dep.job, dep.target] = dep
+    return tuple(merged.values())
 
 
-def refuse_conditions(after: Sequence[Dependency]) -> Rejection | None:
+def validate_conditions(after: Sequence[Dependency]) -> Rejection | None:
     """Return why one task cannot have dependencies with these conditions, or None."""
-    if any(one.condition is Condition.EACH for one in after):
+    if any(dep.condition is Condition.EACH for dep in after):
         return Rejection(
             "invalid_request",
             "--after-each needs two arrays: the earlier job, and this one",
             "--after instead",
         )
-    to_fail = {(one.job, one.target) for one in after if one.condition is Condition.FAILED}
-    if any(one.condition is Condition.OK and (one.job, one.target) in to_fail for one in after):
+    must_fail = {(dep.job, dep.target) for dep in after if dep.condition is Condition.FAILED}
+    if any(dep.condition is Condition.OK and (dep.job, dep.target) in must_fail for dep in after):
         return Rejection(
             "invalid_request",
             "the task could never start: the same task or job must both fail and succeed",
@@ -81,7 +81,7 @@ def refuse_conditions(after: Sequence[Dependency]) -> Rejection | None:
     return None
 
 
-def refuse_edges(state: State, count: int) -> Rejection | None:
+def validate_edges(state: State, count: int) -> Rejection | None:
     """Return why a submission with this many dependencies in total is refused, or None."""
     if count > MAX_EDGES:
         return Rejection(
@@ -91,7 +91,7 @@ def refuse_edges(state: State, count: int) -> Rejection | None:
         )
     unmet, limit = (
         len(state.indexes.dependents),
-        _MAX_UNMET * state.settings.max_queue,
+        _UNMET_PER_TASK * state.settings.max_queue,
     )
     if count and unmet + count > limit:
         return Rejection(
@@ -114,18 +114,18 @@ def resolve_dependencies(
         inputs: see ``TaskSpec``. The task also depends on the tasks and jobs that return these files.
     """
     unmet: list[Dependency] = []
-    ended: list[Task | Job] = []
+    finished: list[Task | Job] = []
     cancel_reason = ""
     sources = input_sources(inputs)
-    if (refusal := refuse_conditions((*after, *sources))) is not None:
-        return refusal
-    for one in merge_duplicates((*after, *sources)):
-        target = state.jobs.get(one.target) if one.job else state.tasks.get(one.target)
+    if (rejection := validate_conditions((*after, *sources))) is not None:
+        return rejection
+    for dep in merge_duplicates((*after, *sources)):
+        target = state.jobs.get(dep.target) if dep.job else state.tasks.get(dep.target)
         if target is None:
             name, code = (
-                (f"j{one.target}", "job_not_found") if one.job else (f"t{one.target}", "task_not_found")
+                (f"j{dep.target}", "job_not_found") if dep.job else (f"t{dep.target}", "task_not_found")
             )
-            if one in sources:
+            if dep in sources:
                 return Rejection(
                     code,
                     f"there are no files of {name}: it does not exist, or its record was deleted",
@@ -142,18 +142,18 @@ def resolve_dependencies(
                 f"a task cannot depend on t{target.id}, which is a schedule",
                 f"name its last run (raftctl task info t{target.id}), or schedule both: --cron ... 'FIRST && SECOND'",
             )
-        is_source = one in sources
-        if is_source and (refusal := refuse_source(state, target)) is not None:
-            return refusal
-        if not _has_ended(target):
-            unmet.append(one)
-        elif not _is_met(one.condition, target):
+        is_source = dep in sources
+        if is_source and (rejection := validate_source(state, target)) is not None:
+            return rejection
+        if not _is_finished(target):
+            unmet.append(dep)
+        elif not _is_met(dep.condition, target):
             cancel_reason = cancel_reason or _cancel_reason(target)
-            unmet.append(one)
+            unmet.append(dep)
         elif is_source:
-            unmet.append(one)
-            ended.append(target)
-    return Resolution(tuple(unmet), cancel_reason, tuple(ended))
+            unmet.append(dep)
+            finished.append(target)
+    return Resolution(tuple(unmet), cancel_reason, tuple(finished))
 
 
 def resolve_task(
@@ -162,7 +162,7 @@ def resolve_task(
     spec: TaskSpec,
     index: int | None = None,
     values: Sequence[Value] = (),
-    returned: dict[tuple[bool, int], ReturnedFiles] | None = None,
+    file_cache: dict[tuple[bool, int], UpstreamFiles] | None = None,
 ) -> Resolution | Rejection:
     """Return the dependencies of new tasks, or why they or the files that they get now are refused.
 
@@ -175,14 +175,14 @@ def resolve_task(
         return _NO_DEPENDENCIES
     resolution = resolve_dependencies(state, after, spec.inputs)
     if isinstance(resolution, Resolution):
-        returned = {} if returned is None else returned
-        for source in resolution.ended:
-            files = returned.setdefault((isinstance(source, Job), source.id), ReturnedFiles(state, source))
-            given = files.given_to(spec, index, values)
-            if isinstance(given, str):
+        file_cache = {} if file_cache is None else file_cache
+        for source in resolution.finished:
+            files = file_cache.setdefault((isinstance(source, Job), source.id), UpstreamFiles(state, source))
+            bound = files.bind(spec, index, values)
+            if isinstance(bound, str):
                 if isinstance(source, Task):
-                    return Rejection("blob_not_found", given, f"raftctl task info t{source.id}")
-                return Rejection("blob_not_found", given, f"raftctl task list --job j{source.id}")
+                    return Rejection("blob_not_found", bound, f"raftctl task info t{source.id}")
+                return Rejection("blob_not_found", bound, f"raftctl task list --job j{source.id}")
     return resolution
 
 
@@ -193,9 +193,9 @@ def update_dependents(ctx: ApplyContext) -> None:
     because a chain of dependencies can be as long as the queue.
     """
     _count_retries(ctx)
-    for ended in ctx.finished:
-        if isinstance(ended, Task) or _has_ended(ended := ctx.state.jobs[ended.id]):
-            _update_dependents_of(ctx, ended)
+    for upstream in ctx.finished:
+        if isinstance(upstream, Task) or _is_finished(upstream := ctx.state.jobs[upstream.id]):
+            _propagate(ctx, upstream)
     ctx.finished.clear()
 
 
@@ -210,10 +210,10 @@ def _count_retries(ctx: ApplyContext) -> None:
             ctx.finished.append(state.jobs[job_id])
             continue
         reason = stored_strings.DEPENDENCY_EVICTED.format(id=job_id)
-        waiting = [state.tasks[task_id] for task_id in state.indexes.find_dependents(job_id, True)]
-        for task in waiting:
+        dependents = [state.tasks[task_id] for task_id in state.indexes.find_dependents(job_id, True)]
+        for task in dependents:
             finish_pending(ctx, task, TaskState.CANCELLED, reason)
-        for large_id in sorted({task.job_id or 0 for task in waiting} & state.arrays.keys()):
+        for large_id in sorted({task.job_id or 0 for task in dependents} & state.arrays.keys()):
             stop_job(ctx, state.jobs[large_id], reason)
 
 
@@ -233,34 +233,34 @@ def _count_retry(ctx: ApplyContext, job: Job, task: Task) -> None:
         count_failed_retry(ctx, job)
 
 
-def _update_dependents_of(ctx: ApplyContext, ended: Task | Job) -> None:
+def _propagate(ctx: ApplyContext, upstream: Task | Job) -> None:
     state = ctx.state
-    job = isinstance(ended, Job)
-    waited: tuple[Dependency, ...] = ()
-    left: tuple[Dependency, ...] = ()
+    job = isinstance(upstream, Job)
+    before: tuple[Dependency, ...] = ()
+    remaining: tuple[Dependency, ...] = ()
     condition = Condition.ANY
-    files = ReturnedFiles(state, ended)
-    for task_id in state.indexes.find_dependents(ended.id, job):
+    files = UpstreamFiles(state, upstream)
+    for task_id in state.indexes.find_dependents(upstream.id, job):
         task = state.tasks[task_id]
-        if task.after is not waited:
+        if task.after is not before:
             # The tasks of an array share one tuple of dependencies. Compute the new tuple once, so that they still
             # share it.
-            waited = task.after
-            condition = next(one.condition for one in waited if one.target == ended.id and one.job == job)
-            left = tuple([one for one in waited if one.target != ended.id or one.job != job])
-        if not _is_met(condition, ended):
-            finish_pending(ctx, task, TaskState.CANCELLED, _cancel_reason(ended), revivable=True)
+            before = task.after
+            condition = next(dep.condition for dep in before if dep.target == upstream.id and dep.job == job)
+            remaining = tuple([dep for dep in before if dep.target != upstream.id or dep.job != job])
+        if not _is_met(condition, upstream):
+            finish_pending(ctx, task, TaskState.CANCELLED, _cancel_reason(upstream), revivable=True)
             continue
-        spec = files.given_to(task.spec, task.array_index, task.values) if task.spec.inputs else task.spec
+        spec = files.bind(task.spec, task.array_index, task.values) if task.spec.inputs else task.spec
         if isinstance(spec, str):
             finish_pending(ctx, task, TaskState.FAILED, spec)
         else:
-            _drop_dependency(ctx, task, left, ended.id, job, spec)
-    if isinstance(ended, Job) and (kept := state.jobs[ended.id]).returned:
-        state.release_returned(kept)
+            _drop_dependency(ctx, task, remaining, upstream.id, job, spec)
+    if isinstance(upstream, Job) and (current := state.jobs[upstream.id]).returned:
+        state.release_returned(current)
 
 
-def turn_in_job(job_id: int) -> Dependency:
+def job_throttle(job_id: int) -> Dependency:
     """Return the dependency that keeps a task out of the queue while its job runs ``max_running`` other tasks."""
     return Dependency(job_id, True, Condition.ANY)
 
@@ -272,43 +272,43 @@ def release_throttled(ctx: ApplyContext, job: Job) -> None:
     """
     dependents = ctx.state.indexes.dependents
     first, last = (dependency_key(job.id, True, task_id) for task_id in (job.task_ids[0], job.task_ids[-1]))
-    waiting = dependents.count_below(last + 1) - dependents.count_below(first)
-    free = job.max_running - (job.unfinished_count - waiting)
-    turn = turn_in_job(job.id)
+    throttled = dependents.count_below(last + 1) - dependents.count_below(first)
+    free = job.max_running - (job.unfinished_count - throttled)
+    throttle = job_throttle(job.id)
     for key in dependents.between(first, last, max(free, 0)):
         task = ctx.state.tasks[key_task_id(key)]
-        _drop_dependency(ctx, task, tuple([one for one in task.after if one != turn]), job.id, True)
+        _drop_dependency(ctx, task, tuple([dep for dep in task.after if dep != throttle]), job.id, True)
 
 
 def _drop_dependency(
     ctx: ApplyContext,
     task: Task,
-    left: tuple[Dependency, ...],
+    remaining: tuple[Dependency, ...],
     target: int,
     job: bool,
     spec: TaskSpec | None = None,
 ) -> None:
-    """Remove the dependency on a task or job that has ended, so that ``left`` remains.
+    """Remove the dependency on a task or job that has ended, so that ``remaining`` remains.
 
     Args:
         spec: the spec of the task with the files that it gets from the target; None if it has not changed.
     """
     # The queue timeout begins when the task may start, which is now if this was its last dependency.
-    not_before_ms = task.not_before_ms if left else max(task.not_before_ms, ctx.now_ms)
-    waiting = replace(task, not_before_ms=not_before_ms, changed_index=ctx.index, after=left)
+    not_before_ms = task.not_before_ms if remaining else max(task.not_before_ms, ctx.now_ms)
+    updated = replace(task, not_before_ms=not_before_ms, changed_index=ctx.index, after=remaining)
     if spec is None or spec is task.spec:
-        ctx.state.remove_dependency(waiting, target, job)
+        ctx.state.remove_dependency(updated, target, job)
     else:
-        ctx.state.replace_task(task, waiting := replace(waiting, spec=spec))
-    if not left:
-        ctx.task_changed(TaskChange.RELEASED, waiting)
+        ctx.state.replace_task(task, updated := replace(updated, spec=spec))
+    if not remaining:
+        ctx.task_changed(TaskChange.RELEASED, updated)
         large = ctx.state.arrays.get(task.job_id or 0)
         if large is not None and large.after and not large.released_at_ms:
             # The tasks that get their records later could start from now on, too.
             ctx.state.arrays[large.job_id] = replace(large, released_at_ms=ctx.now_ms)
 
 
-def _has_ended(target: Task | Job) -> bool:
+def _is_finished(target: Task | Job) -> bool:
     if isinstance(target, Task):
         return target.state.terminal
     return (
@@ -316,8 +316,8 @@ def _has_ended(target: Task | Job) -> bool:
     )
 
 
-def _is_met(condition: Condition, ended: Task | Job) -> bool:
-    return condition is Condition.ANY or _succeeded(ended) == (condition is Condition.OK)
+def _is_met(condition: Condition, upstream: Task | Job) -> bool:
+    return condition is Condition.ANY or _succeeded(upstream) == (condition is Condition.OK)
 
 
 def _succeeded(target: Task | Job) -> bool:

@@ -19,7 +19,7 @@ MAX_NAME_CHARS = 64
 def current_invitations(state: State, now_ms: int) -> tuple[Invitation, ...]:
     """Return the invitations that are valid or still have workers, in the order in which they were made."""
     used = {node.invitation for node in state.nodes.values() if not node.is_locked_out}
-    return tuple(one for one in state.invitations if one.is_valid(now_ms) or one.id in used)
+    return tuple(inv for inv in state.invitations if inv.is_valid(now_ms) or inv.id in used)
 
 
 def invite(ctx: ApplyContext, command: Invite) -> Reply:
@@ -27,7 +27,7 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
     current = current_invitations(ctx.state, ctx.now_ms)
     if not 0 < len(command.name) <= MAX_NAME_CHARS or command.duration_ms > MAX_DURATION_MS:
         return Rejection("invalid_request", "the name or the duration of the invitation is too long")
-    if any(one.name == command.name and one.is_valid(ctx.now_ms) for one in current):
+    if any(inv.name == command.name and inv.is_valid(ctx.now_ms) for inv in current):
         return Rejection(
             "name_taken",
             f"there is an invitation {command.name!r} already",
@@ -39,10 +39,10 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
             f"there are {MAX_INVITATIONS} invitations, which is the limit",
             "raftctl cluster uninvite NAME",
         )
-    if Invitation.derive_id(command.token_digest) in [one.id for one in current]:
+    if Invitation.derive_id(command.token_digest) in [inv.id for inv in current]:
         return Rejection("name_taken", "another invitation has the same token", "run the command again")
-    ends_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
-    new = Invitation(command.name, command.role, command.token_digest, ends_ms)
+    expiry_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
+    new = Invitation(command.name, command.role, command.token_digest, expiry_ms)
     ctx.state.invitations = (*current, new)
     if new.role in SUBMITTING_ROLES:
         ctx.state.withdrawn_owners -= {new.name}
@@ -53,7 +53,7 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
 def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
     """Withdraw all invitations with a name, of which at most one is valid. Their workers and schedules end."""
     state = ctx.state
-    ids = {one.id for one in current_invitations(state, ctx.now_ms) if one.name == command.name}
+    ids = {inv.id for inv in current_invitations(state, ctx.now_ms) if inv.name == command.name}
     if not ids:
         return Rejection(
             "not_found",
@@ -61,7 +61,7 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
             "raftctl cluster invitations",
         )
     ctx.cluster_changed(ClusterChange.UNINVITED, command.name)
-    if any(one.id in ids and one.role in SUBMITTING_ROLES for one in state.invitations):
+    if any(inv.id in ids and inv.role in SUBMITTING_ROLES for inv in state.invitations):
         state.withdrawn_owners |= {command.name}
         for task, _ in state.schedules():
             if task.spec.owner == command.name:
@@ -71,7 +71,7 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
     for node in workers:
         dismiss(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)
     state.invitations = tuple(
-        replace(one, withdrawn=True) if one.name == command.name else one for one in state.invitations
+        replace(inv, withdrawn=True) if inv.name == command.name else inv for inv in state.invitations
     )
     state.invitations = current_invitations(state, ctx.now_ms)
     return Uninvited(tuple(NodeUpdated(node.name, len(node.occupants)) for node in workers))

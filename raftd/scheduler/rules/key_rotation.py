@@ -39,7 +39,7 @@ def change_keys(ctx: ApplyContext, command: ChangeKeys) -> Reply:
             "change_pending", "another command is replacing the key", "raftctl cluster renew-key"
         )
     keys = ctx.state.keys = command.after
-    valid = ", ".join(one[:8] for one in keys.trusted)
+    valid = ", ".join(fingerprint[:8] for fingerprint in keys.trusted)
     ctx.cluster_changed(
         ClusterChange.KEY_REPLACED, f"{'in progress' if keys.new else 'ended'}; valid keys: {valid}"
     )

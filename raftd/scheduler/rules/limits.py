@@ -42,7 +42,7 @@ thousands of tasks or jobs of all owners, and must fit into a message."""
 MAX_LIMIT_NAMES = 1_000
 """How many different named limits the unfinished tasks may have. Each plan visits all of them."""
 
-OWNER_SHARES = 4
+QUOTA_DIVISOR = 4
 """One owner may have a quarter of ``MAX_LIMIT_NAMES`` and of ``MAX_SCHEDULES``, so that some are left for others."""
 
 
@@ -50,9 +50,9 @@ def validate_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Check a spec against the limits, not against the state. Return why it is refused, or None."""
     if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
         return Rejection("invalid_request", f"the name of a task kind has 1 to {MAX_KIND_CHARS} characters")
-    refusal = refuse_sizes((spec,), settings) or refuse_priority(spec.priority)
-    if refusal is not None:
-        return refusal
+    rejection = validate_sizes((spec,), settings) or validate_priority(spec.priority)
+    if rejection is not None:
+        return rejection
     if spec.received or spec.schedule_id is not None or spec.scheduled_date_ms or spec.paused:
         return Rejection(
             "invalid_request",
@@ -93,10 +93,10 @@ def validate_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
         return Rejection(
             "invalid_request", f"limits named {prefix}... are reserved for --at-once", "choose another name"
         )
-    return refusal_of(check_needs, spec.needs)
+    return validate_with(check_needs, spec.needs)
 
 
-def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection | None:
+def validate_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection | None:
     """Return why the payload of one of these specs is invalid, or why the spec is too large, or None."""
     for spec in specs:
         if spec.payload_ref is not None and not is_valid_ref(spec.payload_ref):
@@ -117,7 +117,7 @@ def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection | N
     return None
 
 
-def refusal_of(check: Callable[[T], None], value: T) -> Rejection | None:
+def validate_with(check: Callable[[T], None], value: T) -> Rejection | None:
     """Return the error of a check that clients also use as a refusal; None if the value is valid."""
     try:
         check(value)
@@ -126,7 +126,7 @@ def refusal_of(check: Callable[[T], None], value: T) -> Rejection | None:
     return None
 
 
-def refuse_priority(priority: int) -> Rejection | None:
+def validate_priority(priority: int) -> Rejection | None:
     """Return why this priority is invalid, or None."""
     if -MAX_PRIORITY <= priority <= MAX_PRIORITY:
         return None
@@ -145,37 +145,37 @@ def validate_kind(state: State, kind: str) -> Rejection | None:
     )
 
 
-def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: int = 0) -> Rejection | None:
+def validate_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: int = 0) -> Rejection | None:
     """Return why the named limits of new tasks are too many, or do not agree with those of other tasks; or None.
 
     They need not agree with those of the schedule ``replaced_id``, which ends in the same step.
     """
     known, limits_by_owner = state.indexes.limits, state.indexes.limits_by_owner
     new: dict[str, int] = {}
-    new_of: dict[str, set[str]] = {}
+    new_by_owner: dict[str, set[str]] = {}
     for spec in specs:
-        for name, most in () if spec.needs is None else spec.needs.limits:
-            other = known[name].maximum if name in known else new.setdefault(name, most)
+        for name, limit in () if spec.needs is None else spec.needs.limits:
+            other = known[name].maximum if name in known else new.setdefault(name, limit)
             user = ""
-            if other != most:
+            if other != limit:
                 user = (
                     _first_user(state, name, replaced_id) if name in known else "another task of this request"
                 )
             if user:
                 return Rejection(
                     "invalid_request",
-                    f"the limit {name} cannot be {most}: {user} has {name}={other} and has not ended",
+                    f"the limit {name} cannot be {limit}: {user} has {name}={other} and has not ended",
                     f"--limit {name}={other}, or another name, or wait until no task has this limit",
                 )
             if name not in limits_by_owner.get(spec.owner, ()):
-                new_of.setdefault(spec.owner, set()).add(name)
-    share = MAX_LIMIT_NAMES // OWNER_SHARES
-    for owner, names in new_of.items():
-        if (count := len(limits_by_owner.get(owner, ())) + len(names)) > share:
+                new_by_owner.setdefault(spec.owner, set()).add(name)
+    quota = MAX_LIMIT_NAMES // QUOTA_DIVISOR
+    for owner, names in new_by_owner.items():
+        if (count := len(limits_by_owner.get(owner, ())) + len(names)) > quota:
             return Rejection(
                 "invalid_request",
                 f"the tasks of {owner or 'this owner'} that have not ended would have {count} different limits; "
-                f"one owner may have {share}",
+                f"one owner may have {quota}",
                 "let tasks share limits, or wait until some of them have ended",
             )
     if len(known) + len(new) <= MAX_LIMIT_NAMES:
@@ -192,20 +192,20 @@ def refuse_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: in
 def _first_user(state: State, name: str, except_id: int = 0) -> str:
     """Return the oldest unfinished task with this limit, and its owner; empty if there is only ``except_id``."""
     task_ids = state.indexes.limits[name].task_ids
-    return next((with_owner(state, one) for one in task_ids if one != except_id), "")
+    return next((task_label(state, task_id) for task_id in task_ids if task_id != except_id), "")
 
 
-def with_owner(state: State, task_id: int) -> str:
+def task_label(state: State, task_id: int) -> str:
     """Return how a refusal names a task that may belong to somebody else: ``t17 of anna``."""
     return f"t{task_id} of {state.tasks[task_id].spec.owner}".removesuffix(" of ")
 
 
-def largest_share(shares: Mapping[str, Collection[T]]) -> Collection[T]:
+def largest_share(by_owner: Mapping[str, Collection[T]]) -> Collection[T]:
     """Return the items of the owner who has the most. A tie goes by name."""
-    return shares[min(shares, key=lambda owner: (-len(shares[owner]), owner))]
+    return by_owner[min(by_owner, key=lambda owner: (-len(by_owner[owner]), owner))]
 
 
-def refuse_dependencies(count: int, settings: Settings) -> Rejection | None:
+def validate_fan_in(count: int, settings: Settings) -> Rejection | None:
     """Return why a task with this many dependencies is refused, or None."""
     if count <= settings.max_dependencies:
         return None
@@ -216,7 +216,7 @@ def refuse_dependencies(count: int, settings: Settings) -> Rejection | None:
     )
 
 
-def refuse_queue(state: State, count: int) -> Rejection | None:
+def validate_queue(state: State, count: int) -> Rejection | None:
     """Return why the queue has no room for this many new tasks, or None. Tasks with unmet dependencies count too."""
     pending, limit = state.pending_count, state.settings.max_queue
     if pending + count <= limit:
@@ -238,34 +238,34 @@ def array_bytes(array: ArraySpec, spec: TaskSpec, settings: Settings) -> int:
     return size_bytes
 
 
-def refuse_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Rejection | None:
+def validate_queue_bytes(state: State, specs: Sequence[TaskSpec], extra_bytes: int = 0) -> Rejection | None:
     """Return why there is no room for the inputs of new tasks, or None.
 
     Accept a single spec if no other task is waiting or running. Otherwise, a low limit could refuse all tasks.
 
     Args:
         specs: the specs of the new tasks.
-        more_bytes: what the tasks need in memory besides their specs, such as their values.
+        extra_bytes: what the tasks need in memory besides their specs, such as their values.
     """
     inputs, settings = state.indexes.inputs, state.settings
-    if len(specs) == 1 and more_bytes <= settings.max_args_bytes and not inputs.memory_bytes:
+    if len(specs) == 1 and extra_bytes <= settings.max_args_bytes and not inputs.memory_bytes:
         return None
     memory_bytes, blob_bytes = input_sizes(specs)
-    memory_bytes += more_bytes
+    memory_bytes += extra_bytes
     used_bytes = inputs.memory_bytes
     for array in state.arrays.values():
         if not state.jobs[array.job_id].finished_at_ms:
             used_bytes += array.values_bytes
     if memory_bytes + used_bytes > settings.max_queue_memory_bytes:
-        return _refuse_bytes(settings, "max_queue_memory_bytes", memory_bytes, used_bytes)
+        return _size_error(settings, "max_queue_memory_bytes", memory_bytes, used_bytes)
     if memory_bytes + blob_bytes + used_bytes + inputs.blob_bytes > settings.max_queue_bytes:
-        return _refuse_bytes(
+        return _size_error(
             settings, "max_queue_bytes", memory_bytes + blob_bytes, used_bytes + inputs.blob_bytes
         )
     return None
 
 
-def _refuse_bytes(settings: Settings, name: str, new_bytes: int, used_bytes: int) -> Rejection:
+def _size_error(settings: Settings, name: str, new_bytes: int, used_bytes: int) -> Rejection:
     limit = f"the limit is {getattr(settings, name)} ({name})"
     if not used_bytes:
         return Rejection(
@@ -281,7 +281,7 @@ def _refuse_bytes(settings: Settings, name: str, new_bytes: int, used_bytes: int
     )
 
 
-def refuse_max_failures(max_failures: int) -> Rejection | None:
+def validate_max_failures(max_failures: int) -> Rejection | None:
     """Return why this value of ``max_failures`` is invalid, or None."""
     if 0 <= max_failures <= MAX_ARRAY_INDEX:
         return None
@@ -302,9 +302,9 @@ def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
             f"the array has {array.size} tasks, and the queue has room for {settings.max_queue}",
             "submit it in parts, or raise max_queue: raftctl settings --help",
         )
-    ends = (array.last_index, *array.further_indexes)
-    ascending = all(before < after for before, after in pairwise(ends))
-    if not 0 <= array.first_index <= array.last_index <= ends[-1] <= MAX_ARRAY_INDEX or not ascending:
+    indexes = (array.last_index, *array.further_indexes)
+    ascending = all(before < after for before, after in pairwise(indexes))
+    if not 0 <= array.first_index <= array.last_index <= indexes[-1] <= MAX_ARRAY_INDEX or not ascending:
         return Rejection(
             "invalid_request",
             f"the array indexes must be within 0 to {MAX_ARRAY_INDEX}, in ascending order",
@@ -314,12 +314,12 @@ def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
         return Rejection(
             "invalid_request", f"max_running must be 0 to {MAX_ARRAY_INDEX}, not {array.max_running}"
         )
-    refusal = refuse_max_failures(array.max_failures) or _refuse_parameters(array)
-    refusal = refusal or _refuse_filled(array, spec, settings)
-    return refusal or _refuse_items(min(array.size, settings.max_array), spec)
+    rejection = validate_max_failures(array.max_failures) or _validate_parameters(array)
+    rejection = rejection or _validate_expansion(array, spec, settings)
+    return rejection or _validate_items(min(array.size, settings.max_array), spec)
 
 
-def _refuse_items(count: int, spec: TaskSpec) -> Rejection | None:
+def _validate_items(count: int, spec: TaskSpec) -> Rejection | None:
     files_count = len(spec.files) + len(spec.inputs)
     items = len(spec.args) + len(spec.env) + len(spec.outputs) + 10 * files_count
     if count * items <= MAX_ITEMS:
@@ -332,7 +332,7 @@ def _refuse_items(count: int, spec: TaskSpec) -> Rejection | None:
     )
 
 
-def _refuse_parameters(array: ArraySpec) -> Rejection | None:
+def _validate_parameters(array: ArraySpec) -> Rejection | None:
     if not array.parameters:
         return None
     if len(array.parameters) > MAX_PARAMETERS or any(len(name) > MAX_KIND_CHARS for name in array.names):
@@ -341,8 +341,8 @@ def _refuse_parameters(array: ArraySpec) -> Rejection | None:
             f"an array can have {MAX_PARAMETERS} parameters, with names of up to {MAX_KIND_CHARS} characters",
         )
     count = array.combination_count
-    is_whole = (array.first_index, array.size) == (0, count)
-    fits = array.index_at(array.size - 1) < count if array.partial else is_whole
+    is_complete = (array.first_index, array.size) == (0, count)
+    fits = array.index_at(array.size - 1) < count if array.partial else is_complete
     if len(set(array.names)) < len(array.parameters) or not fits:
         return Rejection(
             "invalid_request",
@@ -352,7 +352,7 @@ def _refuse_parameters(array: ArraySpec) -> Rejection | None:
     return None
 
 
-def _refuse_filled(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
+def _validate_expansion(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Return why the indexes or values of an array would make its tasks too large, or None."""
     for texts in (
         (*spec.args, *spec.outputs, spec.stdout, spec.stderr),
@@ -372,7 +372,7 @@ def _refuse_filled(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
 def expanded_bytes(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
     """Return the size of texts with the longest values of an array. A short text can contain a value many times."""
     longest = {"": len(str(array.index_at(array.size - 1)))}
-    longest |= {one.name: max(map(len, map(str.encode, one.values))) for one in array.parameters}
+    longest |= {param.name: max(map(len, map(str.encode, param.values))) for param in array.parameters}
     joined = "".join(texts)
     size_bytes = len(joined.encode())
     for placeholder, (name, _) in placeholders(array.names).items():

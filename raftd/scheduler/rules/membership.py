@@ -23,7 +23,7 @@ from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, MembersChanged, NodeChange, Rejection, Reply
 
 
-def add_founding_members(ctx: ApplyContext, genesis: Genesis) -> None:
+def add_initial_members(ctx: ApplyContext, genesis: Genesis) -> None:
     """Set the members from the genesis entry."""
     ctx.state.members = tuple(
         MemberRecord(
@@ -57,13 +57,13 @@ def change_members(
             members.append(replace(member, standing=Standing.LEAVING, promote=False, replaces=0, by=by))
         else:
             removed.append(member)
-    left = {member.store_id for member in members}
+    remaining = {member.store_id for member in members}
     # If a learner was going to replace a store that is removed now, it has nothing to replace any more.
     state.members = tuple(
-        member if not member.replaces or member.replaces in left else replace(member, replaces=0)
+        member if not member.replaces or member.replaces in remaining else replace(member, replaces=0)
         for member in members
     )
-    _forget_hand_overs(state)
+    _clear_handoffs(state)
     state.removed_stores |= {member.store_id for member in removed}
     for member in removed:
         # A member that was leaving is removed by a later entry, which does not contain the name.
@@ -121,24 +121,24 @@ def set_departing(ctx: ApplyContext, command: SetDeparting) -> Reply:
     """Mark a member whose removal the leader prepares, or remove the mark. Reply whether there is such a member."""
     state = ctx.state
     state.members = tuple(
-        replace(one, departing=command.departing) if one.name == command.name else one
-        for one in state.members
+        replace(member, departing=command.departing) if member.name == command.name else member
+        for member in state.members
     )
-    _forget_hand_overs(state)
-    return Affected(sum(one.name == command.name for one in state.members), None)
+    _clear_handoffs(state)
+    return Affected(sum(member.name == command.name for member in state.members), None)
 
 
 def count_lacking_output(ctx: ApplyContext, command: CountLackingOutput) -> Reply:
     """Record the result of a hand-over of output. Reply whether there is such a departing member."""
     state, name = ctx.state, command.name
-    if not any(one.name == name and one.departing for one in state.members):
+    if not any(member.name == name and member.departing for member in state.members):
         return Affected(0, None)
     count = command.count + max(state.lacking_output.get(name, 0) - command.count_before, 0)
     state.lacking_output[name] = min(max(count, 0), MAX_U64 // 2)  # later attempts add to it
     return Affected(1, None)
 
 
-def _forget_hand_overs(state: State) -> None:
+def _clear_handoffs(state: State) -> None:
     """Forget the hand-over of a member that stays after all, or whose name a new member has taken."""
     for member in state.members:
         if not member.departing and member.standing is not Standing.LEAVING:
@@ -156,10 +156,10 @@ def validate_changes(state: State, changes: Sequence[MembershipChange]) -> Rejec
         return Rejection(
             "invalid_change", "a membership change must change at least one store, and each store only once"
         )
-    refusals = (_refuse(state, change) for change in changes)
-    refusal = next((refusal for refusal in refusals if refusal is not None), None)
-    if refusal is not None:
-        return refusal
+    rejections = (_validate_change(state, change) for change in changes)
+    rejection = next((rejection for rejection in rejections if rejection is not None), None)
+    if rejection is not None:
+        return rejection
     after = {member.store_id: member.voter for member in state.members}
     for change in changes:
         after[change.store_id] = change.kind is MembershipChangeKind.ADD_VOTER
@@ -167,19 +167,19 @@ def validate_changes(state: State, changes: Sequence[MembershipChange]) -> Rejec
         return Rejection(
             "invalid_change", "no voter would be left", "to stop the whole cluster: raftctl cluster down"
         )
-    return _refuse_shared(state, changes)
+    return _validate_unique(state, changes)
 
 
-def _refuse_shared(state: State, changes: Sequence[MembershipChange]) -> Rejection | None:
+def _validate_unique(state: State, changes: Sequence[MembershipChange]) -> Rejection | None:
     """Return why these changes, which are valid one by one, cannot be made together; None if they can."""
     added = [change for change in changes if state.member(change.store_id) is None]
-    for what, values in (
+    for field, values in (
         ("name", [change.name for change in added]),
         ("address", [change.address for change in added]),
     ):
         if len(set(values)) < len(values):
             return Rejection(
-                "name_taken", f"two new members cannot have the same {what}: {', '.join(values)}"
+                "name_taken", f"two new members cannot have the same {field}: {', '.join(values)}"
             )
     replaced = [change.replaces for change in changes if change.replaces]
     if len(set(replaced)) < len(replaced):
@@ -187,10 +187,10 @@ def _refuse_shared(state: State, changes: Sequence[MembershipChange]) -> Rejecti
     return None
 
 
-def _refuse(state: State, change: MembershipChange) -> Rejection | None:
-    own = state.member(change.store_id)
+def _validate_change(state: State, change: MembershipChange) -> Rejection | None:
+    member = state.member(change.store_id)
     if change.kind is MembershipChangeKind.REMOVE:
-        if own is None:
+        if member is None:
             return Rejection("node_not_found", f"store {change.store_id:016x} is not a member")
         return None
     if change.store_id in state.removed_stores:
@@ -199,25 +199,25 @@ def _refuse(state: State, change: MembershipChange) -> Rejection | None:
             f"store {change.store_id:016x} was removed from this cluster and cannot be added again",
             "add the node with a new data directory: raftctl node add",
         )
-    refusal = _refuse_new_member(state, change) if own is None else _refuse_member(state, change, own)
-    return refusal or _refuse_replacement(state, change)
+    rejection = _validate_new(state, change) if member is None else _validate_existing(state, change, member)
+    return rejection or _validate_replacement(state, change)
 
 
-def _refuse_member(state: State, change: MembershipChange, own: MemberRecord) -> Rejection | None:
+def _validate_existing(state: State, change: MembershipChange, member: MemberRecord) -> Rejection | None:
     """Return why an existing member cannot be added again, or None.
 
     It can be added again to promote or demote it, but only with the same name and address.
     """
-    if change.name in ("", own.name) and change.address in ("", *_addresses(state, own)):
+    if change.name in ("", member.name) and change.address in ("", *_addresses(state, member)):
         return None
     return Rejection(
         "name_taken",
-        f"store {own.store_id:016x} is already a member: {own.name} at {own.address}",
+        f"store {member.store_id:016x} is already a member: {member.name} at {member.address}",
         "every new node needs a data directory of its own",
     )
 
 
-def _refuse_new_member(state: State, change: MembershipChange) -> Rejection | None:
+def _validate_new(state: State, change: MembershipChange) -> Rejection | None:
     if not 0 < change.store_id <= MAX_U64:
         return Rejection("invalid_request", "a member needs a store id")
     if not 0 < len(change.name) <= MAX_NAME_CHARS or not 0 < len(change.address) <= MAX_TEXT_CHARS:
@@ -248,7 +248,7 @@ def _refuse_new_member(state: State, change: MembershipChange) -> Rejection | No
     return None
 
 
-def _refuse_replacement(state: State, change: MembershipChange) -> Rejection | None:
+def _validate_replacement(state: State, change: MembershipChange) -> Rejection | None:
     if not change.replaces:
         return None
     replaced = state.member(change.replaces)

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.blob_records import remove_holder
-from raftd.scheduler.rules.limits import refusal_of
+from raftd.scheduler.rules.limits import validate_with
 from raftd.scheduler.rules.occupy_vacate import end_attempt
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.attach import MAX_WAITING
@@ -69,11 +69,11 @@ MAX_U64 = (1 << 64) - 1
 def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     """Register an executor. If the node has an earlier incarnation, that one ends with all of its attempts."""
     state = ctx.state
-    refusal = (
-        validate_registration(command) or _refuse_identity(state, command) or _refuse_worker(ctx, command)
+    rejection = (
+        validate_registration(command) or _validate_identity(state, command) or _validate_worker(ctx, command)
     )
-    if refusal is not None:
-        return refusal
+    if rejection is not None:
+        return rejection
     for other in _conflicting_nodes(state, command):
         drop_node(ctx, other)
     kinds = tuple(sorted(set(command.kinds)))
@@ -101,7 +101,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         address=command.address,
         health=Health.UP,
         # Only an operator changes the eligibility, so it survives a restart of the node.
-        eligibility=_first_eligibility(state) if old is None else old.eligibility,
+        eligibility=_initial_eligibility(state) if old is None else old.eligibility,
         executing=(None,) * command.slots,
         changed_index=ctx.index,
         operator_labels=() if old is None else old.operator_labels,
@@ -117,14 +117,14 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     return Registered(command.name, command.incarnation)
 
 
-def _first_eligibility(state: State) -> Eligibility:
+def _initial_eligibility(state: State) -> Eligibility:
     return Eligibility.CORDONED if state.settings.cordon_new_nodes else Eligibility.READY
 
 
 def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     """End attempts of a node, so that their tasks return to the queue. If none is left, the incarnation is lost."""
     state = ctx.state
-    node = _running_node(state, command)
+    node = _find_incarnation(state, command)
     if isinstance(node, Rejection):
         return node
     if command.stopped:
@@ -135,30 +135,30 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
         replace(node, health=Health.UNREACHABLE if kept else Health.LOST, down_at_ms=down_at_ms)
     )
     slots.retain_only(kept, ctx.now_ms)
-    left = slots.to_record(ctx.index)
+    updated = slots.to_record(ctx.index)
     if node.temporary and not kept:
-        left = replace(left, forget_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
-    ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, left)
+        updated = replace(updated, forget_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
+    ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, updated)
     reason = stored_strings.NODE_LOST.format(node=node.name)
-    ended = _end_attempts(ctx, node, reason, command.heard_ms, kept)
+    ended_count = _end_attempts(ctx, node, reason, command.heard_ms, kept)
     if not kept and (node.dismissal or node.store_id in state.removed_stores):
-        drop_node(ctx, left)
+        drop_node(ctx, updated)
         if node.dismissal is Dismissal.AFTER_TASKS:
-            ctx.node_changed(NodeChange.REMOVED, left)
-    return Lost(node.name, ended)
+            ctx.node_changed(NodeChange.REMOVED, updated)
+    return Lost(node.name, ended_count)
 
 
 def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
     """End the incarnation of a worker that has ended in good order. Keep its record only if it can come back."""
     slots = NodeSlots(replace(node, health=Health.LOST, stopped=True, down_at_ms=ctx.now_ms))
     slots.retain_only(set(), ctx.now_ms)
-    left = slots.to_record(ctx.index)
-    ctx.change_node(NodeChange.STOPPED, left)
+    updated = slots.to_record(ctx.index)
+    ctx.change_node(NodeChange.STOPPED, updated)
     reason = stored_strings.NODE_STOPPED.format(node=node.name)
     for task_id in node.task_ids:
         end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason)
     if node.temporary or node.dismissal or node.store_id in ctx.state.removed_stores:
-        dismiss(ctx, left, Dismissal.AT_ONCE)
+        dismiss(ctx, updated, Dismissal.AT_ONCE)
     return Lost(node.name, len(node.task_ids))
 
 
@@ -166,7 +166,7 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
     """End all attempts of an unreachable node. Idempotent."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
-        return _unknown(ctx.state, command.name)
+        return _not_found(ctx.state, command.name)
     if node.health is Health.UP:
         return Rejection(
             "rejected",
@@ -199,7 +199,7 @@ def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
     """Set whether a node accepts new attempts. Idempotent."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
-        return _unknown(ctx.state, command.name)
+        return _not_found(ctx.state, command.name)
     if ctx.state.is_removed(node):
         return Rejection(
             "store_removed",
@@ -210,14 +210,14 @@ def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
     deadline_ms = 0
     if command.eligibility is Eligibility.DRAINING:
         deadline_ms = min(max(command.deadline_ms, 0), MAX_TIME_MS)
-    return _put(ctx, node, replace(node, eligibility=command.eligibility, drain_deadline_ms=deadline_ms))
+    return _update(ctx, node, replace(node, eligibility=command.eligibility, drain_deadline_ms=deadline_ms))
 
 
 def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
     """Set and remove operator labels of a node. Tasks that are running there continue."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
-        return _unknown(ctx.state, command.name)
+        return _not_found(ctx.state, command.name)
     names = [name for name, _ in command.set]
     if len({*names, *command.remove}) < len(names) + len(command.remove):
         return Rejection("invalid_request", "a label is given twice", "set or remove each label only once")
@@ -227,8 +227,8 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
             "invalid_request",
             f"a label needs a name; name and value have at most {MAX_TEXT_CHARS} characters each",
         )
-    if refusal := refusal_of(check_labels, command.set):
-        return refusal
+    if rejection := validate_with(check_labels, command.set):
+        return rejection
     labels = {**dict(node.operator_labels), **dict(command.set)}
     for name in command.remove:
         labels.pop(name, None)
@@ -236,13 +236,13 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
         return Rejection(
             "invalid_request", f"node {node.name} would have {len(labels)} labels, the limit is {MAX_LABELS}"
         )
-    return _put(ctx, node, replace(node, operator_labels=tuple(sorted(labels.items()))))
+    return _update(ctx, node, replace(node, operator_labels=tuple(sorted(labels.items()))))
 
 
 def set_waiting(ctx: ApplyContext, command: SetWaiting) -> Reply:
     """Set which attempts of a node wait for other tasks. Attempts that are not on the node any more are ignored."""
     state = ctx.state
-    node = _running_node(state, command)
+    node = _find_incarnation(state, command)
     if isinstance(node, Rejection):
         return node
     waiting = [
@@ -257,7 +257,7 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
     """Delete the record of a lost worker. If it comes back, it registers as a new node, unless ``force`` is set."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
-        return _unknown(ctx.state, command.name)
+        return _not_found(ctx.state, command.name)
     if ctx.state.member(node.store_id) is not None:
         return Rejection(
             "rejected",
@@ -279,11 +279,11 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
     return NodeDeleted(node.name)
 
 
-def _running_node(state: State, command: NodeLost | SetWaiting) -> Node | Rejection:
+def _find_incarnation(state: State, command: NodeLost | SetWaiting) -> Node | Rejection:
     """Return the node with the incarnation that a command names, or a refusal if this incarnation has ended."""
     node = state.nodes.get(command.name)
     if node is None:
-        return _unknown(state, command.name)
+        return _not_found(state, command.name)
     if node.incarnation != command.incarnation or node.health is Health.LOST:
         return Rejection(
             "incarnation_lost", f"incarnation {command.incarnation} of node {command.name!r} is not up"
@@ -291,13 +291,13 @@ def _running_node(state: State, command: NodeLost | SetWaiting) -> Node | Reject
     return node
 
 
-def _put(ctx: ApplyContext, old: Node, new: Node) -> NodeUpdated:
+def _update(ctx: ApplyContext, old: Node, new: Node) -> NodeUpdated:
     if new != old:
         ctx.change_node(NodeChange.UPDATED, new)
     return NodeUpdated(new.name, len(new.occupants))
 
 
-def _unknown(state: State, name: str) -> Rejection:
+def _not_found(state: State, name: str) -> Rejection:
     known = ", ".join(sorted(state.nodes)) or "none yet"
     return Rejection(
         "node_not_found",
@@ -311,13 +311,13 @@ def _record_out_of_memory(ctx: ApplyContext, address: str) -> None:
 
     If the kernel has killed one of these nodes, that node cannot report it.
     """
-    machine = _machine(address)
+    host = _host(address)
     for node in list(ctx.state.nodes.values()):
-        if _machine(node.address) == machine and node.health is Health.UP:
+        if _host(node.address) == host and node.health is Health.UP:
             ctx.state.put_node(replace(node, out_of_memory_at_ms=ctx.now_ms))
 
 
-def _machine(address: str) -> str:
+def _host(address: str) -> str:
     return address.rpartition(":")[0]
 
 
@@ -336,8 +336,8 @@ def _end_attempts(
         The number of attempts that have ended.
     """
     task_ids = [task_id for task_id in node.task_ids if task_id not in kept]
-    noted_ms = node.out_of_memory_at_ms
-    suspect = noted_ms > 0 and ctx.now_ms - noted_ms < OUT_OF_MEMORY_WINDOW_MS
+    oom_at_ms = node.out_of_memory_at_ms
+    suspect = oom_at_ms > 0 and ctx.now_ms - oom_at_ms < OUT_OF_MEMORY_WINDOW_MS
     for task_id in task_ids:
         # Do not read all tasks before the loop: the end of one task can change other tasks of the same job.
         task = ctx.state.tasks[task_id]
@@ -346,8 +346,8 @@ def _end_attempts(
             min(max(heard_ms, task.attempts[-1].occupied_at_ms), ctx.now_ms) if heard_ms else ctx.now_ms
         )
         if suspect and task.state is TaskState.RUNNING:
-            why = stored_strings.AFTER_OUT_OF_MEMORY.format(reason=reason)
-            end_attempt(ctx, task, AttemptOutcome.OUT_OF_MEMORY, why, times_ms=(0, ended_ms))
+            message = stored_strings.AFTER_OUT_OF_MEMORY.format(reason=reason)
+            end_attempt(ctx, task, AttemptOutcome.OUT_OF_MEMORY, message, times_ms=(0, ended_ms))
         else:
             end_attempt(ctx, task, AttemptOutcome.LOST, reason, times_ms=(0, ended_ms))
     return len(task_ids)
@@ -375,7 +375,7 @@ def validate_registration(command: RegisterNode) -> Rejection | None:
     )
 
 
-def _refuse_identity(state: State, command: RegisterNode) -> Rejection | None:
+def _validate_identity(state: State, command: RegisterNode) -> Rejection | None:
     if command.store_id in state.removed_stores:
         return Rejection(
             "store_removed",
@@ -384,11 +384,11 @@ def _refuse_identity(state: State, command: RegisterNode) -> Rejection | None:
         )
     for member in state.members:
         if (member.name == command.name) != (member.store_id == command.store_id):
-            return _wrong_store(command, member.name, member.store_id)
+            return _identity_error(command, member.name, member.store_id)
     for other in _conflicting_nodes(state, command):
-        refusal = _refuse_conflict(state, command, other)
-        if refusal is not None:
-            return refusal
+        rejection = _validate_takeover(state, command, other)
+        if rejection is not None:
+            return rejection
     old = state.nodes.get(command.name)
     if (
         old is not None
@@ -407,7 +407,7 @@ def _refuse_identity(state: State, command: RegisterNode) -> Rejection | None:
     return None
 
 
-def _refuse_worker(ctx: ApplyContext, command: RegisterNode) -> Rejection | None:
+def _validate_worker(ctx: ApplyContext, command: RegisterNode) -> Rejection | None:
     """Return why a worker cannot register with its invitation, or None if it can."""
     old = ctx.state.node_by_store(command.store_id)
     if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
@@ -441,7 +441,7 @@ def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:
     )
 
 
-def _refuse_conflict(state: State, command: RegisterNode, other: Node) -> Rejection | None:
+def _validate_takeover(state: State, command: RegisterNode, other: Node) -> Rejection | None:
     """Return why a node cannot take over the name or store of another node, or None if it can.
 
     Only a member of the cluster can take them over, and only when the other node is lost.
@@ -450,7 +450,7 @@ def _refuse_conflict(state: State, command: RegisterNode, other: Node) -> Reject
     if is_member and other.health is Health.LOST:
         return None
     if other.store_id == command.store_id:
-        return _wrong_store(command, other.name, other.store_id)
+        return _identity_error(command, other.name, other.store_id)
     return Rejection(
         "name_taken",
         f"node name {command.name!r} belongs to store {other.store_id:016x}, not {command.store_id:016x}",
@@ -459,7 +459,7 @@ def _refuse_conflict(state: State, command: RegisterNode, other: Node) -> Reject
     )
 
 
-def _wrong_store(command: RegisterNode, name: str, store_id: int) -> Rejection:
+def _identity_error(command: RegisterNode, name: str, store_id: int) -> Rejection:
     return Rejection(
         "wrong_identity",
         f"node {name!r} has store {store_id:016x}; this does not match "

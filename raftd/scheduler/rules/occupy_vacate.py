@@ -213,14 +213,14 @@ def settle(
 
 def _hold_reason(task: Task) -> str:
     """Return why a task is put on hold after its node was lost for lack of memory, or "" if it can be placed again."""
-    ended = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY}
-    nodes = sorted(ended | {task.attempts[-1].node})
+    earlier = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY}
+    nodes = sorted(earlier | {task.attempts[-1].node})
     if len(nodes) < MAX_NODES_OUT_OF_MEMORY:
         return ""
     return stored_strings.on_hold(task.id, nodes)
 
 
-def backoff_ms(times: int, first_ms: int, max_ms: int, random_u64: int) -> int:
+def backoff_ms(retry_number: int, first_ms: int, max_ms: int, random_u64: int) -> int:
     """Return the delay before a retry. It doubles with each retry up to ``max_ms``, and is then reduced by up to half.
 
     The reduction is random, so that tasks that failed together do not start together. All nodes compute the same delay,
@@ -229,7 +229,7 @@ def backoff_ms(times: int, first_ms: int, max_ms: int, random_u64: int) -> int:
     Args:
         times: number of the retry, from 1.
     """
-    full_ms = min(first_ms << min(times - 1, 40), max(first_ms, max_ms))
+    full_ms = min(first_ms << min(retry_number - 1, 40), max(first_ms, max_ms))
     half_ms = full_ms // 2
     return full_ms - half_ms + random_u64 % (half_ms + 1)
 
@@ -254,28 +254,26 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     if task is None:
         return task_not_found(command.task_id)
     if task.state is not TaskState.PENDING:
-        return _refuse_for_now(f"task t{task.id} is {task.state.name.lower()}, not pending")
+        return _retryable(f"task t{task.id} is {task.state.name.lower()}, not pending")
     if task.after:
-        return _refuse_for_now(
-            f"task t{task.id} depends on {len(task.after)} tasks or jobs that have not ended"
-        )
+        return _retryable(f"task t{task.id} depends on {len(task.after)} tasks or jobs that have not ended")
     if task.spec.paused:
-        return _refuse_for_now(f"task t{task.id} is paused")
+        return _retryable(f"task t{task.id} is paused")
     if task.not_before_ms > ctx.now_ms:
-        return _refuse_for_now(f"task t{task.id} must not start before cluster time {task.not_before_ms}")
+        return _retryable(f"task t{task.id} must not start before cluster time {task.not_before_ms}")
     node = state.nodes.get(command.node)
     if node is None:
         return Rejection("node_not_found", f"no node {command.node!r} has registered")
     slots = ctx.node_slots(node)
-    refusal = _refuse_node(node, command) or _refuse_slots(slots, command, task.spec)
-    if refusal is not None:
-        return refusal
+    rejection = _validate_node(node, command) or _validate_slots(slots, command, task.spec)
+    if rejection is not None:
+        return rejection
     # If the slot has become free since the command was proposed, the attempt starts at once.
     waits = command.reserve and slots.is_occupied(command.slot)
     if waits:
-        refusal = _refuse_reservation(state, slots, command.slot)
-        if refusal is not None:
-            return refusal
+        rejection = _validate_prefetch(state, slots, command.slot)
+        if rejection is not None:
+            return rejection
     needs = task.spec.needs
     gpus = (
         () if needs is None else _pick_gpus(state, slots, needs, command.slot // task.spec.slots, waits=waits)
@@ -294,11 +292,11 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         seal=command.seal,
         gpus=gpus,
     )
-    kept = task.attempts[-(state.settings.max_attempts_kept - 1) :] if task.attempts else ()
+    history = task.attempts[-(state.settings.max_attempts_kept - 1) :] if task.attempts else ()
     placed = replace(
         task,
         state=TaskState.RESERVED if waits else TaskState.RUNNING,
-        attempts=(*kept, attempt),
+        attempts=(*history, attempt),
         changed_index=ctx.index,
     )
     state.replace_task(task, placed)
@@ -314,20 +312,20 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
 
 def occupy_new(ctx: ApplyContext, command: OccupyNew) -> Reply:
     """Start an attempt of a task that a submission in the same entry has just created."""
-    made = ctx.replies[command.position] if 0 <= command.position < len(ctx.replies) else None
+    reply = ctx.replies[command.position] if 0 <= command.position < len(ctx.replies) else None
     offset = command.offset
-    if isinstance(made, Merged) and 0 <= offset < len(made.replies):
-        made, offset = made.replies[offset], 0
-    if not isinstance(made, Accepted) or made.duplicate:
-        return _refuse_for_now(f"command {command.position} of this entry has created no task")
-    if not 0 <= offset < made.count:
-        return _refuse_for_now(
-            f"command {command.position} of this entry has created only {made.count} tasks, so none has the "
+    if isinstance(reply, Merged) and 0 <= offset < len(reply.replies):
+        reply, offset = reply.replies[offset], 0
+    if not isinstance(reply, Accepted) or reply.duplicate:
+        return _retryable(f"command {command.position} of this entry has created no task")
+    if not 0 <= offset < reply.count:
+        return _retryable(
+            f"command {command.position} of this entry has created only {reply.count} tasks, so none has the "
             f"offset {offset}"
         )
-    task_id = made.first_task_id + offset
-    place = (command.node, command.incarnation, command.slot, command.extra_slots)
-    return occupy(ctx, Occupy(task_id, *place, seal=command.seal))
+    task_id = reply.first_task_id + offset
+    target = (command.node, command.incarnation, command.slot, command.extra_slots)
+    return occupy(ctx, Occupy(task_id, *target, seal=command.seal))
 
 
 def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
@@ -344,17 +342,17 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         )
     outcome, reason, result = command.outcome, command.reason, command.result
     output_files = command.output_files
-    unusable = result_error(result, state.settings) or (outputs_error(output_files) if output_files else "")
-    if unusable:
+    error = result_error(result, state.settings) or (outputs_error(output_files) if output_files else "")
+    if error:
         # The result or the output files are not valid. Do not refuse this command: the slot would then stay occupied
         # for ever. End the attempt without a result.
         if outcome is AttemptOutcome.SUCCEEDED:
-            outcome, reason = AttemptOutcome.FAILED, unusable
+            outcome, reason = AttemptOutcome.FAILED, error
         result, output_files = None, ()
     measured = command.measured
     if measured.exit_status is not None and not 0 <= measured.exit_status < 256:
         measured = replace(measured, exit_status=None)
-    if measured.usage is not None and not _is_possible(measured.usage):
+    if measured.usage is not None and not _is_valid_usage(measured.usage):
         measured = replace(measured, usage=None)
     slots = ctx.node_slots(state.nodes[attempt.node])
     times_ms = None
@@ -371,7 +369,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     return Vacated(task.id, ended.state)
 
 
-def _is_possible(usage: Usage) -> bool:
+def _is_valid_usage(usage: Usage) -> bool:
     return 0 <= usage.peak_memory_bytes <= MAX_MEMORY_MIB * MIB and 0 <= usage.cpu_ms <= MAX_TIME_MS
 
 
@@ -390,8 +388,8 @@ def flush_slots(ctx: ApplyContext) -> None:
     This happens after all commands of the entry. The entry may contain the ends of several short tasks that ran on the
     same slot one after the other. Then only the next task is marked as running, and not each of those that have ended.
     """
-    read, ctx.slots = ctx.slots, {}
-    for slots in read.values():
+    loaded, ctx.slots = ctx.slots, {}
+    for slots in loaded.values():
         if not slots.changed:
             continue
         promoted = slots.promote()
@@ -404,12 +402,12 @@ def _promote(ctx: ApplyContext, task: Task) -> None:
     """Let a reserved attempt run, because its slot has become free."""
     attempt = task.attempts[-1]
     # Only a reserved attempt can be withdrawn. This one runs now, so drop the request to withdraw it.
-    withdrawn = attempt.stopping is StopReason.WITHDRAWN
+    retracted = attempt.stopping is StopReason.WITHDRAWN
     promoted = replace(
         attempt,
         occupied_at_ms=ctx.now_ms,
-        reason="" if withdrawn else attempt.reason,
-        stopping=None if withdrawn else attempt.stopping,
+        reason="" if retracted else attempt.reason,
+        stopping=None if retracted else attempt.stopping,
     )
     running = replace(
         task, state=TaskState.RUNNING, attempts=(*task.attempts[:-1], promoted), changed_index=ctx.index
@@ -443,7 +441,7 @@ def end_attempt(
     """
     state = ctx.state
     attempt = task.attempts[-1]
-    waited = task.state is TaskState.RESERVED
+    was_prefetched = task.state is TaskState.RESERVED
     reason = reason[:MAX_REASON_CHARS]
     started_at_ms, ended_at_ms = times_ms or (0, ctx.now_ms)
     settlement = settle(task, outcome, reason, measured, state.settings.crash_limit, ctx.random_u64)
@@ -456,26 +454,26 @@ def end_attempt(
         measured=measured,
         seal=b"",
     )
-    settled = _settled_task(ctx, task, ended, settlement, result)
+    settled = _apply_settlement(ctx, task, ended, settlement, result)
     if output_files and settled.state is TaskState.SUCCEEDED:
         settled = replace(settled, output_files=output_files)
     state.replace_task(task, settled)
     ctx.effects.append(
         SlotFreed(ctx.index, attempt.node, attempt.incarnation, attempt.slot, task.id, attempt.token)
     )
-    if settled.state is TaskState.PENDING and settlement.charge is Charge.NOTHING and waited:
+    if settled.state is TaskState.PENDING and settlement.charge is Charge.NOTHING and was_prefetched:
         return settled  # users see a reserved task as pending, so nothing has changed for them
     ctx.task_changed(CHANGE_BY_STATE[settled.state], settled, attempt.node, ended.reason)
     ctx.count_in_job(task.job_id, task.state, settled.state)
     return settled
 
 
-def _settled_task(
+def _apply_settlement(
     ctx: ApplyContext, task: Task, ended: Attempt, settlement: Settlement, result: bytes | BlobRef | None
 ) -> Task:
     terminal = settlement.state.terminal
     # The result of a failed attempt describes the error. Keep it only if there is no retry.
-    own_error = settlement.state is TaskState.FAILED and ended.outcome is AttemptOutcome.FAILED
+    task_error = settlement.state is TaskState.FAILED and ended.outcome is AttemptOutcome.FAILED
     charge, delay_ms = settlement.charge, settlement.delay_ms
     return replace(
         task,
@@ -485,7 +483,7 @@ def _settled_task(
         failures=task.failures + (charge is Charge.FAILURE),
         crashes=task.crashes + (charge is Charge.CRASH),
         returns=task.returns + (charge is Charge.RETURN),
-        result=result if own_error or settlement.state is TaskState.SUCCEEDED else None,
+        result=result if task_error or settlement.state is TaskState.SUCCEEDED else None,
         reason=settlement.reason,
         finished_at_ms=ctx.now_ms if terminal else 0,
         changed_index=ctx.index,
@@ -494,49 +492,49 @@ def _settled_task(
     )
 
 
-def _refuse_node(node: Node, command: Occupy) -> Rejection | None:
+def _validate_node(node: Node, command: Occupy) -> Rejection | None:
     if node.health is not Health.UP or node.incarnation != command.incarnation:
-        return _refuse_for_now(f"incarnation {command.incarnation} of node {node.name!r} is not up")
+        return _retryable(f"incarnation {command.incarnation} of node {node.name!r} is not up")
     if node.eligibility is not Eligibility.READY:
-        return _refuse_for_now(f"node {node.name!r} is {node.eligibility.name.lower()}")
+        return _retryable(f"node {node.name!r} is {node.eligibility.name.lower()}")
     return None
 
 
-def _refuse_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Rejection | None:
-    node, wanted = slots.node, (command.slot, *command.extra_slots)
-    if len(wanted) != spec.slots:
-        return _refuse_for_now(f"task t{command.task_id} needs {spec.slots} slots, not {len(wanted)}")
-    if command.extra_slots and any(not lower < upper for lower, upper in pairwise(wanted)):
-        return _refuse_for_now("the slots of an attempt must be in ascending order")
-    for slot in wanted:
+def _validate_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Rejection | None:
+    node, requested = slots.node, (command.slot, *command.extra_slots)
+    if len(requested) != spec.slots:
+        return _retryable(f"task t{command.task_id} needs {spec.slots} slots, not {len(requested)}")
+    if command.extra_slots and any(not lower < upper for lower, upper in pairwise(requested)):
+        return _retryable("the slots of an attempt must be in ascending order")
+    for slot in requested:
         if not 0 <= slot < len(slots.executing):
-            return _refuse_for_now(f"node {node.name!r} has no slot {slot}")
-        if slots.is_occupied(slot) and not (command.reserve and len(wanted) == 1):
-            return _refuse_for_now(f"slot {slot} of node {node.name!r} is occupied")
-    if not slots.has_capacity(len(wanted)) and not any(map(slots.is_occupied, wanted)):
-        return _refuse_for_now(f"all slots of node {node.name!r} are busy")
+            return _retryable(f"node {node.name!r} has no slot {slot}")
+        if slots.is_occupied(slot) and not (command.reserve and len(requested) == 1):
+            return _retryable(f"slot {slot} of node {node.name!r} is occupied")
+    if not slots.has_capacity(len(requested)) and not any(map(slots.is_occupied, requested)):
+        return _retryable(f"all slots of node {node.name!r} are busy")
     for name, value in spec.require:
         # The label may have been removed after the command was proposed.
         if (name, value) not in node.all_labels:
-            return _refuse_for_now(
+            return _retryable(
                 f"node {node.name!r} has no label {name}={value}, which t{command.task_id} requires"
             )
     return None
 
 
-def _refuse_reservation(state: State, slots: NodeSlots, slot: int) -> Rejection | None:
+def _validate_prefetch(state: State, slots: NodeSlots, slot: int) -> Rejection | None:
     name, running_id = slots.node.name, slots.executing[slot]
     if running_id is not None and state.tasks[running_id].attempts[-1].extra_slots:
-        return _refuse_for_now(
+        return _retryable(
             f"no task can be reserved on slot {slot} of node {name!r}, because t{running_id} occupies several slots"
         )
     if running_id in slots.waiting:
-        return _refuse_for_now(
+        return _retryable(
             f"no task can be reserved on slot {slot} of node {name!r}, because t{running_id} waits for other tasks"
         )
     depth = state.settings.reserve_depth
     if len(slots.reserved[slot]) >= depth:
-        return _refuse_for_now(
+        return _retryable(
             f"slot {slot} of node {name!r} already has {depth} reserved attempts, which is the limit"
         )
     return None
@@ -548,17 +546,17 @@ def _pick_gpus(
     """Return the GPUs for a new attempt, or which of its needs are not met now."""
     if waits:
         # The executor starts a reserved attempt without asking, so nothing could be checked at that time.
-        return _refuse_for_now("a task that needs memory, GPUs or a limit cannot be reserved")
-    for name, most in needs.limits:
-        if len(state.indexes.limits[name].running) >= most:
-            return _refuse_for_now(f"the limit {name}={most} is reached")
+        return _retryable("a task that needs memory, GPUs or a limit cannot be reserved")
+    for name, limit in needs.limits:
+        if len(state.indexes.limits[name].running) >= limit:
+            return _retryable(f"the limit {name}={limit} is reached")
     gpus = free_capacity(state, slots.node, slots.executing).pick(needs, position)
     if gpus is None:
-        return _refuse_for_now(f"node {slots.node.name!r} has too little free memory or too few free GPUs")
+        return _retryable(f"node {slots.node.name!r} has too little free memory or too few free GPUs")
     return gpus
 
 
-def _refuse_for_now(message: str) -> Rejection:
+def _retryable(message: str) -> Rejection:
     return Rejection("rejected", message, retryable=True)
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.cancellation import find_task_or_job, revivable_tasks, withdraw
-from raftd.scheduler.rules.limits import refuse_priority
+from raftd.scheduler.rules.cancellation import find_task_or_job, retract, revivable_tasks
+from raftd.scheduler.rules.limits import validate_priority
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import SetPaused, SetPriority
 from raftd.scheduler.state.model import Job, Task, TaskState
@@ -19,25 +19,25 @@ def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
     A running task continues. Its new priority counts if it returns to the queue.
     """
     state, priority = ctx.state, command.priority
-    found = refuse_priority(priority) or find_task_or_job(state, command.task_id, command.job_id)
-    if isinstance(found, Rejection):
-        return found
-    tasks, affected = _unfinished(state, found)
+    target = validate_priority(priority) or find_task_or_job(state, command.task_id, command.job_id)
+    if isinstance(target, Rejection):
+        return target
+    tasks, affected = _select_unfinished(state, target)
     if not affected.count:
-        if isinstance(found, Task):
-            return Rejection("rejected", f"the priority of t{found.id} cannot change: it has ended")
+        if isinstance(target, Task):
+            return Rejection("rejected", f"the priority of t{target.id} cannot change: it has ended")
         return Rejection(
-            "rejected", f"the priority of j{found.id} cannot change: all of its tasks have ended"
+            "rejected", f"the priority of j{target.id} cannot change: all of its tasks have ended"
         )
     for task in tasks:
         if task.spec.priority != priority:
             # To save memory, the tasks of an array share one spec object.
             spec = ctx.intern(replace(task.spec, priority=priority))
             state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
-    if isinstance(found, Job) and not found.stopping and (large := state.arrays.get(found.id)):
-        state.arrays[found.id] = replace(large, spec=ctx.intern(replace(large.spec, priority=priority)))
-    if isinstance(found, Job) and state.format >= 7:
-        state.put_job(replace(found, priority=priority))
+    if isinstance(target, Job) and not target.stopping and (large := state.arrays.get(target.id)):
+        state.arrays[target.id] = replace(large, spec=ctx.intern(replace(large.spec, priority=priority)))
+    if isinstance(target, Job) and state.format >= 7:
+        state.put_job(replace(target, priority=priority))
     return affected
 
 
@@ -47,22 +47,22 @@ def set_paused(ctx: ApplyContext, command: SetPaused) -> Reply:
     A running task continues. It is marked, too, so that it does not start again after a failure.
     """
     state, paused = ctx.state, command.paused
-    found = find_task_or_job(state, command.task_id, command.job_id)
-    if isinstance(found, Rejection):
-        return found
-    tasks, affected = _unfinished(state, found)
+    target = find_task_or_job(state, command.task_id, command.job_id)
+    if isinstance(target, Rejection):
+        return target
+    tasks, affected = _select_unfinished(state, target)
     changed = [task for task in tasks if task.spec.paused != paused]
     for task in changed:
         pause_task(ctx, task, paused)
     if not paused and state.format >= 7:
-        for task in revivable_tasks(state, found):  # otherwise they would be requeued as paused
+        for task in revivable_tasks(state, target):  # otherwise they would be requeued as paused
             state.amend_task(task, replace(task, spec=ctx.intern(replace(task.spec, paused=False))))
-    if isinstance(found, Task):
+    if isinstance(target, Task):
         if changed:
-            ctx.task_changed(TaskChange.PAUSED if paused else TaskChange.RESUMED, state.tasks[found.id])
+            ctx.task_changed(TaskChange.PAUSED if paused else TaskChange.RESUMED, state.tasks[target.id])
     # A job that has ended can be resumed, so that its retries do not begin paused.
-    elif changed or (found.paused != paused and (tasks or not paused)):
-        _pause_job(ctx, found, paused)
+    elif changed or (target.paused != paused and (tasks or not paused)):
+        _pause_job(ctx, target, paused)
     return affected
 
 
@@ -73,7 +73,7 @@ def pause_task(ctx: ApplyContext, task: Task, paused: bool) -> None:
         new = replace(new, not_before_ms=max(task.not_before_ms, ctx.now_ms))
     ctx.state.replace_task(task, new)
     if paused and new.state is TaskState.RESERVED:
-        withdraw(ctx, new, stored_strings.PAUSED)
+        retract(ctx, new, stored_strings.PAUSED)
 
 
 def _pause_job(ctx: ApplyContext, job: Job, paused: bool) -> None:
@@ -87,11 +87,11 @@ def _pause_job(ctx: ApplyContext, job: Job, paused: bool) -> None:
         ctx.state.arrays[job.id] = replace(large, spec=ctx.intern(replace(large.spec, paused=paused)))
 
 
-def _unfinished(state: State, named: Task | Job) -> tuple[list[Task], Affected]:
+def _select_unfinished(state: State, target: Task | Job) -> tuple[list[Task], Affected]:
     """Return the records that a command changes, and its reply, which also counts tasks without a record."""
-    if isinstance(named, Task):
-        tasks = [] if named.state.terminal else [named]
-        return tasks, Affected(len(tasks), named.state)
-    task_ids = state.tasks.unfinished(named.task_ids) + state.unfinished_retries(named)
-    count = len(task_ids) + (0 if named.stopping else named.uncreated)
+    if isinstance(target, Task):
+        tasks = [] if target.state.terminal else [target]
+        return tasks, Affected(len(tasks), target.state)
+    task_ids = state.tasks.unfinished(target.task_ids) + state.unfinished_retries(target)
+    count = len(task_ids) + (0 if target.stopping else target.uncreated)
     return [state.tasks[task_id] for task_id in task_ids], Affected(count, None)

@@ -71,7 +71,7 @@ def created_ms(age_ms: int, now_ms: int, settings: Settings) -> int:
     return max(1, now_ms - age_ms - min(MAX_TRANSIT_MS, settings.request_retention_ms // 2))
 
 
-def compared(spec: TaskSpec) -> TaskSpec:
+def normalize_spec(spec: TaskSpec) -> TaskSpec:
     """Return the part of a submission that must be the same if the submission is repeated with the same request id.
 
     This is everything except the environment, the directory and the process of the submitter. A variable of the shell
@@ -81,18 +81,18 @@ def compared(spec: TaskSpec) -> TaskSpec:
         spec = replace(spec, program="", surroundings_digest="")
     if SURROUNDINGS_VARIABLE not in dict(spec.env):
         return spec
-    env = tuple([one for one in spec.env if one[0] != SURROUNDINGS_VARIABLE])
-    return replace(spec, env=env, files=tuple([one for one in spec.files if one[0] != SURROUNDINGS]))
+    env = tuple([item for item in spec.env if item[0] != SURROUNDINGS_VARIABLE])
+    return replace(spec, env=env, files=tuple([item for item in spec.files if item[0] != SURROUNDINGS]))
 
 
 def request_digest(spec: TaskSpec, array: ArraySpec | None = None, after: Sequence[Dependency] = ()) -> bytes:
     """Return a digest of the content of a submission. It is the same on every node and in every version."""
-    return _digest("submit", compared(spec), array, tuple(after))
+    return _digest("submit", normalize_spec(spec), array, tuple(after))
 
 
 def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> bytes:
     """Return the digest of the submission of a graph."""
-    tasks = [replace(task, spec=compared(task.spec)) for task in tasks]
+    tasks = [replace(task, spec=normalize_spec(task.spec)) for task in tasks]
     return _digest("graph", name, tuple(tasks), max_failures)
 
 
@@ -100,8 +100,8 @@ def retry_digest(
     task_id: int, job_id: int | None = None, failed_only: bool = False, memory_mib: int = 0
 ) -> bytes:
     """Return the digest of the retry of a task or of a job; see ``Retry``."""
-    what = ("retry", task_id) if job_id is None else ("retry job", job_id, failed_only)
-    return _digest(*what, memory_mib) if memory_mib else _digest(*what)
+    parts = ("retry", task_id) if job_id is None else ("retry job", job_id, failed_only)
+    return _digest(*parts, memory_mib) if memory_mib else _digest(*parts)
 
 
 def _digest(*parts: object) -> bytes:
@@ -111,27 +111,27 @@ def _digest(*parts: object) -> bytes:
     return hashlib.sha256(encode(plain)).digest()[:DIGEST_BYTES]
 
 
-def answer_known(ctx: ApplyContext, command: IdempotentCommand) -> Accepted | Rejection | None:
+def deduplicate(ctx: ApplyContext, command: IdempotentCommand) -> Accepted | Rejection | None:
     """Return the answer to a request whose id is known, too old or malformed; None if the request is new."""
     settings = ctx.state.settings
-    chosen = strip_owner(command.request_id)
-    known = ctx.state.requests.get(command.request_id)
-    if known is not None:
-        if known.digest != command.digest:
+    request_id = strip_owner(command.request_id)
+    record = ctx.state.requests.get(command.request_id)
+    if record is not None:
+        if record.digest != command.digest:
             return Rejection(
                 "request_id_conflict",
-                f"request id {chosen!r} was used for another request",
+                f"request id {request_id!r} was used for another request",
                 "use a new request id, or repeat the first request unchanged",
             )
-        return Accepted(known.first_task_id, known.count, known.job_id, True, known.revived_count)
+        return Accepted(record.first_task_id, record.count, record.job_id, True, record.revived_count)
     if command.created_ms and ctx.now_ms - command.created_ms > settings.request_retention_ms:
         return Rejection(
             "request_expired",
-            f"request id {chosen!r} is too old: ids are remembered for "
+            f"request id {request_id!r} is too old: ids are remembered for "
             f"{settings.request_retention_ms} ms, so it is unknown whether the request was accepted before",
             "check whether the task exists; if not, submit it with a new request id",
         )
-    if not 0 < len(chosen) <= MAX_REQUEST_ID_CHARS:
+    if not 0 < len(request_id) <= MAX_REQUEST_ID_CHARS:
         return Rejection("invalid_request", f"a request id has 1 to {MAX_REQUEST_ID_CHARS} characters")
     return None
 
@@ -153,7 +153,7 @@ def record_request(
             count,
             job_id,
             # A client may repeat the request after this record has expired. Then the request id is older than the
-            # retention time, so ``answer_known`` refuses the request.
+            # retention time, so ``deduplicate`` refuses the request.
             expires_at_ms=ctx.now_ms + ctx.state.settings.request_retention_ms,
             has_age=command.created_ms > 0,
             revived_count=revived_count,

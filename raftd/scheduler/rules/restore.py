@@ -13,7 +13,7 @@ from functools import cache
 from msgspec.structs import replace
 
 from raftd.base.formats import FORMAT
-from raftd.scheduler.rules.membership import add_founding_members
+from raftd.scheduler.rules.membership import add_initial_members
 from raftd.scheduler.rules.nodes import node_lost
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.file_names import (
@@ -34,7 +34,7 @@ an id in somebody's notes never names another task."""
 _KEPT_REASONS = (StopReason.CANCELLED, StopReason.TIMED_OUT)
 
 
-def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[str]) -> None:
+def reset_cluster(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[str]) -> None:
     """Make the state that of a new cluster.
 
     Args:
@@ -43,7 +43,7 @@ def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[st
     """
     state = ctx.state
     for node in list(state.nodes.values()):
-        _forget(ctx, node)
+        _remove_node(ctx, node)
     state.genesis = genesis
     state.format = FORMAT  # an older version would compute another state from the same backup
     state.removed_stores = frozenset()
@@ -52,7 +52,7 @@ def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[st
     for task, schedule in state.schedules():  # or the leader would cancel those of all invited persons
         state.replace_task(task, replace(task, schedule=replace(schedule, invitation="")))
     state.keys = Keys()
-    add_founding_members(ctx, genesis)
+    add_initial_members(ctx, genesis)
     state.next_task_id += SKIPPED_IDS
     state.next_job_id += SKIPPED_IDS
     state.change_settings(replace(state.settings, cordon_new_nodes=1))
@@ -65,7 +65,7 @@ def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[st
             state.delete_blob(key)
 
 
-def _forget(ctx: ApplyContext, node: Node) -> None:
+def _remove_node(ctx: ApplyContext, node: Node) -> None:
     """Put the tasks of a node back into the queue, and delete its record."""
     state = ctx.state
     for task_id in node.task_ids:
@@ -84,12 +84,12 @@ def redact_environments(frozen: FrozenState) -> FrozenState:
     """Remove the environments that only ended tasks have: their keys and values, and the records of their blobs."""
     tasks = (as_task(record) for chunk in frozen.tasks for record in chunk.values())
     unfinished_jobs = {job.id for chunk in frozen.jobs for job in chunk.values() if not job.finished_at_ms}
-    needed = {_environment_of(task.spec) for task in tasks if not task.state.terminal}
-    needed |= {_environment_of(array.spec) for array in frozen.arrays if array.job_id in unfinished_jobs}
+    needed = {_environment_key(task.spec) for task in tasks if not task.state.terminal}
+    needed |= {_environment_key(array.spec) for array in frozen.arrays if array.job_id in unfinished_jobs}
     digests: set[str | None] = set()
 
-    def without_environment(spec: TaskSpec) -> TaskSpec:
-        if not spec.env or _environment_of(spec) in needed:
+    def redact(spec: TaskSpec) -> TaskSpec:
+        if not spec.env or _environment_key(spec) in needed:
             return spec
         files = dict(spec.files)
         digests.add(files.pop(SURROUNDINGS, None))
@@ -99,32 +99,32 @@ def redact_environments(frozen: FrozenState) -> FrozenState:
             spec = replace(spec, surroundings_digest=f"{directory}:{NOT_IN_BACKUP}")
         return replace(spec, env=tuple(sorted(env.items())), files=tuple(files.items()))
 
-    changed = _with_specs(frozen, without_environment)
+    changed = _map_specs(frozen, redact)
     blobs = tuple(
-        {key: one for key, one in chunk.items() if one.ref.digest not in digests} for chunk in frozen.blobs
+        {key: blob for key, blob in chunk.items() if blob.ref.digest not in digests} for chunk in frozen.blobs
     )
     return dataclasses.replace(changed, blobs=blobs)
 
 
-def _environment_of(spec: TaskSpec) -> str:
+def _environment_key(spec: TaskSpec) -> str:
     """Return a text that is equal for tasks with the same environment: its key, or else its values."""
     # Clients other than the SDK may put the values into the record.
     return split_surroundings(dict(spec.env).get(SURROUNDINGS_VARIABLE, ""))[0] or repr(spec.env)
 
 
-def _with_specs(frozen: FrozenState, change: Callable[[TaskSpec], TaskSpec]) -> FrozenState:
+def _map_specs(frozen: FrozenState, transform: Callable[[TaskSpec], TaskSpec]) -> FrozenState:
     """Return the state with changed specs of all tasks and arrays."""
-    shared = cache(change)  # tasks of an array share one spec, and must also share the new one
+    memoized = cache(transform)  # tasks of an array share one spec, and must also share the new one
 
-    def changed_task(record: Task | PackedTask) -> Task | PackedTask:
+    def map_task(record: Task | PackedTask) -> Task | PackedTask:
         if isinstance(record, SharedSpecTask):
-            return SharedSpecTask(shared(record.spec), record.request_id, record.data)
+            return SharedSpecTask(memoized(record.spec), record.request_id, record.data)
         task = as_task(record)
-        spec = change(task.spec)
+        spec = transform(task.spec)
         return record if spec == task.spec else pack(replace(task, spec=spec))
 
     return dataclasses.replace(
         frozen,
-        tasks=tuple({key: changed_task(record) for key, record in chunk.items()} for chunk in frozen.tasks),
-        arrays=tuple(replace(array, spec=shared(array.spec)) for array in frozen.arrays),
+        tasks=tuple({key: map_task(record) for key, record in chunk.items()} for chunk in frozen.tasks),
+        arrays=tuple(replace(array, spec=memoized(array.spec)) for array in frozen.arrays),
     )

@@ -17,16 +17,16 @@ from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.upstream_files import MAX_SOURCE_FILES, MAX_TASKS, returned_by
+from raftd.scheduler.rules.upstream_files import MAX_SOURCE_FILES, MAX_TASKS, iter_outputs
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.indexes import key_order, key_task_id
 from raftd.scheduler.state.model import Job, RequestRecord, Task, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Purged, Rejection, Reply, job_not_found, task_not_found
 
-_SPARE = 16
+_BASE_BUDGET = 16
 
-MAX_FREED = 10_000
+MEMORY_EVICTION_BUDGET = 10_000
 """How many more records an entry may delete while the ended tasks have too many bytes. One large task can need the room
 of hundreds of small ones."""
 
@@ -38,11 +38,11 @@ def enforce_retention(state: State, commands_count: int, created_count: int) -> 
         commands_count: number of commands in the entry.
         created_count: number of tasks that the entry has created.
     """
-    budget = _SPARE + 2 * (commands_count + created_count)
+    budget = _BASE_BUDGET + 2 * (commands_count + created_count)
     _evict_over_count(state, _expire(state, budget))
     if state.indexes.finished_sizes.size_bytes > state.settings.max_queue_memory_bytes:
-        _free_memory(state, budget + MAX_FREED)
-    _forget_requests(state, budget)
+        _evict_over_memory(state, budget + MEMORY_EVICTION_BUDGET)
+    _expire_requests(state, budget)
 
 
 def _expire(state: State, budget: int) -> int:
@@ -55,7 +55,7 @@ def _expire(state: State, budget: int) -> int:
             break
         job = state.expiry.find_job(key_task_id(key)) if by_job else None
         if job is None:
-            forget_task(state, state.tasks[key_task_id(key)])
+            evict_task(state, state.tasks[key_task_id(key)])
             budget -= 1
         elif count := _purge_job(state, job.id, budget):
             budget -= count
@@ -72,29 +72,29 @@ def _evict_over_count(state: State, budget: int) -> None:
             indexes.finished_by_owner.items()
         ):  # the order of the dict differs after a snapshot
             for key in list(islice(keys, min(budget, max(0, len(keys) - settings.tasks_kept)))):
-                forget_task(state, state.tasks[key_task_id(key)])
+                evict_task(state, state.tasks[key_task_id(key)])
                 budget -= 1
 
 
-def _free_memory(state: State, budget: int) -> None:
+def _evict_over_memory(state: State, budget: int) -> None:
     indexes, sizes = state.indexes, state.indexes.finished_sizes
     largest = [(-size_bytes, owner) for owner, size_bytes in sizes.by_owner.items()]
     heapify(largest)
     while budget and sizes.size_bytes > state.settings.max_queue_memory_bytes:
         _, owner = largest[0]
-        forget_task(state, state.tasks[key_task_id(next(iter(indexes.finished_by_owner[owner])))])
+        evict_task(state, state.tasks[key_task_id(next(iter(indexes.finished_by_owner[owner])))])
         heapreplace(largest, (-sizes.by_owner.get(owner, 0), owner))
         budget -= 1
 
 
-def forget_task(state: State, task: Task) -> None:
+def evict_task(state: State, task: Task) -> None:
     """Delete the record of an ended task. With the last task of a job, delete the job as well."""
     state.delete_task(task)
     if task.job_id is not None:
         job = state.jobs[task.job_id]
         if job.forgotten + 1 + job.uncreated < job.total:
             job = replace(job, forgotten=job.forgotten + 1)
-            state.retain_returned(job, tuple(returned_by(task)) if _are_files_needed(state, job) else ())
+            state.retain_returned(job, tuple(iter_outputs(task)) if _are_files_needed(state, job) else ())
             return
         state.delete_job(job)
     state.requests.evict_retained(task.request_id)
@@ -109,18 +109,18 @@ def _are_files_needed(state: State, job: Job) -> bool:
     return is_usable and state.indexes.has_dependents(job)
 
 
-def _forget_requests(state: State, budget: int) -> None:
+def _expire_requests(state: State, budget: int) -> None:
     while budget and (oldest := state.requests.oldest) is not None:
         if oldest.expires_at_ms >= state.cluster_time_ms:
             return
-        if _must_be_held(state, oldest):
+        if _must_retain(state, oldest):
             state.requests.retain_oldest()
         else:
             state.requests.evict_oldest()
         budget -= 1
 
 
-def _must_be_held(state: State, record: RequestRecord) -> bool:
+def _must_retain(state: State, record: RequestRecord) -> bool:
     """Return whether the record is needed after it has expired.
 
     Without the record, a repeated request could be accepted as new while the tasks of the first one are still listed.
@@ -143,68 +143,68 @@ def purge(ctx: ApplyContext, command: Purge) -> Reply:
     records, so that no entry takes long to apply. A client that gets this number back sends the command again.
     """
     state = ctx.state
-    names = len(command.task_ids) + len(command.job_ids)
-    if names > MAX_PURGED:
+    id_count = len(command.task_ids) + len(command.job_ids)
+    if id_count > MAX_PURGED:
         return Rejection(
             "invalid_request",
-            f"the request has {names} task and job ids, the limit is {MAX_PURGED}",
+            f"the request has {id_count} task and job ids, the limit is {MAX_PURGED}",
             "split it into several requests",
         )
-    if bool(names) == bool(command.ended_before_ms):
+    if bool(id_count) == bool(command.ended_before_ms):
         return Rejection("invalid_request", "a Purge must have either task and job ids, or a time")
-    lasting = [one for one in command.states if not one.terminal]
-    if lasting:
-        return Rejection("invalid_request", f"tasks that are {lasting[0].name.lower()} cannot be purged")
-    if not names:
-        return Purged(_purge_old(state, command.ended_before_ms, command.states))
-    return _purge_named(state, command)
+    non_terminal = [task_state for task_state in command.states if not task_state.terminal]
+    if non_terminal:
+        return Rejection("invalid_request", f"tasks that are {non_terminal[0].name.lower()} cannot be purged")
+    if not id_count:
+        return Purged(_purge_by_age(state, command.ended_before_ms, command.states))
+    return _purge_by_id(state, command)
 
 
-def _purge_named(state: State, command: Purge) -> Purged:
-    refused: list[tuple[str, Rejection]] = []
+def _purge_by_id(state: State, command: Purge) -> Purged:
+    rejections: list[tuple[str, Rejection]] = []
     count = 0
     for task_id in command.task_ids:
         task = state.tasks.get(task_id)
         if task is None:
-            refused.append((f"t{task_id}", task_not_found(task_id)))
+            rejections.append((f"t{task_id}", task_not_found(task_id)))
         elif not task.state.terminal:
-            word = task.state.public_state.name.lower()
-            refused.append((f"t{task_id}", _not_yet(f"task t{task_id} is {word}")))
+            state_name = task.state.public_state.name.lower()
+            rejections.append((f"t{task_id}", _unfinished_error(f"task t{task_id} is {state_name}")))
         else:
-            forget_task(state, task)
+            evict_task(state, task)
             count += 1
     for job_id in command.job_ids:
         job = state.jobs.get(job_id)
         if job is None:
-            refused.append((f"j{job_id}", job_not_found(job_id)))
+            rejections.append((f"j{job_id}", job_not_found(job_id)))
         elif job.pending or job.running:
-            words = f"{job.pending + job.running} tasks of job j{job_id} have not ended"
-            refused.append((f"j{job_id}", _not_yet(words)))
+            message = f"{job.pending + job.running} tasks of job j{job_id} have not ended"
+            rejections.append((f"j{job_id}", _unfinished_error(message)))
         else:
             count += _purge_job(state, job_id, MAX_PURGED - count)
-    return Purged(count, tuple(refused))
+    return Purged(count, tuple(rejections))
 
 
 def _purge_job(state: State, job_id: int, limit: int) -> int:
     ids = state.jobs[job_id].task_ids
-    of_job = takewhile(lambda task: task.id < ids.stop, state.tasks.values_from(ids.start))
-    tasks = list(islice(of_job, limit))
+    job_tasks = takewhile(lambda task: task.id < ids.stop, state.tasks.values_from(ids.start))
+    tasks = list(islice(job_tasks, limit))
     for task in tasks:
-        forget_task(state, task)
+        evict_task(state, task)
     return len(tasks)
 
 
-def _purge_old(state: State, ended_before_ms: int, states: tuple[TaskState, ...]) -> int:
+def _purge_by_age(state: State, ended_before_ms: int, states: tuple[TaskState, ...]) -> int:
     keys: list[int] = []
-    for ended_state, ended in state.indexes.finished.items():
-        if not states or ended_state in states:
-            keys += islice(ended, MAX_PURGED)
+    for task_state, finished in state.indexes.finished.items():
+        if not states or task_state in states:
+            keys += islice(finished, MAX_PURGED)
     keys.sort()
     keys = [key for key in keys[:MAX_PURGED] if key_order(key) < ended_before_ms]
     for key in keys:
-        forget_task(state, state.tasks[key_task_id(key)])
+        evict_task(state, state.tasks[key_task_id(key)])
     return len(keys)
 
 
-def _not_yet(message: str) -> Rejection:
+def _unfinished_error(message: str) -> Rejection:
     return Rejection("rejected", message, "cancel it first, or wait until it has ended", retryable=True)

@@ -33,30 +33,30 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.after_each import with_at_once
-from raftd.scheduler.rules.blob_records import is_lost, refuse_files
+from raftd.scheduler.rules.after_each import with_job_limit
+from raftd.scheduler.rules.blob_records import is_lost, validate_files
 from raftd.scheduler.rules.creation import ResolvedTask, add_array, add_job, add_resolved
 from raftd.scheduler.rules.dependencies import (
     MAX_EDGES,
     Resolution,
+    job_throttle,
     merge_duplicates,
-    refuse_edges,
     resolve_dependencies,
     resolve_task,
-    turn_in_job,
+    validate_edges,
 )
 from raftd.scheduler.rules.limits import (
     array_bytes,
-    refusal_of,
-    refuse_inputs,
-    refuse_named_limits,
-    refuse_queue,
+    validate_named_limits,
+    validate_queue,
+    validate_queue_bytes,
+    validate_with,
 )
 from raftd.scheduler.rules.pause_priority import pause_task, set_paused
-from raftd.scheduler.rules.request_ids import answer_known, record_request
+from raftd.scheduler.rules.request_ids import deduplicate, record_request
 from raftd.scheduler.rules.reuse import array_tasks, reuse
-from raftd.scheduler.rules.schedules import refuse_run_now, run_now
-from raftd.scheduler.rules.upstream_files import ReturnedFiles, input_sources, with_sources
+from raftd.scheduler.rules.schedules import run_now, validate_run_now
+from raftd.scheduler.rules.upstream_files import UpstreamFiles, input_sources, with_sources
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Retry, SetPaused
 from raftd.scheduler.state.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
@@ -93,7 +93,7 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
     The retries of an array form a new job with the same indexes and limits. Unless the array is large, this job reuses
     the other tasks.
     """
-    if (reply := answer_known(ctx, command)) is not None:
+    if (reply := deduplicate(ctx, command)) is not None:
         return reply
     plan = _plan(_Request(ctx, command))
     return plan if isinstance(plan, Rejection) else plan()
@@ -121,8 +121,8 @@ class _Request:
         self.paused: set[str] = set()
         self.limited_jobs: set[int] = set()
         self._detached: dict[TaskSpec, TaskSpec] = {}
-        self._returned: dict[tuple[bool, int], ReturnedFiles] = {}
-        self._accepted: dict[tuple[tuple[Dependency, ...], tuple[str, ...]], Resolution] = {}
+        self._file_cache: dict[tuple[bool, int], UpstreamFiles] = {}
+        self._resolutions: dict[tuple[tuple[Dependency, ...], tuple[str, ...]], Resolution] = {}
 
     @property
     def note(self) -> str:
@@ -133,14 +133,14 @@ class _Request:
                 f"retries of a paused job or task are paused, too; to start them: raftctl resume {paused}"
             )
         if self.skipped:
-            (task_id, refusal), *others = self.skipped.items()
+            (task_id, rejection), *others = self.skipped.items()
             more = f" and {len(others)} more" if others else ""
             notes.append(
-                f"left out t{task_id}{more}: {refusal.message}; try: {refusal.try_ or 'submit it again'}"
+                f"left out t{task_id}{more}: {rejection.message}; try: {rejection.try_ or 'submit it again'}"
             )
         return "; ".join(notes)
 
-    def detached(self, spec: TaskSpec) -> TaskSpec:
+    def detach(self, spec: TaskSpec) -> TaskSpec:
         """Return the spec for a retry. The client of the old task neither keeps it alive nor reads its output."""
         if spec not in self._detached:
             self._detached[spec] = replace(spec, received=(), client="", complete_output=False, paused=False)
@@ -160,37 +160,37 @@ class _Request:
             if job.priority is not None:
                 spec = replace(spec, priority=job.priority)
             if job.max_running:
-                spec = with_at_once(spec, job.original_id, job.max_running)
+                spec = with_job_limit(spec, job.original_id, job.max_running)
                 self.limited_jobs.add(job.id)
         return spec
 
     def inherit(self, old: Task) -> Task:
         """Return a finished task with the rules of its jobs in its spec."""
         newest = self.ctx.state.effective_task(old.id) or old
-        return replace(old, spec=self.with_job_rules(old.spec, _jobs_of(self.ctx.state, newest)))
+        return replace(old, spec=self.with_job_rules(old.spec, _parent_jobs(self.ctx.state, newest)))
 
     def resolve(self, old: Task) -> ResolvedTask | Rejection:
         """Return the new task for an ended one, with replacements as its dependencies and inputs, or a refusal."""
         state = self.ctx.state
-        kept = [one for one in old.after if one != turn_in_job(old.job_id or 0)]
-        after, sources = _with_retries(state, kept), input_sources(old.spec.inputs)
+        deps = [dep for dep in old.after if dep != job_throttle(old.job_id or 0)]
+        after, sources = _with_retries(state, deps), input_sources(old.spec.inputs)
         pairs = zip(sources, _with_retries(state, sources), strict=True)
-        others = {one: newest.target for one, newest in pairs if not one.job}
-        if refusal := _validate_environment(old.spec, f"t{old.id}"):
-            return refusal
-        task = self.ctx.intern(with_sources(self.detached(old.spec), others)), old.array_index, old.values
+        replacements = {dep: newest.target for dep, newest in pairs if not dep.job}
+        if rejection := _validate_environment(old.spec, f"t{old.id}"):
+            return rejection
+        task = self.ctx.intern(with_sources(self.detach(old.spec), replacements)), old.array_index, old.values
         # As in a submission, only the first of the tasks with the same dependencies and inputs is checked.
         key = tuple(after), task[0].inputs
-        resolution = self._accepted.get(key) or resolve_task(state, after, *task, self._returned)
+        resolution = self._resolutions.get(key) or resolve_task(state, after, *task, self._file_cache)
         if isinstance(resolution, Rejection):
-            return replace(resolution, try_="submit it again") if kept else resolution
+            return replace(resolution, try_="submit it again") if deps else resolution
         if resolution.cancel_reason:
             return _dependency_error(f"t{old.id}", resolution)
-        self._accepted[key] = resolution
+        self._resolutions[key] = resolution
         return task, resolution
 
 
-def _jobs_of(state: State, task: Task) -> list[Job]:
+def _parent_jobs(state: State, task: Task) -> list[Job]:
     """Return the jobs that a task counts in, including its own."""
     return list(filter(None, map(state.jobs.get, (*task.counts_in, task.job_id or 0))))
 
@@ -198,10 +198,10 @@ def _jobs_of(state: State, task: Task) -> list[Job]:
 def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]:
     """Return dependencies on the retries that have replaced these tasks. Those on jobs and on other tasks stay."""
     return [
-        replace(one, target=newest.id)
-        if not one.job and (newest := state.effective_task(one.target))
-        else one
-        for one in after
+        replace(dep, target=newest.id)
+        if not dep.job and (newest := state.effective_task(dep.target))
+        else dep
+        for dep in after
     ]
 
 
@@ -210,8 +210,8 @@ def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]
 
 def _plan(request: _Request) -> _Plan | Rejection:
     state, command = request.ctx.state, request.command
-    if refusal := refusal_of(check_needs, Needs(command.memory_mib)):
-        return refusal
+    if rejection := validate_with(check_needs, Needs(command.memory_mib)):
+        return rejection
     if command.job_id is not None:
         job = state.jobs.get(command.job_id)
         return job_not_found(command.job_id) if job is None else _plan_array(request, job)
@@ -226,8 +226,8 @@ def _plan_schedule(request: _Request, task: Task, schedule: Schedule) -> _Plan |
     if command.memory_mib:
         message = f"t{task.id} is a schedule, and a retry cannot change its memory"
         return Rejection("invalid_request", message, "submit it again with --replace and --mem")
-    if refusal := refuse_run_now(ctx, task, schedule) or _validate_environment(task.spec, f"t{task.id}"):
-        return refusal
+    if rejection := validate_run_now(ctx, task, schedule) or _validate_environment(task.spec, f"t{task.id}"):
+        return rejection
     return lambda: record_request(ctx, command, run_now(ctx, task, schedule, command.request_id), 1)
 
 
@@ -266,7 +266,7 @@ def _plan_array(request: _Request, job: Job) -> _Plan | Rejection:
     if failed_only and state.format >= 7 and (large is not None or job.original_id in state.arrays):
         selected = _skip_resubmitted(request, job, selected)
     reused = list(_failed_reused(request, job)) if large is None or state.format >= 7 else []
-    has_records = len(selected) <= state.settings.max_array and all(one in state.tasks for one in selected)
+    has_records = len(selected) <= state.settings.max_array and all(id_ in state.tasks for id_ in selected)
     if large is not None and selected and not (has_records and state.format >= 7):
         for task in reused:
             request.skipped[task.id] = Rejection(
@@ -294,12 +294,12 @@ def _select_tasks(request: _Request, job: Job) -> dict[int, int] | Rejection:
     evicted_count = (job.failed + job.cancelled if failed_only else job.total) - len(selected)
     if evicted_count > 0:
         # The template of a large array describes all of its tasks.
-        all_again = f"run all of its tasks again: raftctl retry j{job.id}"
-        others = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
+        retry_hint = f"run all of its tasks again: raftctl retry j{job.id}"
+        hint = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
         return Rejection(
             "rejected",
             f"the records of {evicted_count} tasks that j{job.id} would run again were deleted",
-            all_again if job.id in state.arrays else others,
+            retry_hint if job.id in state.arrays else hint,
         )
     return selected
 
@@ -334,7 +334,7 @@ def _viable_tasks(state: State, job: Job) -> Iterator[tuple[int, int]]:
 def _uncreated_tasks(state: State, job: Job) -> dict[int, int]:
     """Return the array index of each task that has not been given a record, by task id."""
     positions = range(job.total - job.uncreated, job.total)
-    return {job.first_task_id + at: state.arrays[job.id].array.index_at(at) for at in positions}
+    return {job.first_task_id + pos: state.arrays[job.id].array.index_at(pos) for pos in positions}
 
 
 def _failed_reused(request: _Request, job: Job) -> Iterator[Task]:
@@ -354,8 +354,8 @@ def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | N
     """Plan one retry per task record, each with its own spec and dependencies."""
     state, failed_only = request.ctx.state, request.command.failed_only
     edge_count = sum([len(old.after) for old in finished])
-    if refusal := refuse_queue(state, len(finished)) or refuse_edges(state, edge_count):
-        return refusal
+    if rejection := validate_queue(state, len(finished)) or validate_edges(state, edge_count):
+        return rejection
     tasks = []
     for old in [
         replace(task, spec=request.with_memory(task.spec)) for task in map(request.inherit, finished)
@@ -371,8 +371,8 @@ def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | N
         return next(iter(request.skipped.values()))
     # Reused tasks come from other submissions, which can have other limits and other files.
     specs = list(dict.fromkeys([spec for (spec, _, _), _ in tasks]))
-    more_bytes = encoded_bytes(*[values for (_, _, values), _ in tasks])
-    return _validate_inputs(state, specs, more_bytes) or partial(_create_tasks, request, tasks, job)
+    extra_bytes = encoded_bytes(*[values for (_, _, values), _ in tasks])
+    return _validate_inputs(state, specs, extra_bytes) or partial(_create_tasks, request, tasks, job)
 
 
 def _plan_from_template(request: _Request, large: LargeArray, array: ArraySpec) -> _Plan | Rejection:
@@ -386,17 +386,17 @@ def _plan_from_template(request: _Request, large: LargeArray, array: ArraySpec) 
     if resolution.cancel_reason:
         return _dependency_error(f"j{large.job_id}", resolution)
     return (
-        refuse_queue(state, array.size)
+        validate_queue(state, array.size)
         or _validate_inputs(state, (spec,), array_bytes(array, spec, state.settings))
         or _validate_environment(spec, f"j{large.job_id}")
         or partial(_create_array, request, replace(large, spec=spec, array=array, after=resolution.unmet))
     )
 
 
-def _dependency_error(what: str, resolution: Resolution) -> Rejection:
+def _dependency_error(target: str, resolution: Resolution) -> Rejection:
     return Rejection(
         "rejected",
-        f"{what} cannot run again: {resolution.cancel_reason}",
+        f"{target} cannot run again: {resolution.cancel_reason}",
         "retry what has failed, or submit it again without this dependency",
     )
 
@@ -415,8 +415,8 @@ def _resubmitted_error(old_id: int, new_id: int) -> Rejection:
     )
 
 
-def _validate_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Rejection | None:
-    """Return why ended tasks cannot run again with the same inputs, or None. See ``refuse_inputs``."""
+def _validate_inputs(state: State, specs: Sequence[TaskSpec], extra_bytes: int = 0) -> Rejection | None:
+    """Return why ended tasks cannot run again with the same inputs, or None. See ``validate_queue_bytes``."""
     if any(spec.payload_ref is not None and state.blob(spec.payload_ref.digest) is None for spec in specs):
         return Rejection(
             "blob_not_found",
@@ -429,19 +429,19 @@ def _validate_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 
             "blob_not_found", "the input of the task is lost: no member has a copy", "submit the task again"
         )
     for files in dict.fromkeys([spec.files for spec in specs]):
-        if (gone := refuse_files(state, files)) is not None:
+        if (rejection := validate_files(state, files)) is not None:
             has_lost = any(is_lost(state, digest) for _, digest in files)
-            other_way = ", or store the same file with raftctl blob put FILE" if has_lost else ""
-            return replace(gone, try_=f"submit the task again{other_way}")
-    return refuse_inputs(state, specs, more_bytes) or refuse_named_limits(state, specs)
+            alternative = ", or store the same file with raftctl blob put FILE" if has_lost else ""
+            return replace(rejection, try_=f"submit the task again{alternative}")
+    return validate_queue_bytes(state, specs, extra_bytes) or validate_named_limits(state, specs)
 
 
-def _validate_environment(spec: TaskSpec, what: str) -> Rejection | None:
+def _validate_environment(spec: TaskSpec, target: str) -> Rejection | None:
     if (SURROUNDINGS_VARIABLE, NOT_IN_BACKUP) not in spec.env:
         return None
     return Rejection(
         "rejected",
-        f"{what} cannot run again: its environment is not in the backup from which this cluster was made",
+        f"{target} cannot run again: its environment is not in the backup from which this cluster was made",
         "submit it again",
     )
 
@@ -461,13 +461,13 @@ def _create_tasks(request: _Request, tasks: Sequence[ResolvedTask], job: Job | N
         indexes = {index for (_, index, _), _ in tasks}
         reuse(state, job_id, [task for task in array_tasks(state, job) if task.index not in indexes])
     dependents = _replace_all(request, job, new_ids)
-    _pause_rest(request, new_ids, job_id)
+    _inherit_pause(request, new_ids, job_id)
     return _accept(request, new_ids, job_id, dependents)
 
 
 def _create_array(request: _Request, large: LargeArray) -> Accepted:
     ctx, state = request.ctx, request.ctx.state
-    spec = replace(request.detached(large.spec), paused=large.spec.paused)
+    spec = replace(request.detach(large.spec), paused=large.spec.paused)
     job_id = add_array(ctx, request.command.request_id, spec, large.array, large.after)
     if spec.paused:
         request.paused.add(f"j{job_id}")
@@ -501,7 +501,7 @@ def _share_limit(ctx: ApplyContext, job: Job) -> None:
         or f"{stored_strings.MAX_RUNNING_LIMIT_PREFIX}{job.original_id}" not in state.indexes.limits
     ):
         return
-    limited = cache(partial(with_at_once, job_id=job.original_id, most=job.max_running))
+    limited = cache(partial(with_job_limit, job_id=job.original_id, max_running=job.max_running))
     for task in map(state.tasks.__getitem__, state.tasks.unfinished(job.task_ids)):
         if (spec := limited(task.spec)) != task.spec:
             state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
@@ -531,9 +531,9 @@ def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
         return []
     state.amend_task(old, replace(old, replaced_by=new_id, revivable=False))
     dependents = state.indexes.find_dependents(old.id, False, revivable=True)
-    jobs = _jobs_of(state, old)
+    jobs = _parent_jobs(state, old)
     for job in jobs:
-        counted = replace(
+        updated = replace(
             job,
             retrying=job.retrying + 1,
             last_retry_id=max(job.last_retry_id, new_id),
@@ -541,8 +541,8 @@ def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
             failed_again=job.failed_again if job.retrying else 0,
             changed_index=request.ctx.index,
         )
-        state.put_job(counted)
-        if not counted.unsuccessful_count:
+        state.put_job(updated)
+        if not updated.unsuccessful_count:
             dependents += state.indexes.find_dependents(job.id, True, revivable=True)
     new = state.tasks[new_id]
     state.amend_task(new, replace(new, counts_in=tuple([job.id for job in jobs])))
@@ -553,11 +553,11 @@ def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
     return dependents
 
 
-def _pause_rest(request: _Request, new_ids: range, job_id: int | None) -> None:
+def _inherit_pause(request: _Request, new_ids: range, job_id: int | None) -> None:
     """Pass the pause of a job on to the retries of its tasks that have succeeded. They do not count in that job."""
     state, command = request.ctx.state, request.command
     old = state.jobs.get(command.job_id or state.tasks[command.task_id].job_id or 0)
-    if old is not None and old.paused and not all(state.tasks[one].spec.paused for one in new_ids):
+    if old is not None and old.paused and not all(state.tasks[id_].spec.paused for id_ in new_ids):
         set_paused(request.ctx, SetPaused(True, None if job_id else new_ids[0], job_id))
         request.paused.add(f"j{job_id}" if job_id else f"t{new_ids[0]}")
 
@@ -568,21 +568,21 @@ def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
     Lower ids come first. So a task usually finds the replacements of all its dependencies when it is first checked.
     """
     ctx, state = request.ctx, request.ctx.state
-    waiting, edges = sorted(task_ids), 0
-    while waiting:
-        task_id = heappop(waiting)
-        if waiting and waiting[0] == task_id:
+    heap, edges = sorted(task_ids), 0
+    while heap:
+        task_id = heappop(heap)
+        if heap and heap[0] == task_id:
             continue
         old = state.tasks[task_id]
         if not old.revivable or old.spec.owner != owner:
             continue
         edges += len(old.after) + len(old.spec.inputs)
         if edges > MAX_EDGES or ctx.created_count >= MAX_CREATED:
-            what = f"t{old.id}" if old.job_id is None else f"j{old.job_id} --failed"
-            refusal = Rejection(
-                "rejected", "one retry cannot bring back this many tasks", f"raftctl retry {what}"
+            target = f"t{old.id}" if old.job_id is None else f"j{old.job_id} --failed"
+            rejection = Rejection(
+                "rejected", "one retry cannot bring back this many tasks", f"raftctl retry {target}"
             )
-            request.skipped = dict.fromkeys((task_id, *waiting), refusal) | request.skipped
+            request.skipped = dict.fromkeys((task_id, *heap), rejection) | request.skipped
             return
         new = _resolve_dependent(request, old)
         if isinstance(new, Rejection):
@@ -594,7 +594,7 @@ def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
         # The new task gets no job, so that the name of the old job still means all of its tasks.
         add_resolved(ctx, request.command.request_id, (new,), None)
         for dependent in _replace(request, task_id, state.next_task_id - 1):
-            heappush(waiting, dependent)
+            heappush(heap, dependent)
 
 
 def _resolve_dependent(request: _Request, old: Task) -> ResolvedTask | Rejection:
@@ -606,6 +606,6 @@ def _resolve_dependent(request: _Request, old: Task) -> ResolvedTask | Rejection
     if state.format >= 7:
         old = request.inherit(old)
     elif job is not None:
-        old = replace(old, spec=with_at_once(old.spec, job.id, job.max_running))
-    refusal = refuse_queue(state, 1) or refuse_edges(state, len(old.after))
-    return refusal or _validate_inputs(state, (old.spec,)) or request.resolve(old)
+        old = replace(old, spec=with_job_limit(old.spec, job.id, job.max_running))
+    rejection = validate_queue(state, 1) or validate_edges(state, len(old.after))
+    return rejection or _validate_inputs(state, (old.spec,)) or request.resolve(old)

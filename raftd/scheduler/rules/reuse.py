@@ -17,35 +17,35 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 
 
-def refuse_reused(state: State, array: ArraySpec, owner: str) -> Rejection | None:
+def validate_reused(state: State, array: ArraySpec, owner: str) -> Rejection | None:
     """Return why a new array of this owner cannot reuse the tasks that it names, or None."""
     if len(array.reused) > MAX_REUSED:
         message = f"the array would reuse {len(array.reused)} earlier tasks, the limit is {MAX_REUSED}"
         return Rejection("rejected", message, "try again when these tasks have ended")
-    counts = Counter(one.task_id for one in array.reused)
-    taken = set(array.further_indexes) if array.reused else set()
-    for one in array.reused:
-        task = state.tasks.get(one.task_id)
+    counts = Counter(ref.task_id for ref in array.reused)
+    seen = set(array.further_indexes) if array.reused else set()
+    for ref in array.reused:
+        task = state.tasks.get(ref.task_id)
         # With the tasks of another owner, `--in` would give away their files.
         if (
             task is None
             or task.spec.owner != owner
             or task.replaced_by
             or counts[task.id] > 1
-            or one.index is None
-            or one.index < 0
+            or ref.index is None
+            or ref.index < 0
         ):
             message = (
-                f"t{one.task_id} cannot be reused: it was deleted or retried, is named twice, or is not yours"
+                f"t{ref.task_id} cannot be reused: it was deleted or retried, is named twice, or is not yours"
             )
             return Rejection("rejected", message, "run the command again")
         if task.spec.cron:  # the job would wait for it for ever
             return Rejection(
                 "invalid_request", f"t{task.id} cannot be reused: it is a schedule", "another --name"
             )
-        if one.index in taken or array.first_index <= one.index <= array.last_index:
-            return Rejection("invalid_request", f"the array would have two tasks with the index {one.index}")
-        taken.add(one.index)
+        if ref.index in seen or array.first_index <= ref.index <= array.last_index:
+            return Rejection("invalid_request", f"the array would have two tasks with the index {ref.index}")
+        seen.add(ref.index)
     return None
 
 
@@ -53,11 +53,11 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
     """Let earlier tasks, or the retries that have replaced them, count as the rest of a new job."""
     retrying = repaired = cancelled = 0
     newest = []
-    for one in reused:
-        task = state.effective_task(one.task_id)
-        newest.append(replace(one, task_id=task.id) if task else one)
+    for ref in reused:
+        task = state.effective_task(ref.task_id)
+        newest.append(replace(ref, task_id=task.id) if task else ref)
         if task is None:
-            repaired += one.index is None
+            repaired += ref.index is None
         elif task.state is TaskState.SUCCEEDED:
             repaired += 1
         else:
@@ -76,5 +76,5 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
 
 def array_tasks(state: State, job: Job) -> list[ReusedTask]:
     """Return the tasks of an array and those that it reuses. Do not call this for a large array."""
-    indexes = {one.id: one.array_index for one in state.tasks.summaries(job.task_ids)}
+    indexes = {task.id: task.array_index for task in state.tasks.summaries(job.task_ids)}
     return [*(ReusedTask(task_id, indexes.get(task_id)) for task_id in job.task_ids), *job.reused]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.creation import add_task
-from raftd.scheduler.rules.limits import OWNER_SHARES, largest_share, with_owner
+from raftd.scheduler.rules.limits import QUOTA_DIVISOR, largest_share, task_label
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Fire, Submit
 from raftd.scheduler.state.dates import format_utc
@@ -28,10 +28,10 @@ MAX_CLOCK_SKEW_MS = 3 * 3_600_000
 """If the last date is further ahead of the leader's clock than this, a clock is or was wrong. The schedule then goes on
 from now. Otherwise, one leader whose clock is a year ahead would stop it for a year."""
 
-_USED_KEPT = 10
+_MAX_USED_DATES = 10
 
 
-def refuse_schedule(state: State, command: Submit) -> Rejection | None:
+def validate_schedule(state: State, command: Submit) -> Rejection | None:
     """Return why the ``cron`` or the ``zone`` of a submission is refused, or None."""
     spec = command.spec
     if bool(spec.cron) != (command.schedule is not None) or (spec.zone and not spec.cron):
@@ -42,11 +42,11 @@ def refuse_schedule(state: State, command: Submit) -> Rejection | None:
             "--replace is only for schedules with a name",
             "--name backup --cron '30 2 * * *'",
         )
-    if (first := command.schedule) is None:
+    if (schedule := command.schedule) is None:
         return None
-    if min(first.last_date_ms, first.next_date_ms, first.run_date_ms) < 0:
+    if min(schedule.last_date_ms, schedule.next_date_ms, schedule.run_date_ms) < 0:
         return Rejection("invalid_request", "a date of the schedule is before 1970")
-    for is_given, what, instead in (
+    for is_given, option, alternative in (
         (command.array, "an array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
         (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
         (spec.delay_ms, "--delay", "--cron '30 2 * * *' 'sleep 10; PROGRAM'"),
@@ -54,22 +54,22 @@ def refuse_schedule(state: State, command: Submit) -> Rejection | None:
     ):
         if is_given:
             return Rejection(
-                "invalid_request", f"--cron cannot be combined with {what}", f"raftctl run -d {instead}"
+                "invalid_request", f"--cron cannot be combined with {option}", f"raftctl run -d {alternative}"
             )
-    if same := with_same_name(state, spec):
-        message = f"there is already a schedule with the name {spec.name!r}: t{same[0].id}"
+    if existing := find_schedule(state, spec):
+        message = f"there is already a schedule with the name {spec.name!r}: t{existing[0].id}"
         return (
             None if command.replaces else Rejection("rejected", message, "add --replace, or use another name")
         )
-    schedules_by_owner, share = state.indexes.schedules_by_owner, MAX_SCHEDULES // OWNER_SHARES
-    if len(schedules_by_owner.get(spec.owner, ())) >= share:
+    schedules_by_owner, quota = state.indexes.schedules_by_owner, MAX_SCHEDULES // QUOTA_DIVISOR
+    if len(schedules_by_owner.get(spec.owner, ())) >= quota:
         return Rejection(
             "rejected",
-            f"{spec.owner or 'this owner'} has {share} schedules, which is the limit for one owner",
+            f"{spec.owner or 'this owner'} has {quota} schedules, which is the limit for one owner",
             "cancel some of them: raftctl task list --state scheduled --mine",
         )
     if len(state.indexes.schedules) >= MAX_SCHEDULES:
-        example = with_owner(state, min(largest_share(schedules_by_owner)))
+        example = task_label(state, min(largest_share(schedules_by_owner)))
         return Rejection(
             "rejected",
             f"there are {MAX_SCHEDULES} schedules, such as {example}, which is the limit",
@@ -78,17 +78,17 @@ def refuse_schedule(state: State, command: Submit) -> Rejection | None:
     return None
 
 
-def with_same_name(state: State, spec: TaskSpec) -> tuple[Task, Schedule] | None:
+def find_schedule(state: State, spec: TaskSpec) -> tuple[Task, Schedule] | None:
     """Return the schedule that has the owner and the name of this spec, or None."""
-    own = state.schedules_by_owner(spec.owner) if spec.name else []
-    return next((one for one in own if one[0].spec.name == spec.name), None)
+    schedules = state.schedules_by_owner(spec.owner) if spec.name else []
+    return next((pair for pair in schedules if pair[0].spec.name == spec.name), None)
 
 
 def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedule) -> None:
     """Create a schedule. If its owner has one with this name, end that one, and take over its last run and pause."""
     ctx.by = f"{new.submitted_by} on {new.submitted_on}".removesuffix(" on ")
-    if same := with_same_name(ctx.state, spec):
-        task, old = same
+    if existing := find_schedule(ctx.state, spec):
+        task, old = existing
         # With the same times, keep the dates. Otherwise, a time that is due now would get no run.
         dates = old if (spec.cron, spec.zone) == (task.spec.cron, task.spec.zone) else new
         new = replace(
@@ -104,15 +104,15 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedu
         new = replace(new, last_run=None, last_run_state="", last_run_by_hand=False)
     added = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=new)
     ctx.state.next_task_id += 1
-    if same:
+    if existing:
         finish_pending(
-            ctx, same[0], TaskState.CANCELLED, stored_strings.SCHEDULE_REPLACED.format(id=added.id)
+            ctx, existing[0], TaskState.CANCELLED, stored_strings.SCHEDULE_REPLACED.format(id=added.id)
         )
 
 
-def refuse_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejection | None:
+def validate_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejection | None:
     """Return why a schedule cannot get a run outside of its times, or None."""
-    if task.state.terminal or _is_uninvited(ctx, schedule):
+    if task.state.terminal or _is_unauthorized(ctx, schedule):
         return Rejection("rejected", f"the schedule t{task.id} has ended", "submit it again")
     if has_active_run(ctx.state, schedule):
         run = f"t{schedule.last_run}"
@@ -132,7 +132,7 @@ def run_now(ctx: ApplyContext, task: Task, schedule: Schedule, request_id: str) 
 def _add_run(ctx: ApplyContext, task: Task, new: Schedule, request_id: str, date_ms: int, why: str) -> int:
     run_id = ctx.state.next_task_id
     ctx.state.next_task_id += 1
-    _change(
+    _update(
         ctx, task, replace(new, last_run=run_id, last_run_state=""), TaskChange.FIRED, f"t{run_id} runs {why}"
     )
     spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_date_ms=date_ms, paused=False)
@@ -140,7 +140,7 @@ def _add_run(ctx: ApplyContext, task: Task, new: Schedule, request_id: str, date
     return run_id
 
 
-def _is_uninvited(ctx: ApplyContext, schedule: Schedule) -> bool:
+def _is_unauthorized(ctx: ApplyContext, schedule: Schedule) -> bool:
     return bool(schedule.invitation) and schedule.invitation not in ctx.state.valid_invitations(ctx.now_ms)
 
 
@@ -159,7 +159,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     if task is None or task.schedule is None or task.state is not TaskState.SCHEDULED:
         return Rejection("rejected", f"t{command.task_id} is not a schedule")
     old = task.schedule
-    if why := _why_refused(ctx, old, command):
+    if why := _fire_error(ctx, old, command):
         return Rejection("rejected", f"t{task.id} does not fire: {why}")
     if command.error:
         finish_pending(ctx, task, TaskState.FAILED, command.error[:MAX_REASON_CHARS])
@@ -167,13 +167,13 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     new = replace(old, last_date_ms=command.date_ms, next_date_ms=command.next_date_ms)
     date = format_utc(command.date_ms)
     if command.is_reset:
-        used_ms = tuple(dict.fromkeys((*old.used_dates_ms, old.run_date_ms)))[-_USED_KEPT:]
+        used_ms = tuple(dict.fromkeys((*old.used_dates_ms, old.run_date_ms)))[-_MAX_USED_DATES:]
         message = f"its last date {format_utc(old.last_date_ms)} is ahead of the leader's clock; it goes on from {date}"
-        _change(ctx, task, replace(new, used_dates_ms=used_ms), TaskChange.RESET, message)
+        _update(ctx, task, replace(new, used_dates_ms=used_ms), TaskChange.RESET, message)
     elif task.spec.paused:
-        _change(ctx, task, new, TaskChange.SKIPPED, f"{date} has no run, because the schedule is paused")
+        _update(ctx, task, new, TaskChange.SKIPPED, f"{date} has no run, because the schedule is paused")
     elif command.date_ms in old.used_dates_ms:
-        _change(ctx, task, new, TaskChange.SKIPPED, f"{date} has had its run before the schedule was reset")
+        _update(ctx, task, new, TaskChange.SKIPPED, f"{date} has had its run before the schedule was reset")
     else:
         why = f"for {date}"
         if command.merged:
@@ -185,7 +185,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     return Affected(1, TaskState.SCHEDULED)
 
 
-def _why_refused(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
+def _fire_error(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
     if command.seen_date_ms != schedule.last_date_ms:
         return "its last date has changed"
     if command.error:
@@ -196,12 +196,12 @@ def _why_refused(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
         return "" if schedule.last_date_ms > command.date_ms + MAX_CLOCK_SKEW_MS else "its last date is near"
     if command.date_ms <= schedule.last_date_ms:
         return "the date is not later than its last one"
-    if _is_uninvited(ctx, schedule):
+    if _is_unauthorized(ctx, schedule):
         return "its invitation has ended"
     return "its last run has not ended" if has_active_run(ctx.state, schedule) else ""
 
 
-def _change(ctx: ApplyContext, task: Task, schedule: Schedule, change: TaskChange, message: str) -> None:
+def _update(ctx: ApplyContext, task: Task, schedule: Schedule, change: TaskChange, message: str) -> None:
     changed = replace(task, schedule=schedule, changed_index=ctx.index)
     ctx.state.replace_task(task, changed)
     ctx.task_changed(change, changed, message=message)

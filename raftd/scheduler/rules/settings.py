@@ -81,17 +81,17 @@ def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
     old = state.settings
     values: dict[str, Any] = {}
     for name, value in command.changes:
-        refusal = _refuse(old, name, value)
-        if refusal is None and name in values:
-            refusal = Rejection("invalid_request", f"the setting {name} is given twice")
-        if refusal is not None:
-            return refusal
+        rejection = _validate_setting(old, name, value)
+        if rejection is None and name in values:
+            rejection = Rejection("invalid_request", f"the setting {name} is given twice")
+        if rejection is not None:
+            return rejection
         values[name] = Placement(value) if name == "placement" else value
     new = replace(old, **values)
     if new != old:
         state.change_settings(new)
-        words = (f"{name}={value}" for name, value in command.changes)
-        ctx.cluster_changed(ClusterChange.SETTINGS, ", ".join(words))
+        assignments = (f"{name}={value}" for name, value in command.changes)
+        ctx.cluster_changed(ClusterChange.SETTINGS, ", ".join(assignments))
     return SettingsUpdated()
 
 
@@ -101,21 +101,21 @@ def use_format(ctx: ApplyContext, command: UseFormat) -> Reply:
     return SettingsUpdated()
 
 
-def _refuse(settings: Settings, name: str, value: int) -> Rejection | None:
-    limits = SETTING_RANGES.get(name)
-    if limits is None:
+def _validate_setting(settings: Settings, name: str, value: int) -> Rejection | None:
+    bounds = SETTING_RANGES.get(name)
+    if bounds is None:
         return Rejection(
             "invalid_request",
             f"there is no setting {name[:64]!r}",
             f"the settings are: {', '.join(SETTING_RANGES)}",
         )
-    if not limits.minimum <= value <= limits.maximum:
+    if not bounds.minimum <= value <= bounds.maximum:
         return Rejection(
-            "invalid_request", f"{name} {value} is not within {limits.minimum} to {limits.maximum}"
+            "invalid_request", f"{name} {value} is not within {bounds.minimum} to {bounds.maximum}"
         )
-    now: int = getattr(settings, name)
-    if limits.only_up and value < now:
-        return Rejection("rejected", f"{name} is {now} and can only be raised: {limits.only_up}")
-    if limits.only_down and value > now:
-        return Rejection("rejected", f"{name} is {now} and can only be lowered: {limits.only_down}")
+    current: int = getattr(settings, name)
+    if bounds.only_up and value < current:
+        return Rejection("rejected", f"{name} is {current} and can only be raised: {bounds.only_up}")
+    if bounds.only_down and value > current:
+        return Rejection("rejected", f"{name} is {current} and can only be lowered: {bounds.only_down}")
     return None

@@ -22,12 +22,12 @@ from raftd.scheduler.rules.blob_records import (
     remove_blob_name,
 )
 from raftd.scheduler.rules.cancellation import cancel, enforce_max_failures, expire, mark_stopping
-from raftd.scheduler.rules.creation import create_next
+from raftd.scheduler.rules.creation import materialize_next
 from raftd.scheduler.rules.dependencies import release_throttled, update_dependents
 from raftd.scheduler.rules.invitations import invite, uninvite
 from raftd.scheduler.rules.key_rotation import change_keys
 from raftd.scheduler.rules.membership import (
-    add_founding_members,
+    add_initial_members,
     change_members,
     count_lacking_output,
     set_departing,
@@ -43,7 +43,7 @@ from raftd.scheduler.rules.nodes import (
 )
 from raftd.scheduler.rules.occupy_vacate import flush_slots, occupy, occupy_new, vacate
 from raftd.scheduler.rules.pause_priority import set_paused, set_priority
-from raftd.scheduler.rules.restore import begin_again
+from raftd.scheduler.rules.restore import reset_cluster
 from raftd.scheduler.rules.retention import enforce_retention, purge
 from raftd.scheduler.rules.retries import retry
 from raftd.scheduler.rules.schedules import fire
@@ -142,12 +142,12 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
 }
 
 
-_OF_ATTEMPTS = frozenset((Occupy, OccupyNew, Vacate))
-"""Commands that read and change only tasks and slots. They do not read the records of nodes and jobs, so ``_complete``
+_ATTEMPT_COMMANDS = frozenset((Occupy, OccupyNew, Vacate))
+"""Commands that read and change only tasks and slots. They do not read the records of nodes and jobs, so ``_flush``
 need not update these records before them."""
 
 
-def _complete(ctx: ApplyContext) -> None:
+def _flush(ctx: ApplyContext) -> None:
     """Update the records of nodes and jobs, and the tasks that depend on ended tasks.
 
     One entry can start and end hundreds of attempts of one job. So the record of the job is replaced once for all of
@@ -155,9 +155,9 @@ def _complete(ctx: ApplyContext) -> None:
     """
     while ctx.has_changes:
         flush_slots(ctx)
-        for written in ctx.flush_jobs():
-            enforce_max_failures(ctx, written)
-            job = create_next(ctx, written) if written.uncreated else written
+        for flushed in ctx.flush_jobs():
+            enforce_max_failures(ctx, flushed)
+            job = materialize_next(ctx, flushed) if flushed.uncreated else flushed
             if job.max_running:
                 release_throttled(ctx, job)
         update_dependents(ctx)
@@ -204,12 +204,12 @@ class StateMachine:
         replies = ctx.replies
         for command in batch.commands:
             kind = type(command)
-            if kind not in _OF_ATTEMPTS:
-                _complete(ctx)
+            if kind not in _ATTEMPT_COMMANDS:
+                _flush(ctx)
             ctx.by = getattr(command, "by", "")
             replies.append(_RULES[kind](ctx, command))
-            ctx.by = ""  # what ``_complete`` changes is only a consequence
-        _complete(ctx)
+            ctx.by = ""  # what ``_flush`` changes is only a consequence
+        _flush(ctx)
         enforce_retention(state, len(batch.commands), ctx.created_count)
         return ApplyResult(tuple(replies), tuple(ctx.effects))
 
@@ -226,15 +226,15 @@ class StateMachine:
         self._advance(index)
         self.state.genesis = genesis
         ctx = ApplyContext(self.state, index, 0)
-        add_founding_members(ctx, genesis)
+        add_initial_members(ctx, genesis)
         return ApplyResult((), tuple(ctx.effects))
 
     def apply_restore(self, index: int, genesis: Genesis, stored_blobs: Collection[str]) -> None:
-        """Turn the state in a backup into the first state of a new cluster (``first_state.begin_again``)."""
+        """Turn the state in a backup into the first state of a new cluster (``first_state.reset_cluster``)."""
         self._advance(index)
         ctx = ApplyContext(self.state, index, 0)
-        begin_again(ctx, genesis, stored_blobs)
-        _complete(ctx)
+        reset_cluster(ctx, genesis, stored_blobs)
+        _flush(ctx)
 
     def apply_conf_change(
         self,
@@ -253,7 +253,7 @@ class StateMachine:
         self._advance(index)
         ctx = ApplyContext(self.state, index, 0)
         change_members(ctx, changes, voters, learners, outgoing)
-        _complete(ctx)
+        _flush(ctx)
         return ApplyResult((), tuple(ctx.effects))
 
     def _advance(self, index: int) -> None:

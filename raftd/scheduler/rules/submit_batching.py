@@ -28,34 +28,34 @@ def can_merge(command: Submit) -> bool:
 def merge(commands: Iterable[Command]) -> list[Command]:
     """Return the commands in the same order, with similar submissions merged. None may be merged already."""
     merged: list[Command] = []
-    for _, group in groupby(commands, _common_part):
+    for _, group in groupby(commands, _merge_key):
         first, *others = group
         if others:
-            first = replace(first, variants=tuple(map(_variant_of, cast("list[Submit]", others))))
+            first = replace(first, variants=tuple(map(_to_variant, cast("list[Submit]", others))))
         merged.append(first)
     return merged
 
 
-def _common_part(command: Command) -> object:
+def _merge_key(command: Command) -> object:
     if not isinstance(command, Submit) or not can_merge(command):
         return object()  # differs from all others
     spec = replace(command.spec, args=(), payload=b"", payload_ref=None)
     return replace(command, request_id="", digest=b"", created_ms=0, spec=spec)
 
 
-def _variant_of(command: Submit) -> Variant:
+def _to_variant(command: Submit) -> Variant:
     spec = command.spec
     return Variant(
         command.request_id, command.digest, command.created_ms, spec.args, spec.payload, spec.payload_ref
     )
 
 
-def specs_of(command: Submit) -> list[TaskSpec]:
+def expand_specs(command: Submit) -> list[TaskSpec]:
     """Return the spec of each submission in a command."""
     spec = command.spec
     return [spec] + [
-        replace(spec, args=one.args, payload=one.payload, payload_ref=one.payload_ref)
-        for one in command.variants
+        replace(spec, args=variant.args, payload=variant.payload, payload_ref=variant.payload_ref)
+        for variant in command.variants
     ]
 
 
@@ -63,8 +63,8 @@ def split(command: Submit) -> list[Submit]:
     """Return each submission in a command as a command of its own."""
     first = replace(command, variants=())
     return [
-        replace(first, request_id=one.request_id, digest=one.digest, created_ms=one.created_ms, spec=spec)
-        for one, spec in zip(command.requests, specs_of(command), strict=True)
+        replace(first, request_id=req.request_id, digest=req.digest, created_ms=req.created_ms, spec=spec)
+        for req, spec in zip(command.requests, expand_specs(command), strict=True)
     ]
 
 
@@ -75,4 +75,4 @@ def submission_count(command: Command) -> int:
 
 def split_replies(replies: Iterable[Reply]) -> list[Reply]:
     """Return one reply for each command that was passed to ``merge``."""
-    return [one for reply in replies for one in (reply.replies if isinstance(reply, Merged) else (reply,))]
+    return [item for reply in replies for item in (reply.replies if isinstance(reply, Merged) else (reply,))]

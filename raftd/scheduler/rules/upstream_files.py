@@ -76,16 +76,16 @@ MAX_REFERENCES = 5_000_000
 
 _INPUT = re.compile(r"([tj])(\d{1,18})(?::(.+))?", re.ASCII | re.DOTALL)
 _WIDE_RANGE = re.compile(r"-[^\0-\u07ff]")  # in brackets, it can take milliseconds to compile
-_IN_GRAPH = re.compile(r"#(\d{1,9})((?::.+)?)", re.ASCII | re.DOTALL)
+_GRAPH_INPUT = re.compile(r"#(\d{1,9})((?::.+)?)", re.ASCII | re.DOTALL)
 
 
-def split_input(text: str) -> tuple[Dependency, str] | None:
+def parse_input(text: str) -> tuple[Dependency, str] | None:
     """Split ``t17:model.bin`` into the task or job and the pattern. Return None if the text has another form."""
-    found = _INPUT.fullmatch(text)
-    return None if found is None else (Dependency(int(found[2]), found[1] == "j"), found[3] or "*")
+    match = _INPUT.fullmatch(text)
+    return None if match is None else (Dependency(int(match[2]), match[1] == "j"), match[3] or "*")
 
 
-def refuse_inputs_of(
+def validate_inputs(
     spec: TaskSpec, settings: Settings, count: int = 1, *, in_graph: bool = False
 ) -> Rejection | None:
     """Return why this many tasks cannot have the ``inputs`` of a spec, or None."""
@@ -101,7 +101,7 @@ def refuse_inputs_of(
             "invalid_request", f"the task has {len(spec.inputs)} inputs, the limit is {MAX_FILES}"
         )
     for text in spec.inputs:
-        if split_input(text) is None and not (in_graph and _IN_GRAPH.fullmatch(text)):
+        if parse_input(text) is None and not (in_graph and _GRAPH_INPUT.fullmatch(text)):
             return Rejection(
                 "invalid_request",
                 f"{text[:80]!r} does not name a file of an earlier task",
@@ -118,20 +118,20 @@ def _can_return_files(spec: TaskSpec) -> bool:
     return spec.kind != "shell" or bool(spec.outputs)
 
 
-def refuse_source_in_graph(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Rejection | None:
+def validate_graph_sources(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Rejection | None:
     """Return why a task cannot get files of the other tasks of its graph, or None. The positions must be valid."""
     for text in spec.inputs:
-        found = _IN_GRAPH.fullmatch(text)
-        if found and not _can_return_files(tasks[int(found[1])].spec):
+        match = _GRAPH_INPUT.fullmatch(text)
+        if match and not _can_return_files(tasks[int(match[1])].spec):
             return Rejection(
                 "invalid_request",
-                f"its input {text[:80]!r} will not exist, because task {found[1]} has no outputs",
+                f"its input {text[:80]!r} will not exist, because task {match[1]} has no outputs",
                 "add the names of its files to the outputs of that task",
             )
     return None
 
 
-def refuse_source(state: State, source: Task | Job) -> Rejection | None:
+def validate_source(state: State, source: Task | Job) -> Rejection | None:
     """Return why no files can be taken from this task or job, or None."""
     first = source if isinstance(source, Task) else state.tasks.get(source.first_task_id)
     is_graph = isinstance(source, Job) and not source.kind
@@ -163,12 +163,12 @@ def input_sources(inputs: Collection[str]) -> tuple[Dependency, ...]:
     """Return the tasks and jobs from which a task gets files, each once."""
     if not inputs:
         return ()
-    return tuple(dict.fromkeys(found[0] for text in inputs if (found := split_input(text)) is not None))
+    return tuple(dict.fromkeys(parsed[0] for text in inputs if (parsed := parse_input(text)) is not None))
 
 
 def with_edges(task: GraphTask) -> GraphTask:
     """Add dependencies on those tasks of the same graph that return inputs of this task, such as ``#0:model.bin``."""
-    edges = [GraphEdge(int(found[1])) for text in task.spec.inputs if (found := _IN_GRAPH.fullmatch(text))]
+    edges = [GraphEdge(int(match[1])) for text in task.spec.inputs if (match := _GRAPH_INPUT.fullmatch(text))]
     return replace(task, after=(*task.after, *edges)) if edges else task
 
 
@@ -177,21 +177,21 @@ def with_task_ids(spec: TaskSpec, first_task_id: int) -> TaskSpec:
     if not spec.inputs:
         return spec
     inputs = [
-        stored_strings.reference(first_task_id + int(found[1])) + found[2]
-        if (found := _IN_GRAPH.fullmatch(text))
+        stored_strings.reference(first_task_id + int(match[1])) + match[2]
+        if (match := _GRAPH_INPUT.fullmatch(text))
         else text
         for text in spec.inputs
     ]
     return replace(spec, inputs=tuple(inputs))
 
 
-def with_sources(spec: TaskSpec, others: Mapping[Dependency, int]) -> TaskSpec:
+def with_sources(spec: TaskSpec, replacements: Mapping[Dependency, int]) -> TaskSpec:
     """Return a spec that takes its files from the tasks with these ids, in place of these tasks and jobs."""
     if not spec.inputs:
         return spec
     inputs = [
-        stored_strings.reference(others[found[0]]) + "".join(text.partition(":")[1:])
-        if (found := split_input(text)) and found[0] in others
+        stored_strings.reference(replacements[parsed[0]]) + "".join(text.partition(":")[1:])
+        if (parsed := parse_input(text)) and parsed[0] in replacements
         else text
         for text in spec.inputs
     ]
@@ -207,36 +207,36 @@ def input_files(task: Task) -> dict[str, str]:
     files = files_for(task.spec.files, task.array_index)
     if not task.spec.received:
         return files
-    same_name: dict[str, list[ReceivedFile]] = {}
-    for one in task.spec.received:
-        same_name.setdefault(one.name, []).append(one)
-    placed = dict(files)
-    for name, found in same_name.items():
-        if len(found) == 1 and name not in files:
-            placed[name] = found[0].digest
+    by_name: dict[str, list[ReceivedFile]] = {}
+    for file in task.spec.received:
+        by_name.setdefault(file.name, []).append(file)
+    digests = dict(files)
+    for name, group in by_name.items():
+        if len(group) == 1 and name not in files:
+            digests[name] = group[0].digest
             continue
-        indexes = {one.array_index for one in found}
-        by_index = None not in indexes and len(indexes) == len(found)
-        for one in found:
-            directory = str(one.array_index) if by_index else f"t{one.task_id}"
-            placed[_in_directory(directory, name)] = one.digest
-    return placed
+        indexes = {file.array_index for file in group}
+        by_index = None not in indexes and len(indexes) == len(group)
+        for file in group:
+            directory = str(file.array_index) if by_index else f"t{file.task_id}"
+            digests[_in_directory(directory, name)] = file.digest
+    return digests
 
 
 def _in_directory(directory: str, name: str) -> str:
     return f"{directory}/{name.removeprefix('./')}"
 
 
-def returned_by(task: Task) -> Iterator[ReceivedFile]:
+def iter_outputs(task: Task) -> Iterator[ReceivedFile]:
     """Yield the files that a task has returned."""
     return (ReceivedFile(name, ref.digest, task.id, task.array_index) for name, ref in task.output_files)
 
 
-class _Unusable(Exception):
+class _InputError(Exception):
     """The reason why a task cannot get its inputs. It is stored, so it must come from ``stored_strings``."""
 
 
-class ReturnedFiles:
+class UpstreamFiles:
     """The files that a task, or all tasks of a job, have returned.
 
     Args:
@@ -251,12 +251,12 @@ class ReturnedFiles:
         self._name = stored_strings.reference(source.id, is_job=self._key.job)
         self._compared_count = 0
         self._searched_chars = 0
-        self._given_count = 0
+        self._fan_out = 0
         self._reference_count = 0
-        self._given: dict[tuple[TaskSpec, tuple[str, ...], int], TaskSpec | str] = {}
+        self._bound_specs: dict[tuple[TaskSpec, tuple[str, ...], int], TaskSpec | str] = {}
         """The results of ``_add``. Tasks with equal specs share the new spec, because it can be large."""
 
-    def given_to(self, spec: TaskSpec, index: int | None, values: Sequence[Value]) -> TaskSpec | str:
+    def bind(self, spec: TaskSpec, index: int | None, values: Sequence[Value]) -> TaskSpec | str:
         """Return the spec of a later task with the files that it gets from this source.
 
         If this is not possible, for example because there is no such file, return the reason.
@@ -265,118 +265,120 @@ class ReturnedFiles:
             spec: the spec of the later task.
             index, values: its index and values in its array, for the names of the files.
         """
-        inputs = [one for one in map(split_input, spec.inputs) if one is not None]
+        inputs = [parsed for parsed in map(parse_input, spec.inputs) if parsed is not None]
         patterns = [pattern for source, pattern in inputs if source == self._key]
         if not patterns:
             return spec
-        filled = tuple([fill(pattern, index, values) for pattern in patterns])
-        key = spec, filled, MAX_RECEIVED if index is None else MAX_FILES
-        if key not in self._given:
+        expanded = tuple([fill(pattern, index, values) for pattern in patterns])
+        key = spec, expanded, MAX_RECEIVED if index is None else MAX_FILES
+        if key not in self._bound_specs:
             try:
-                self._given[key] = self._add(*key)
-            except _Unusable as error:
-                self._given[key] = str(error)
-        if isinstance(given := self._given[key], TaskSpec):
-            self._reference_count += len(given.received)
+                self._bound_specs[key] = self._add(*key)
+            except _InputError as error:
+                self._bound_specs[key] = str(error)
+        if isinstance(bound := self._bound_specs[key], TaskSpec):
+            self._reference_count += len(bound.received)
             if self._reference_count > MAX_REFERENCES:
                 return stored_strings.FAN_OUT_LIMIT.format(source=self._name, limit=MAX_REFERENCES)
-        return given
+        return bound
 
     def _add(self, spec: TaskSpec, patterns: Sequence[str], limit: int) -> TaskSpec:
-        if self._given_count >= MAX_FAN_OUT:
-            raise _Unusable(stored_strings.FAN_OUT_LIMIT.format(source=self._name, limit=MAX_FAN_OUT))
-        received = {(one.task_id, one.name): one for one in spec.received}
+        if self._fan_out >= MAX_FAN_OUT:
+            raise _InputError(stored_strings.FAN_OUT_LIMIT.format(source=self._name, limit=MAX_FAN_OUT))
+        received = {(file.task_id, file.name): file for file in spec.received}
         for pattern in patterns:
-            received.update({(one.task_id, one.name): one for one in self._matching(pattern)})
+            received.update({(file.task_id, file.name): file for file in self._find(pattern)})
         if len(received) > limit:
-            raise _Unusable(stored_strings.TOO_MANY_INPUTS.format(count=len(received), limit=limit))
+            raise _InputError(stored_strings.TOO_MANY_INPUTS.format(count=len(received), limit=limit))
         if encoded_bytes(*received.values()) > MAX_RECEIVED_BYTES:
-            raise _Unusable(stored_strings.INPUT_NAMES_TOO_LONG.format(count=len(received)))
-        for one in received.values():
-            if is_lost(self._state, one.digest):
-                raise _Unusable(stored_strings.INPUT_LOST.format(file=one))
-            if is_missing_from_backup(self._state, one.digest):
-                raise _Unusable(stored_strings.INPUT_NOT_IN_BACKUP.format(file=one))
-        self._given_count += len(received)
+            raise _InputError(stored_strings.INPUT_NAMES_TOO_LONG.format(count=len(received)))
+        for file in received.values():
+            if is_lost(self._state, file.digest):
+                raise _InputError(stored_strings.INPUT_LOST.format(file=file))
+            if is_missing_from_backup(self._state, file.digest):
+                raise _InputError(stored_strings.INPUT_NOT_IN_BACKUP.format(file=file))
+        self._fan_out += len(received)
         return replace(spec, received=tuple(received.values()))
 
     @cached_property
     def _files(self) -> list[ReceivedFile]:
         """All files, but not more than ``MAX_SOURCE_FILES`` and one."""
-        return list(islice(self._each_file(), MAX_SOURCE_FILES + 1))
+        return list(islice(self._iter_files(), MAX_SOURCE_FILES + 1))
 
-    def _each_file(self) -> Iterator[ReceivedFile]:
+    def _iter_files(self) -> Iterator[ReceivedFile]:
         if isinstance(self._source, Task):
-            yield from returned_by(self._source)
+            yield from iter_outputs(self._source)
             return
         yield from self._source.returned
         repaired = 0
         for task in filter(None, map(self._state.tasks.get, self._source.task_ids)):
             if task.replaced_by is None:
-                yield from returned_by(task)
+                yield from iter_outputs(task)
             elif (retry := self._state.effective_task(task.replaced_by)) is not None:
                 repaired += 1
-                yield from returned_by(retry)
-        for one in self._source.reused:
-            if (earlier := self._state.effective_task(one.task_id)) is not None:
+                yield from iter_outputs(retry)
+        for ref in self._source.reused:
+            if (earlier := self._state.effective_task(ref.task_id)) is not None:
                 repaired += 1
-                yield from returned_by(replace(earlier, array_index=one.index))
+                yield from iter_outputs(replace(earlier, array_index=ref.index))
         if repaired < self._source.repaired:
-            raise _Unusable(stored_strings.SOURCE_EVICTED.format(source=self._name))
+            raise _InputError(stored_strings.SOURCE_EVICTED.format(source=self._name))
 
     @cached_property
     def _by_name(self) -> dict[str, list[ReceivedFile]]:
         """The files by name. The names of directories do not end with ``/`` here."""
-        found: dict[str, list[ReceivedFile]] = {}
-        for one in self._files:
-            found.setdefault(one.name.removesuffix("/"), []).append(one)
-        return found
+        by_name: dict[str, list[ReceivedFile]] = {}
+        for file in self._files:
+            by_name.setdefault(file.name.removesuffix("/"), []).append(file)
+        return by_name
 
     @cached_property
     def _by_index(self) -> dict[str, list[ReceivedFile]]:
         """The files of an array by names such as ``7/out.csv``, which begin with the index of their task."""
         named = [
-            replace(one, name=_in_directory(str(one.array_index), one.name))
-            for one in self._files
-            if one.array_index is not None
+            replace(file, name=_in_directory(str(file.array_index), file.name))
+            for file in self._files
+            if file.array_index is not None
         ]
-        return {one.name.removesuffix("/"): [one] for one in named}
+        return {file.name.removesuffix("/"): [file] for file in named}
 
-    def _matching(self, pattern: str) -> list[ReceivedFile]:
+    def _find(self, pattern: str) -> list[ReceivedFile]:
         """Return the files that match a pattern.
 
         Raises:
-            _Unusable: there are none, or too many to compare them.
+            _InputError: there are none, or too many to compare them.
         """
         if len(self._files) > MAX_SOURCE_FILES:
-            raise _Unusable(stored_strings.SOURCE_TOO_LARGE.format(source=self._name, limit=MAX_SOURCE_FILES))
+            raise _InputError(
+                stored_strings.SOURCE_TOO_LARGE.format(source=self._name, limit=MAX_SOURCE_FILES)
+            )
         self._searched_chars += len(pattern)
         if len(pattern) > MAX_PATTERN_CHARS or self._searched_chars > MAX_SEARCHED_CHARS:
-            raise _Unusable(stored_strings.PATTERNS_TOO_LONG.format(source=self._name))
+            raise _InputError(stored_strings.PATTERNS_TOO_LONG.format(source=self._name))
         pattern = pattern.removesuffix("/")
-        found = self._named(self._by_name, pattern) or self._named(self._by_index, pattern)
-        if not found:
+        matches = self._glob(self._by_name, pattern) or self._glob(self._by_index, pattern)
+        if not matches:
             # The file may be in a directory that was returned as a whole. The directory ``./`` contains all files of a
             # task that has returned very many.
             parts = pattern.split("/")
             parents = ["/".join(parts[:count]) or "." for count in reversed(range(len(parts)))]
             for parent in parents:
                 directories = self._by_index.get(parent) or self._by_name.get(parent, [])
-                found = found or [one for one in directories if one.name.endswith("/")]
-        if not found:
+                matches = matches or [file for file in directories if file.name.endswith("/")]
+        if not matches:
             names = sorted({file.name for file in self._files})
-            raise _Unusable(stored_strings.no_matching_file(self._name, pattern, names))
-        return found
+            raise _InputError(stored_strings.no_matching_file(self._name, pattern, names))
+        return matches
 
-    def _named(self, files: Mapping[str, list[ReceivedFile]], pattern: str) -> list[ReceivedFile]:
+    def _glob(self, files: Mapping[str, list[ReceivedFile]], pattern: str) -> list[ReceivedFile]:
         """Return the file with this name, or those that match the pattern."""
         if exact := files.get(pattern):  # this may be a name that contains [ or *
             return exact
-        if not any(sign in pattern for sign in "*?["):
+        if not any(char in pattern for char in "*?["):
             return []
         if _WIDE_RANGE.search(pattern.partition("[")[2].rpartition("]")[0]):
-            raise _Unusable(stored_strings.PATTERN_RANGE_TOO_WIDE.format(pattern=pattern))
+            raise _InputError(stored_strings.PATTERN_RANGE_TOO_WIDE.format(pattern=pattern))
         self._compared_count += len(files)
         if self._compared_count > MAX_COMPARISONS:
-            raise _Unusable(stored_strings.TOO_MANY_COMPARISONS.format(source=self._name))
-        return [one for name in files if fnmatchcase(name, pattern) for one in files[name]]
+            raise _InputError(stored_strings.TOO_MANY_COMPARISONS.format(source=self._name))
+        return [file for name in files if fnmatchcase(name, pattern) for file in files[name]]
